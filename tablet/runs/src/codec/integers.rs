@@ -7,6 +7,7 @@
 //!
 //! A segment is the rows of one key, so the newest row of a key is decoded without the others.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use super::input::Input;
@@ -63,6 +64,10 @@ pub(crate) fn read_integers(
         DELTA => {
             let firsts = Packed::read(input, segment_ends.len())?;
             let deltas = Packed::read(input, out.len() - segment_ends.len())?;
+            if wanted.len() == out.len() {
+                sum_all_deltas(&firsts, &deltas, segment_ends, out);
+                return Some(());
+            }
             let first_segment = segment_ends.partition_point(|end| *end <= wanted.start);
             let mut start = first_segment.checked_sub(1).map_or(0, |before| segment_ends[before]);
             for (segment, &end) in segment_ends.iter().enumerate().skip(first_segment) {
@@ -82,4 +87,26 @@ pub(crate) fn read_integers(
         _ => return None,
     }
     Some(())
+}
+
+/// Decodes every segment. The differences are unpacked together into the end of `out`, where each is read before a
+/// number overwrites it.
+fn sum_all_deltas(
+    firsts: &Packed<'_>,
+    deltas: &Packed<'_>,
+    segment_ends: &[usize],
+    out: &mut [u64],
+) {
+    deltas.unpack(0, &mut out[segment_ends.len()..]);
+    let (cells, mut start) = (Cell::from_mut(out).as_slice_of_cells(), 0);
+    for (segment, &end) in segment_ends.iter().enumerate() {
+        let mut number = firsts.get(segment);
+        cells[start].set(number);
+        let own_deltas = &cells[start + segment_ends.len() - segment..];
+        for (out, delta) in cells[start + 1..end].iter().zip(own_deltas) {
+            number = number.wrapping_add(delta.get());
+            out.set(number);
+        }
+        start = end;
+    }
 }

@@ -11,6 +11,8 @@ use super::input::{Input, put_signed};
 /// The number of readable bytes that must follow the last packed bit. Their values are ignored.
 pub(crate) const PADDING_BYTES: usize = 8;
 const MAX_NARROW_WIDTH: usize = 56;
+/// This many numbers of any width end at a byte boundary.
+const GROUP_NUMBERS: usize = 8;
 
 /// The smallest of some numbers, and the bits that the others need above it.
 #[derive(Clone, Copy)]
@@ -91,12 +93,70 @@ impl<'a> Packed<'a> {
         if self.width == 0 {
             return out.fill(self.base);
         }
-        out.iter_mut().zip(first..).for_each(|(out, index)| *out = self.get(index));
+        let is_aligned = first.is_multiple_of(GROUP_NUMBERS) && out.len() >= GROUP_NUMBERS;
+        let done = if is_aligned { self.unpack_groups(first / GROUP_NUMBERS, out) } else { 0 };
+        out[done..].iter_mut().zip(first + done..).for_each(|(out, index)| *out = self.get(index));
+    }
+
+    /// Unpacks whole groups with code that is compiled for the width. Returns the count of unpacked numbers.
+    fn unpack_groups(&self, first_group: usize, out: &mut [u64]) -> usize {
+        let bits = self.bits.get(first_group * self.width..).unwrap_or_default();
+        macro_rules! by_width {
+            ($($width:literal)*) => {
+                match self.width {
+                    $($width => unpack_groups::<$width>(bits, self.base, out),)*
+                    _ => 0,
+                }
+            };
+        }
+        by_width!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33 34 35 36)
     }
 
     /// Treats the numbers as the ends of adjacent ranges, and returns one of these ranges.
     #[inline]
     pub(crate) fn range(&self, index: usize) -> std::ops::Range<usize> {
         index.checked_sub(1).map_or(0, |before| self.get(before) as usize)..self.get(index) as usize
+    }
+}
+
+/// Unpacks groups of numbers, in which every offset and shift is a constant. Returns the count of unpacked numbers.
+fn unpack_groups<const WIDTH: usize>(mut bits: &[u8], base: u64, out: &mut [u64]) -> usize {
+    let mut done = 0;
+    for group in out.as_chunks_mut::<GROUP_NUMBERS>().0 {
+        let Some(padded) = bits.get(..WIDTH + PADDING_BYTES) else { break };
+        for (index, number) in group.iter_mut().enumerate() {
+            let bit = index * WIDTH;
+            let word = padded[bit / 8..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
+            *number = base.wrapping_add(word >> (bit % 8) & ((1 << WIDTH) - 1));
+        }
+        (bits, done) = (&bits[WIDTH..], done + GROUP_NUMBERS);
+    }
+    done
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    #[test]
+    fn any_range_of_any_width_is_unpacked() {
+        let mut random = StdRng::seed_from_u64(1);
+        for width in 0..=64 {
+            let number = |_| random.random::<u64>().unbounded_shr(64 - width).wrapping_sub(5);
+            let numbers: Vec<u64> = (0..35).map(number).collect();
+            let mut bytes = Vec::new();
+            put_packed(&mut bytes, &numbers);
+            bytes.extend([0xff; PADDING_BYTES]);
+            let packed = Packed::read(&mut Input(&bytes), numbers.len()).unwrap();
+            for (start, end) in (0..=35).flat_map(|start| (start..=35).map(move |end| (start, end)))
+            {
+                let mut out = vec![0; end - start];
+                packed.unpack(start, &mut out);
+                assert_eq!(out, numbers[start..end], "width {width}, {start}..{end}");
+            }
+        }
     }
 }
