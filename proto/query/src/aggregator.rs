@@ -61,17 +61,15 @@ pub struct PartialResult {
     pub(crate) bytes: usize,
 }
 
-impl PartialResult {
-    /// Removes a bucket, so that the caller can update and reinsert it.
-    pub(crate) fn take(&mut self, id: &BucketId) -> Option<Vec<PartialAggregate>> {
-        let parts = self.buckets.remove(id)?;
-        self.bytes -= values_bytes(&id.0.0) + partial::total_bytes(&parts);
-        Some(parts)
-    }
+/// Returns the approximate memory usage of a bucket in bytes.
+pub(crate) fn bucket_bytes(id: &BucketId, parts: &[PartialAggregate]) -> usize {
+    values_bytes(&id.0.0) + partial::total_bytes(parts)
+}
 
-    pub(crate) fn put(&mut self, id: BucketId, parts: Vec<PartialAggregate>) {
-        self.bytes += values_bytes(&id.0.0) + partial::total_bytes(&parts);
-        self.buckets.insert(id, parts);
+impl PartialResult {
+    pub(crate) fn new(buckets: BTreeMap<BucketId, Vec<PartialAggregate>>) -> Self {
+        let bytes = buckets.iter().map(|(id, parts)| bucket_bytes(id, parts)).sum();
+        Self { buckets, bytes }
     }
 }
 

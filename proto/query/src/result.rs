@@ -1,12 +1,14 @@
 //! Merges the partial aggregates of tablets into the result of a query.
 
+use std::collections::btree_map::Entry;
+
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::Column;
 
-use super::aggregator::{self, BucketId, GroupKey, PartialResult};
+use super::aggregator::{self, BucketId, GroupKey, PartialResult, bucket_bytes};
 use super::memory::check_memory;
-use super::partial::PartialAggregate;
+use super::partial::{self, PartialAggregate};
 use super::window::{SlidingWindow, Window};
 use super::{Query, QueryText};
 
@@ -36,18 +38,36 @@ impl<'a> QueryResult<'a> {
     /// # Errors
     /// The result exceeds the bucket or memory limit.
     pub fn merge(&mut self, parts: PartialResult) -> Result<(), Refusal> {
+        if self.partials.buckets.is_empty() {
+            self.partials = parts;
+            return self.check_limits();
+        }
         for (id, more) in parts.buckets {
-            let parts = match self.partials.take(&id) {
-                Some(mut parts) => self.query.merge(&mut parts, &more).map(|()| parts)?,
-                None => more,
-            };
-            self.insert_bucket(id, parts)?;
+            let PartialResult { buckets, bytes } = &mut self.partials;
+            match buckets.entry(id) {
+                Entry::Vacant(entry) => {
+                    *bytes += bucket_bytes(entry.key(), &more);
+                    entry.insert(more);
+                }
+                Entry::Occupied(entry) => {
+                    let parts = entry.into_mut();
+                    let before = partial::total_bytes(parts);
+                    self.query.merge(parts, &more)?;
+                    *bytes = *bytes + partial::total_bytes(parts) - before;
+                }
+            }
+            self.check_limits()?;
         }
         Ok(())
     }
 
     fn insert_bucket(&mut self, id: BucketId, parts: Vec<PartialAggregate>) -> Result<(), Refusal> {
-        self.partials.put(id, parts);
+        self.partials.bytes += bucket_bytes(&id, &parts);
+        self.partials.buckets.insert(id, parts);
+        self.check_limits()
+    }
+
+    fn check_limits(&self) -> Result<(), Refusal> {
         if self.partials.buckets.len() > MAX_BUCKETS {
             let text = format!(
                 "the answer has more than {MAX_BUCKETS} buckets: choose longer ones, a shorter range or fewer groups"

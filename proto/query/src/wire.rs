@@ -235,7 +235,7 @@ impl Query {
         buckets: &[pb::Bucket],
         columns: &[Column],
     ) -> Result<PartialResult, Malformed> {
-        let mut decoded = PartialResult::default();
+        let mut decoded = Vec::with_capacity(buckets.len());
         for bucket in buckets {
             if (bucket.parts.len(), bucket.group.len())
                 != (self.aggregates.len(), self.group_by.len())
@@ -250,9 +250,9 @@ impl Query {
             let id = (GroupKey(group.collect::<Result<_, _>>()?), bucket.start);
             let parts = self.aggregates.iter().zip(&bucket.parts);
             let parts = parts.map(|(aggregate, part)| decode_partial(*aggregate, part, columns));
-            decoded.put(id, parts.collect::<Result<_, _>>()?);
+            decoded.push((id, parts.collect::<Result<_, _>>()?));
         }
-        Ok(decoded)
+        Ok(PartialResult::new(decoded.into_iter().collect()))
     }
 }
 
