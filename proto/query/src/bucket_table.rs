@@ -113,6 +113,16 @@ impl<'a> BucketTable<'a> {
         &mut self.partials[bucket * width..][..width]
     }
 
+    /// Adds each of `floats`, the bits of an `f64`, to its element of `buckets`. The aggregate must be a sum or a mean.
+    pub(crate) fn add_to_sums(&mut self, aggregate: usize, buckets: &[usize], floats: &[u64]) {
+        let (width, partials) = (self.query.aggregates.len(), &mut self.partials[..]);
+        for (bucket, bits) in buckets.iter().zip(floats) {
+            if let PartialAggregate::Sum(sum) = &mut partials[bucket * width + aggregate] {
+                sum.add_float(f64::from_bits(*bits));
+            }
+        }
+    }
+
     /// Counts the growth of the bucket that was updated last, before `next` is updated.
     #[inline(never)]
     fn account_for_growth(&mut self, next: usize) {
@@ -129,11 +139,10 @@ impl<'a> BucketTable<'a> {
 
     /// Sorts the buckets by group and time.
     pub(crate) fn into_result(self) -> PartialResult {
-        let (mut result, mut partials) = (PartialResult::default(), self.partials.into_iter());
-        for id in self.ids {
-            result.put(id, partials.by_ref().take(self.query.aggregates.len()).collect());
-        }
-        result
+        let (width, mut partials) = (self.query.aggregates.len(), self.partials.into_iter());
+        let buckets = self.ids.into_iter().map(|id| (id, partials.by_ref().take(width).collect()));
+        // Time buckets were created in descending order, from which `collect` builds the map in linear time.
+        PartialResult::new(buckets.collect())
     }
 }
 

@@ -7,9 +7,10 @@ use std::ops::Range;
 use stela_types::row::Field;
 use stela_types::schema::ColumnType;
 
-use super::Aggregator;
 use super::filter::Fields;
+use super::function::Accumulator;
 use super::partial::PartialAggregate;
+use super::{Aggregate, Aggregator};
 
 /// Marks a string whose bucket has not been looked up yet.
 const UNKNOWN_BUCKET: usize = usize::MAX;
@@ -24,15 +25,23 @@ pub struct BatchColumn {
     pub nulls: Vec<bool>,
     text: String,
     string_ends: Vec<usize>,
+    /// For each string, the start of a time bucket and the number of the string's bucket in it. Only a group-by column
+    /// has these.
+    string_buckets: Vec<(u64, usize)>,
 }
 
 impl BatchColumn {
-    /// Makes every row null, and keeps the allocations.
-    pub fn clear(&mut self) {
-        self.values.clear();
-        self.nulls.clear();
+    /// Removes the strings. No row may refer to them any more.
+    pub fn clear_strings(&mut self) {
         self.text.clear();
         self.string_ends.clear();
+        self.string_buckets.clear();
+    }
+
+    /// Returns the number of strings.
+    #[must_use]
+    pub fn string_count(&self) -> usize {
+        self.string_ends.len()
     }
 
     /// Stores a string that rows can refer to, and returns its number.
@@ -64,26 +73,26 @@ impl BatchColumn {
     }
 }
 
-/// Rows by column. A batch belongs to one aggregator until it is [reset](Self::reset).
+/// Rows by column. A batch must be used with only one aggregator, because it remembers the buckets of its strings.
 #[derive(Clone, Debug, Default)]
 pub struct ColumnBatch {
     /// The time of each row.
     pub times: Vec<u64>,
     /// One entry for each element of the query's [`column_mask`](super::Query::column_mask).
     pub columns: Vec<BatchColumn>,
-    /// For each string of the group-by column, the start of a time bucket and the number of the string's bucket in it.
-    string_buckets: Vec<(u64, usize)>,
     /// A buffer for the number of each row's bucket.
     row_buckets: Vec<usize>,
 }
 
 impl ColumnBatch {
-    /// Empties the batch, and gives it `columns` columns of nulls.
+    /// Removes the rows, and gives the batch `columns` columns of nulls. The strings stay, for the next rows.
     pub fn reset(&mut self, columns: usize) {
         self.times.clear();
-        self.string_buckets.clear();
         self.columns.resize_with(columns, BatchColumn::default);
-        self.columns.iter_mut().for_each(BatchColumn::clear);
+        for column in &mut self.columns {
+            column.values.clear();
+            column.nulls.clear();
+        }
     }
 }
 
@@ -130,9 +139,9 @@ impl Aggregator<'_> {
         }
     }
 
-    /// Groups by one string column. Each string's bucket is looked up only once per batch and time bucket.
+    /// Groups by one string column. Each string's bucket is looked up only once per time bucket.
     fn add_by_string(&mut self, batch: &mut ColumnBatch, group: usize, mut rows: Range<usize>) {
-        let mut known = std::mem::take(&mut batch.string_buckets);
+        let mut known = std::mem::take(&mut batch.columns[group].string_buckets);
         let mut row_buckets = std::mem::take(&mut batch.row_buckets);
         known.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
         let strings = &batch.columns[group].values;
@@ -147,7 +156,7 @@ impl Aggregator<'_> {
                 }
                 known.1
             };
-            if strings[inside.clone()].iter().all(|string| *string == strings[inside.start]) {
+            if is_uniform(&strings[inside.clone()]) {
                 let bucket = bucket_of(self, inside.start);
                 self.add_to_bucket(batch, bucket, inside);
                 continue;
@@ -156,7 +165,7 @@ impl Aggregator<'_> {
             row_buckets.extend(inside.clone().map(|row| bucket_of(self, row)));
             self.add_to_buckets(batch, &row_buckets, inside);
         }
-        (batch.string_buckets, batch.row_buckets) = (known, row_buckets);
+        (batch.columns[group].string_buckets, batch.row_buckets) = (known, row_buckets);
     }
 
     #[inline(never)]
@@ -173,18 +182,13 @@ impl Aggregator<'_> {
             let floats = column
                 .filter(|(_, kind)| matches!(kind, ColumnType::Float | ColumnType::Double))
                 .and_then(|(column, _)| column.without_nulls(&rows));
-            for (at, (bucket, row)) in buckets.iter().zip(rows.clone()).enumerate() {
-                match (&mut self.buckets.partials(*bucket)[number], floats, column) {
-                    (PartialAggregate::Sum(sum), Some(floats), _) => {
-                        sum.add_floats([f64::from_bits(floats[at])]);
-                    }
-                    (part, _, Some((column, kind))) => {
-                        part.add(batch.times[row], column.field(row, kind), kind);
-                    }
-                    (part, _, None) => {
-                        part.add(batch.times[row], Field::Bool(true), ColumnType::Bool)
-                    }
-                }
+            if let (true, Some(floats)) = (is_sum(aggregate), floats) {
+                self.buckets.add_to_sums(number, buckets, floats);
+                continue;
+            }
+            for (bucket, row) in buckets.iter().zip(rows.clone()) {
+                let (field, kind) = field_of(column, row);
+                self.buckets.partials(*bucket)[number].add(batch.times[row], field, kind);
             }
         }
     }
@@ -206,14 +210,30 @@ impl Aggregator<'_> {
                 ) => sum.add_floats(values.iter().map(|bits| f64::from_bits(*bits))),
                 (part, _) => {
                     for row in rows.clone() {
-                        let (field, kind) = column
-                            .map_or((Field::Bool(true), ColumnType::Bool), |(column, kind)| {
-                                (column.field(row, kind), kind)
-                            });
+                        let (field, kind) = field_of(column, row);
                         part.add(batch.times[row], field, kind);
                     }
                 }
             }
         }
     }
+}
+
+/// Returns the input of an aggregate for a row. An aggregate without a column counts every row.
+#[inline]
+fn field_of(column: Option<(&BatchColumn, ColumnType)>, row: usize) -> (Field<'_>, ColumnType) {
+    column.map_or((Field::Bool(true), ColumnType::Bool), |(column, kind)| {
+        (column.field(row, kind), kind)
+    })
+}
+
+fn is_sum(aggregate: &Aggregate) -> bool {
+    matches!(aggregate.function.definition().accumulator, Accumulator::Sum | Accumulator::Mean)
+}
+
+/// Returns whether all values are equal. Comparing the slice with itself, shifted by one, is a fast `memcmp`.
+#[inline]
+#[must_use]
+pub fn is_uniform(values: &[u64]) -> bool {
+    values.split_first().is_none_or(|(_, later)| *later == values[..later.len()])
 }

@@ -36,7 +36,7 @@ use stela_types::code::{Code, Refusal};
 pub use aggregator::{Aggregator, PartialResult};
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
-pub use columns::{BatchColumn, ColumnBatch};
+pub use columns::{BatchColumn, ColumnBatch, is_uniform};
 pub use condition::{ColumnPredicate, Comparison, Condition};
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};

@@ -50,15 +50,19 @@ impl Sum {
         self.float = sum;
     }
 
+    /// Adds and counts a floating-point number.
+    #[inline]
+    pub(crate) fn add_float(&mut self, number: f64) {
+        self.add(number);
+        self.count += 1;
+    }
+
     /// Adds and counts floating-point numbers.
     #[inline]
     pub(crate) fn add_floats(&mut self, numbers: impl IntoIterator<Item = f64>) {
         // A local copy can stay in registers.
         let mut sum = *self;
-        for number in numbers {
-            sum.add(number);
-            sum.count += 1;
-        }
+        numbers.into_iter().for_each(|number| sum.add_float(number));
         (self.count, self.float, self.compensation) = (sum.count, sum.float, sum.compensation);
     }
 
@@ -145,10 +149,7 @@ impl PartialAggregate {
                 sum.count += 1;
                 sum.integer += i128::from(number);
             }
-            (Self::Sum(sum), Field::Real(number)) => {
-                sum.count += 1;
-                sum.add(number);
-            }
+            (Self::Sum(sum), Field::Real(number)) => sum.add_float(number),
             (Self::Distinct(distinct), field) => distinct.add(field),
             (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
             (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),

@@ -99,6 +99,13 @@ impl<'a> DecodedColumn<'a> {
         &self.values
     }
 
+    /// Returns whether the strings are in the run's dictionary, so that a code means the same in each such block.
+    #[inline]
+    #[must_use]
+    pub fn uses_dictionary(&self) -> bool {
+        self.encoding == DICTIONARY
+    }
+
     /// Returns whether any row is null.
     #[inline]
     #[must_use]

@@ -3,17 +3,14 @@
 use std::ops::Range;
 
 use stela_query::{Aggregator, BatchColumn, ColumnBatch, Query};
-use stela_runs::{DecodedColumn, DiskAccess, RunError, RunReader};
+use stela_runs::{DecodedColumn, DiskAccess};
 use stela_types::schema::{Column, ColumnType};
 
 use super::Added;
+use super::strings::StringCodes;
 use crate::snapshot::Layer;
 use crate::store::error::ReadError;
 use crate::store::key_rows::KeyRows;
-
-/// The size of the cache that maps a block's string codes to the strings of a batch. A collision only stores a string
-/// twice.
-const STRING_CACHE_SLOTS: usize = 512;
 
 /// The block of a run that was decoded last.
 #[derive(Default)]
@@ -22,6 +19,8 @@ struct DecodedBlock {
     /// Whether `batch` has the columns. Otherwise it has only the times, and the rows must be decoded as a whole.
     has_columns: bool,
     batch: ColumnBatch,
+    /// One entry for each column of `batch`.
+    codes: Vec<StringCodes>,
 }
 
 /// Reads the runs of an index for one page of a query.
@@ -82,6 +81,7 @@ impl<'a> RunFeed<'a> {
         let (to, mask, types) =
             (&mut blocks[run], query.column_mask(), layers[run].run().column_types());
         to.batch.reset(mask.len());
+        to.codes.resize_with(mask.len(), StringCodes::default);
         runs.read_run(run, |reader| {
             let block = reader.block_of(row)?;
             to.batch.times.extend_from_slice(block.times());
@@ -93,7 +93,12 @@ impl<'a> RunFeed<'a> {
                 to.has_columns &= types.get(at).is_none_or(|stored| *stored == kind);
                 if to.has_columns {
                     reader.read_column(row, at, decoded)?;
-                    to.has_columns = convert(reader, decoded, kind, column)?;
+                    copy_nulls(decoded, column);
+                    if kind == ColumnType::Varchar {
+                        to.has_columns = to.codes[at].translate(reader, decoded, column)?;
+                    } else {
+                        copy_numbers(decoded, kind, column);
+                    }
                 }
             }
             Ok(())
@@ -101,33 +106,15 @@ impl<'a> RunFeed<'a> {
     }
 }
 
-/// Converts a column of a block for the aggregator. Returns `false` if a string is not valid UTF-8.
-fn convert<'a>(
-    reader: &RunReader<'a>,
-    from: &DecodedColumn<'a>,
-    kind: ColumnType,
-    to: &mut BatchColumn,
-) -> Result<bool, RunError> {
-    to.values.extend_from_slice(from.values());
+fn copy_nulls(from: &DecodedColumn<'_>, to: &mut BatchColumn) {
     if from.has_nulls() {
         to.nulls.extend((0..from.values().len()).map(|row| from.is_null(row)));
     }
+}
+
+fn copy_numbers(from: &DecodedColumn<'_>, kind: ColumnType, to: &mut BatchColumn) {
+    to.values.extend_from_slice(from.values());
     if kind == ColumnType::Float {
         to.values.iter_mut().for_each(|v| *v = f64::from(f32::from_bits(*v as u32)).to_bits());
     }
-    if kind != ColumnType::Varchar {
-        return Ok(true);
-    }
-    let mut known = [(u32::MAX, 0u32); STRING_CACHE_SLOTS];
-    for (row, &code) in from.values().iter().enumerate().filter(|(row, _)| !from.is_null(*row)) {
-        let slot = &mut known[code as usize % STRING_CACHE_SLOTS];
-        if slot.0 == u32::MAX || u64::from(slot.0) != code {
-            let Ok(string) = std::str::from_utf8(reader.string(from, code)?) else {
-                return Ok(false);
-            };
-            *slot = (code as u32, to.add_string(string) as u32);
-        }
-        to.values[row] = slot.1.into();
-    }
-    Ok(true)
 }

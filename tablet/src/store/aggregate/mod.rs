@@ -6,6 +6,7 @@
 
 mod columns;
 mod page;
+mod strings;
 
 use std::sync::Arc;
 
