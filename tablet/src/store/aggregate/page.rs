@@ -55,6 +55,13 @@ pub(super) struct LocatedPage {
 }
 
 impl LocatedPage {
+    /// Records that the next rows are those of `key`, from `position` on.
+    #[inline]
+    fn begin_key(&mut self, key: &[u8], position: usize) {
+        self.key_bytes.extend_from_slice(key);
+        self.keys.push(PageKey { end: self.key_bytes.len(), first_row: self.rows, position });
+    }
+
     #[inline]
     fn push(&mut self, span: Span<'_>) {
         self.rows += span.rows();
@@ -94,13 +101,28 @@ impl QueryView {
             QueryKeys::All(window) => window,
         };
         let mut walk = window.walk(&self.index.runs)?;
+        let takes_whole_keys = (self.start, self.end) == (0, None)
+            && self.unchecked_unit.is_none()
+            && !self.index.has_ttl();
         for visited in 0.. {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             let is_full = visited == MAX_KEYS_PER_PAGE || page.capacity(self.max_rows).is_none();
             if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
                 page.next = Some(Cursor::first(key));
-            } else if reached.is_some() {
-                self.locate_key(walk.rows(), &mut page)?;
+            } else if let Some((_, key)) = reached {
+                // Only the first key can be one that an earlier page has begun.
+                let whole = walk.rows().as_single_span().filter(|span| {
+                    let fits = |limit: SpanLimit| span.rows() <= limit.run;
+                    takes_whole_keys
+                        && visited > 0
+                        && page.capacity(self.max_rows).is_some_and(fits)
+                });
+                if let Some(span) = whole {
+                    page.begin_key(key, 0);
+                    page.push(span);
+                } else {
+                    self.locate_key(walk.rows(), &mut page)?;
+                }
             }
             if reached.is_none() || page.next.is_some() {
                 break;
@@ -134,8 +156,7 @@ impl QueryView {
         if position >= to {
             return Ok(());
         }
-        page.key_bytes.extend_from_slice(rows.key());
-        page.keys.push(PageKey { end: page.key_bytes.len(), first_row: page.rows, position });
+        page.begin_key(rows.key(), position);
         rows.seek_position(position)?;
         while position < to
             && let Some(SpanLimit { memtable, run }) = page.capacity(self.max_rows)

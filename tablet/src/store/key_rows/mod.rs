@@ -244,6 +244,19 @@ impl<'a> KeyRows<'a> {
         Ok(found > count)
     }
 
+    /// Returns all rows of the key, if they are known to be consecutive live rows of a single run.
+    #[inline]
+    #[must_use]
+    pub fn as_single_span(&self) -> Option<Span<'a>> {
+        let mut holders =
+            self.runs.iter().enumerate().filter(|(_, run)| run.presence != Presence::Absent);
+        let (number, run) = holders.next().filter(|_| self.memtable.is_none())?;
+        let rows = run.present()?.rows.clone();
+        let is_single =
+            holders.next().is_none() && run.layer.dead.first_dead(rows.clone()) == rows.end;
+        is_single.then_some(Span::Run(number, rows))
+    }
+
     /// Calls `read` with the reader of a run.
     #[inline]
     pub fn read_run<R>(
