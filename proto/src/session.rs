@@ -95,10 +95,7 @@ frame! {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct EncodedRows(Vec<u8>);
 
-/// The field numbers of `ScanReply`, `ScanRow` and `Answer` that this module encodes by hand.
-const ROWS: u32 = 2;
-const ROW_TS: u32 = 1;
-const ROW_VALUE: u32 = 2;
+/// The field numbers of `Answer` that this module encodes by hand.
 const ANSWER_ID: u32 = 1;
 const ANSWER_PUT: u32 = 2;
 const ANSWER_SCAN: u32 = 4;
@@ -110,22 +107,19 @@ impl EncodedRows {
     }
 
     /// Adds a row.
+    #[inline]
     pub fn push(&mut self, ts: u64, value: &[u8]) {
-        let mut fields = SmallBuffer::default();
+        let (to, len) = (&mut self.0, value.len() as u64);
+        let ts_field = if ts == 0 { 0 } else { 1 + encoded_len_varint(ts) };
+        let value_field = if len == 0 { 0 } else { 1 + encoded_len_varint(len) + value.len() };
+        put_field(to, BYTES_2, (ts_field + value_field) as u64);
         if ts != 0 {
-            fields.key(ROW_TS, WireType::Varint);
-            fields.varint(ts);
+            put_field(to, VARINT_1, ts);
         }
-        if !value.is_empty() {
-            fields.key(ROW_VALUE, WireType::LengthDelimited);
-            fields.varint(value.len() as u64);
+        if len != 0 {
+            put_field(to, BYTES_2, len);
+            to.extend_from_slice(value);
         }
-        let mut row = SmallBuffer::default();
-        row.key(ROWS, WireType::LengthDelimited);
-        row.varint((fields.bytes().len() + value.len()) as u64);
-        self.0.extend_from_slice(row.bytes());
-        self.0.extend_from_slice(fields.bytes());
-        self.0.extend_from_slice(value);
     }
 
     /// Returns the encoded size in bytes.
@@ -142,37 +136,27 @@ impl EncodedRows {
     }
 }
 
-/// A stack buffer for up to two field keys and two varints. On this hot path it takes a third of the time of a `Vec`.
-#[derive(Default)]
-struct SmallBuffer {
-    encoded: [u8; 22],
-    len: usize,
-}
+/// The highest bit of each byte of a word, which marks every byte of a varint but the last.
+const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
 
-impl SmallBuffer {
-    /// Appends the key of a field whose tag is below 16.
-    #[allow(clippy::cast_possible_truncation)]
-    fn key(&mut self, tag: u32, wire_type: WireType) {
-        self.push((tag << 3) as u8 | wire_type as u8);
+/// Appends an encoded field key and a varint. A timestamp is written as one word, instead of byte by byte.
+#[inline(always)]
+#[allow(clippy::cast_possible_truncation)]
+fn put_field(to: &mut Vec<u8>, key: u8, number: u64) {
+    if number < 0x80 {
+        return to.extend_from_slice(&[key, number as u8]);
     }
-
-    #[allow(clippy::cast_possible_truncation)]
-    fn varint(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.push(number as u8 | 0x80);
-            number >>= 7;
-        }
-        self.push(number as u8);
+    to.push(key);
+    let (start, len) = (to.len(), encoded_len_varint(number));
+    if len > 8 {
+        return encode_varint(number, to);
     }
-
-    fn push(&mut self, byte: u8) {
-        self.encoded[self.len] = byte;
-        self.len += 1;
-    }
-
-    fn bytes(&self) -> &[u8] {
-        &self.encoded[..self.len]
-    }
+    // Spread the number into halves of 28 bits, quarters of 14 bits, and bytes of 7 bits.
+    let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
+    let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
+    let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
+    to.extend_from_slice(&(word | CONTINUATION_BITS >> (8 * (9 - len))).to_le_bytes());
+    to.truncate(start + len);
 }
 
 impl SessionAnswer {
@@ -262,14 +246,23 @@ const BYTES_4: u8 = 4 << 3 | 2;
 /// The maximum number of rows to preallocate.
 const MAX_PREALLOCATED_ROWS: usize = 16_384;
 
+/// Consumes a varint. One of up to 8 bytes is read as one word, which reverses [`put_field`].
+#[inline(always)]
 fn varint(rest: &mut &[u8]) -> Option<u64> {
-    match rest.split_first() {
-        Some((byte, after)) if *byte < 0x80 => {
-            *rest = after;
-            Some((*byte).into())
-        }
-        _ => decode_varint(rest).ok(),
+    if let Some((byte @ ..0x80, after)) = rest.split_first() {
+        *rest = after;
+        return Some((*byte).into());
     }
+    let word = rest.first_chunk().map_or(u64::MAX, |word| u64::from_le_bytes(*word));
+    let len = (!word & CONTINUATION_BITS).trailing_zeros() as usize / 8 + 1;
+    if len > 8 {
+        return decode_varint(rest).ok();
+    }
+    *rest = &rest[len..];
+    let word = word & u64::MAX >> (8 * (8 - len));
+    let word = word & 0x007f_007f_007f_007f | word >> 1 & 0x3f80_3f80_3f80_3f80;
+    let word = word & 0x0000_3fff_0000_3fff | word >> 2 & 0x0fff_c000_0fff_c000;
+    Some(word & 0x0fff_ffff | word >> 4 & 0x00ff_ffff_f000_0000)
 }
 
 /// Consumes a length-delimited field and returns its contents.
@@ -323,6 +316,23 @@ mod tests {
         let bytes = sent.encode_to_vec();
         assert_eq!(bytes.len(), sent.encoded_len());
         assert_eq!(SessionAnswer::decode(&bytes[..]).unwrap().answers, expected);
+    }
+
+    #[test]
+    fn varints_of_every_length_match_prost() {
+        for bits in 0..64 {
+            for number in [(1 << bits) - 1, 1 << bits, 0xd6e8_feb8_6659_fd93 >> bits] {
+                let (mut written, mut expected) = (Vec::new(), vec![VARINT_1]);
+                put_field(&mut written, VARINT_1, number);
+                encode_varint(number, &mut expected);
+                assert_eq!(written, expected, "{number}");
+                for following in [&[][..], &[0; 8], &[0xff; 8]] {
+                    let bytes = [&written[1..], following].concat();
+                    let mut rest = &bytes[..];
+                    assert_eq!((varint(&mut rest), rest), (Some(number), following));
+                }
+            }
+        }
     }
 
     /// For any input, the fast path agrees with prost.
