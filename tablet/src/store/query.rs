@@ -15,6 +15,8 @@ use super::{ROW_OVERHEAD_BYTES, Store};
 const MAX_ROWS_PER_SCAN: usize = 16_384;
 /// The capacity for which a scan allocates before it knows how many rows exist.
 const INITIAL_SCAN_ROWS: usize = 1024;
+/// The number of rows by which prefetching runs ahead of reading.
+const PREFETCHED_ROWS: usize = 12;
 
 /// The comparison between a row's timestamp and the requested one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -164,6 +166,11 @@ impl FoundRows {
                 let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
                 return Ok(ScanRemainder { finished: false, left });
             }
+            if let Some(upcoming) = self.points.get(at + PREFETCHED_ROWS)
+                && !is_in_run(upcoming.position)
+            {
+                values.values.prefetch_head(upcoming.position);
+            }
             bytes += ROW_OVERHEAD_BYTES
                 + values.with_value(&self.points[at..], |value| {
                     wanted = row(point.ts, value);
@@ -174,20 +181,18 @@ impl FoundRows {
         Ok(self.rest)
     }
 
-    /// Prefetches the values into the CPU cache, and returns their approximate size. They are scattered across the
-    /// files, so requesting them together avoids a serial cache miss for each one.
+    /// Prefetches the first values into the CPU cache, and estimates the size of all values. Values in the log
+    /// are scattered, so each is requested while earlier ones are still being verified and copied.
     #[must_use]
     pub fn prefetch(&self) -> usize {
-        let mut values = self.files.values.reader();
-        let in_memtable = || self.points.iter().filter(|point| !is_in_run(point.position));
-        in_memtable().for_each(|point| values.prefetch_head(point.position));
-        let mut bytes: usize =
-            in_memtable().map(|point| values.prefetch_rest(point.position)).sum();
-        if let Some(run) = self.files.runs.layers().first().map(|layer| layer.run()) {
-            let average = (run.row_bytes() / run.rows().max(1)) as usize;
-            bytes += average * (self.points.len() - in_memtable().count());
-        }
-        bytes.min(self.bytes)
+        let values = self.files.values.reader();
+        let first = &self.points[..self.points.len().min(PREFETCHED_ROWS)];
+        let in_memtable = || first.iter().map(|p| p.position).filter(|at| !is_in_run(*at));
+        in_memtable().for_each(|position| values.prefetch_head(position));
+        let run = self.files.runs.layers().first().map(|layer| layer.run());
+        let of_run = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
+        let of_newest = in_memtable().next().and_then(|at| self.files.values.value_len(at));
+        of_run.or(of_newest).unwrap_or(0).saturating_mul(self.points.len()).min(self.bytes)
     }
 
     /// Returns whether the rows are in ascending order.

@@ -34,7 +34,7 @@ pub struct CorruptValue {
 
 /// The maximum size of a value's header, which consists of its length and checksum.
 const MAX_HEADER_BYTES: usize = 8;
-/// The number of bytes that are prefetched before the length of a value is known.
+/// The number of bytes that are prefetched per value of a scan.
 const PREFETCH_BYTES: usize = 128;
 /// The number of bytes that are prefetched per value when rows are read in batches.
 const BATCH_PREFETCH_BYTES: usize = 64;
@@ -267,38 +267,19 @@ impl<'a> ValueReader<'a> {
         self.values.bytes_from(position)
     }
 
-    /// Prefetches one cache line at `place`, without changing the cached file.
+    /// Prefetches `BYTES` bytes at `position`, without changing the cached file.
     #[inline(always)]
-    fn prefetch_start(&self, position: u64) {
+    fn prefetch<const BYTES: usize>(&self, position: u64) {
         let bytes = self.last.bytes_from(position).or_else(|| self.values.bytes_from(position));
-        if let Some(first) = bytes.and_then(<[u8]>::first_chunk::<BATCH_PREFETCH_BYTES>) {
+        if let Some(first) = bytes.and_then(<[u8]>::first_chunk::<BYTES>) {
             prefetch(first);
         }
     }
 
-    /// Prefetches the first bytes at `place`.
+    /// Prefetches the start of the value at `position`. The CPU itself prefetches the rest of a long value.
     #[inline(always)]
-    pub fn prefetch_head(&mut self, position: u64) {
-        if let Some(first) =
-            self.bytes_from(position).and_then(<[u8]>::first_chunk::<PREFETCH_BYTES>)
-        {
-            prefetch(first);
-        }
-    }
-
-    /// Prefetches the part of a value that [`prefetch_head`](Self::prefetch_head) did not cover. For a long value it stops early,
-    /// because the CPU detects the sequential access and continues automatically. Returns the unverified length of the
-    /// value, or 0 if it cannot be read.
-    #[inline]
-    pub fn prefetch_rest(&mut self, position: u64) -> usize {
-        let Some(bytes) = self.bytes_from(position) else { return 0 };
-        let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
-        prefetch(
-            bytes
-                .get(PREFETCH_BYTES..(MAX_HEADER_BYTES + len).min(PREFETCH_BYTES * 4))
-                .unwrap_or_default(),
-        );
-        len
+    pub fn prefetch_head(&self, position: u64) {
+        self.prefetch::<PREFETCH_BYTES>(position);
     }
 
     /// Passes the value at `place` to the callback.
@@ -334,7 +315,7 @@ impl<'a> ValueReader<'a> {
         self.read_ahead(points.first().map_or(0, |first| first.position));
         while count < MAX_BATCH_ROWS.min(max_rows).min(points.len()) && bytes < MAX_BATCH_BYTES {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
-                reader.prefetch_start(upcoming.position);
+                reader.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
             }
             let RowPointer { ts, position } = points[count];
             let value = verified_value(reader.bytes_from(position), position)?;
