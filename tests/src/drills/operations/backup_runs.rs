@@ -29,9 +29,10 @@ const RESTORED_TABLE: &str = "restored";
 const FILLER_TABLE: &str = "filler";
 const ROW_BYTES: usize = 10_000;
 const ROWS_PER_REQUEST: usize = 50;
-/// The rows of the first run, which is too large for a flush to merge it into the second.
-const FIRST_ROWS: Range<u64> = 0..150;
-const SECOND_ROWS: Range<u64> = 150..190;
+/// The rows of two runs that stay separate. The first is too large for a flush to merge it, and the second adds too
+/// little to it for the merge of an idle index.
+const FIRST_ROWS: Range<u64> = 0..400;
+const SECOND_ROWS: Range<u64> = 400..440;
 const FILLER_ROWS: Range<u64> = 0..400;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
