@@ -7,11 +7,11 @@ use stela_client::{Client, Code, TableHandle, WriteError};
 use stela_proto::tablet as pb;
 use stela_types::wire;
 
-use super::{BULK_TABLE, PUT_PAUSE, SMALL_TABLE};
+use super::{BULK_TABLE, PUT_PAUSE, REPLICATION_TIMEOUT, SMALL_TABLE};
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan, verdict};
-use crate::workload::create_table;
+use crate::workload::{await_fully_replicated, create_table};
 
 const MEMORY_LIMIT_MB: u64 = 16;
 const KEYS_PER_REQUEST: u64 = 500;
@@ -34,6 +34,7 @@ async fn run_scenario(cluster: &Cluster) -> Result<Vec<Promise>> {
     let client = cluster.client().await?;
     let small = create_table(&client, SMALL_TABLE, 1, 1).await?;
     let large = create_table(&client, BULK_TABLE, 1, 1).await?;
+    await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     // Flushes would keep the table below the limit.
     let replica = pb::ReplicaRequest { tid: large.tid(), pid: 0 };
     let mut tablet = cluster.tablet_at(cluster.servers_with_role(Role::Tablet)[0], 0)?;
