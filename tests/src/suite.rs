@@ -33,15 +33,13 @@ pub struct Args {
 fn short_form(drill: Drill) -> Option<&'static str> {
     use Drill::*;
     Some(match drill {
-        // This drill misses its latency limit on two cores (docs/internals/testing.md).
-        Stall => return None,
         SlowCopy => "--copied-mb 150",
         // This drill runs for ten minutes and occupies every core.
         BusyMachine => return None,
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
         Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",
-        SlowLink | Unread | BackupRuns => "",
+        SlowLink | Unread | BackupRuns | Stall => "",
         KillDuringOperations => "--rounds 9",
         KillLeader | KillNameserver | KillBothLeaders | DiskFaults | ToggleFailover => "--rounds 3",
         PowerLoss | KillAll | DiskLoss | OldImage | KillDuringSnapshots => "--rounds 2",
