@@ -13,7 +13,8 @@
 //!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must find the same rows on every replica
 //!   and on every replay. An added index is empty until it is backfilled.
 //! * Entries that refer to a new index may arrive before its definition. The replica applies neither these nor any
-//!   later entries until it has the definition ([`Applied::NotYet`]), because skipped rows would be lost permanently.
+//!   later entries until it has the definition ([`NotYet`](stela_shard::replica::Applied::NotYet)), because skipped
+//!   rows would be lost permanently.
 //! * A deletion removes the rows that its keys match at its point in the log.
 //! * No result depends on whether a row is in the memtable or in a run, so each replica flushes and merges on its own.
 //!
