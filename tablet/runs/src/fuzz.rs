@@ -64,6 +64,8 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
         let found = reader.find(entry.hash, entry.key)?;
         assert!(accepts_any_checksum() || found.as_ref() == Some(&entry), "a key is not found");
         reader.first_row_up_to(&entry, entry.newest / 2)?;
+        reader.key_of(entry.rows.end - 1)?;
+        reader.skip_keys(&entry, u64::MAX, entry.rows.end.saturating_add(1000))?;
         let mut start = entry.rows.start;
         while start < entry.rows.end {
             if reader.block_of(start)?.has_columns() {

@@ -32,6 +32,15 @@ pub struct KeyEntry<'a> {
     index: usize,
 }
 
+impl KeyEntry<'_> {
+    /// Returns whether the key is the first one in its block.
+    #[inline]
+    #[must_use]
+    pub fn starts_block(&self) -> bool {
+        self.index == 0
+    }
+}
+
 /// A cursor over a run, which keeps the block that it read last.
 ///
 /// Every method fails with a [`RunError`] if the data that it needs is corrupt, or is not in memory and the reader must
@@ -107,6 +116,14 @@ impl<'a> RunReader<'a> {
         Ok(entry)
     }
 
+    /// Returns the key that has a row.
+    pub fn key_of(&mut self, row: u64) -> Result<KeyEntry<'a>, RunError> {
+        let block = self.block_of(row)?;
+        let key = block.key_of_row((row - block.first_row) as usize);
+        let entry = self.seek(key_hash(key), key)?;
+        entry.filter(|entry| entry.rows.contains(&row)).ok_or_else(|| self.block.corrupt())
+    }
+
     /// Returns the key that follows `entry`.
     pub fn next_key(&mut self, entry: &KeyEntry<'a>) -> Result<Option<KeyEntry<'a>>, RunError> {
         let Range { start: first, end: after } = entry.blocks;
@@ -119,6 +136,32 @@ impl<'a> RunReader<'a> {
         };
         let ascends = (next.hash, next.key) > (entry.hash, entry.key);
         if ascends && next.rows.start == entry.rows.end {
+            Ok(Some(next))
+        } else {
+            Err(self.block.corrupt())
+        }
+    }
+
+    /// Skips the keys after `entry` by their fences, without reading their blocks. Returns the last key that starts a
+    /// block, has a hash below `hash_limit` and starts at or before `row_limit`, or `None` if there is no such key.
+    pub fn skip_keys(
+        &mut self,
+        entry: &KeyEntry<'a>,
+        hash_limit: u64,
+        row_limit: u64,
+    ) -> Result<Option<KeyEntry<'a>>, RunError> {
+        let first = entry.blocks.end;
+        let is_within = |fence: &Fence| fence.hash < hash_limit && fence.key_row <= row_limit;
+        // In overlapping runs, the next block is usually beyond the limit, which makes the search unnecessary.
+        if first >= self.footer.blocks || !is_within(&self.fence(first)?) {
+            return Ok(None);
+        }
+        let end = self.partition_point(first + 1..self.footer.blocks, is_within)?;
+        let key_row = self.fence(end - 1)?.key_row;
+        let number = self.partition_point(first..end - 1, |fence| fence.row < key_row)?;
+        let next = self.entry(number, 0)?;
+        let ascends = (next.hash, next.key) > (entry.hash, entry.key);
+        if ascends && (entry.rows.end..=row_limit).contains(&next.rows.start) {
             Ok(Some(next))
         } else {
             Err(self.block.corrupt())

@@ -96,11 +96,31 @@ fn check_searches(run: &Run, rows: &[Row]) {
             let newer = of_key.partition_point(|row| row.1 > time) as u64;
             assert_eq!(reader.first_row_up_to(&entry, time), Ok(first + newer), "time {time}");
         }
+        assert_eq!(reader.key_of(entry.rows.end - 1).as_ref(), Ok(&entry));
         let absent = [&key[..], b"?"].concat();
         assert_eq!(reader.find(key_hash(&absent), &absent), Ok(None));
         let successor = reader.seek(entry.hash, &absent).unwrap();
         assert_eq!(successor, reader.next_key(&entry).unwrap());
         first = entry.rows.end;
+    }
+}
+
+fn check_skips(run: &Run, seed: u64) {
+    let (mut reader, mut random) = (run.reader(DiskAccess::Wait), StdRng::seed_from_u64(seed));
+    let first = reader.seek(0, &[]).unwrap();
+    let entries: Vec<_> =
+        std::iter::successors(first, |entry| reader.next_key(entry).unwrap()).collect();
+    for (number, entry) in entries.iter().enumerate().step_by(7) {
+        let bound = &entries[random.random_range(number..entries.len())];
+        let slack = random.random_range(0..2);
+        for (hash_limit, row_limit) in
+            [(bound.hash + slack, u64::MAX), (u64::MAX, bound.rows.start.saturating_sub(slack))]
+        {
+            let expected = entries[number + 1..].iter().rfind(|next| {
+                next.starts_block() && next.hash < hash_limit && next.rows.start <= row_limit
+            });
+            assert_eq!(reader.skip_keys(entry, hash_limit, row_limit).unwrap().as_ref(), expected);
+        }
     }
 }
 
@@ -114,6 +134,7 @@ proptest! {
         prop_assert_eq!(run.rows(), rows.len() as u64);
         prop_assert_eq!(run.keys(), rows.chunk_by(|a, b| a.0 == b.0).count() as u64);
         check_searches(&run, &rows);
+        check_skips(&run, seed);
     }
 
     #[test]

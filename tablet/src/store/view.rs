@@ -115,6 +115,11 @@ impl MemtableWindow {
         end.filter(|end| reached.is_none_or(|reached| reached >= *end))
     }
 
+    /// Returns a hash below which all keys are in this window or an earlier one.
+    pub(super) fn hash_limit(&self) -> u64 {
+        self.end.as_ref().map_or(u64::MAX, |(hash, _)| *hash)
+    }
+
     /// Returns the copied rows of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&List> {
         self.keys.iter().find(|(other, _)| other.as_slice() == key).map(|(_, list)| list)

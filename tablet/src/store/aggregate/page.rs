@@ -33,13 +33,12 @@ impl Stretch {
     }
 }
 
-/// A key that has rows in a page.
-struct PageKey {
-    /// The end of the key in [`LocatedPage::key_bytes`].
-    end: usize,
-    /// The number of the page's rows before the key's first one, and the position of that row in the key.
-    first_row: usize,
-    position: usize,
+/// The owner of some consecutive rows of a page.
+enum Owner {
+    /// One key, as a range of [`LocatedPage::key_bytes`], and the position of the first row in the key.
+    Key(Range<usize>, usize),
+    /// Keys that were not visited, as the number of the run that has all their rows, and the first of these rows.
+    SkippedKeys(usize, u64),
 }
 
 /// The rows of a page, whose values have not been read.
@@ -50,7 +49,8 @@ pub(super) struct LocatedPage {
     pub(super) points: Vec<RowPointer>,
     pub(super) rows: usize,
     pub(super) next: Option<Cursor>,
-    keys: Vec<PageKey>,
+    /// Each owner, with the number of the page's rows before its first one.
+    owners: Vec<(usize, Owner)>,
     key_bytes: Vec<u8>,
 }
 
@@ -58,8 +58,17 @@ impl LocatedPage {
     /// Records that the next rows are those of `key`, from `position` on.
     #[inline]
     fn begin_key(&mut self, key: &[u8], position: usize) {
+        let start = self.key_bytes.len();
         self.key_bytes.extend_from_slice(key);
-        self.keys.push(PageKey { end: self.key_bytes.len(), first_row: self.rows, position });
+        self.owners.push((self.rows, Owner::Key(start..self.key_bytes.len(), position)));
+    }
+
+    /// Adds all rows of keys that were not visited.
+    fn push_skipped_keys(&mut self, run: usize, rows: Range<u64>) {
+        if !rows.is_empty() {
+            self.owners.push((self.rows, Owner::SkippedKeys(run, rows.start)));
+            self.push(Span::Run(run, rows));
+        }
     }
 
     #[inline]
@@ -117,9 +126,12 @@ impl QueryView {
                         && visited > 0
                         && page.capacity(self.max_rows).is_some_and(fits)
                 });
-                if let Some(span) = whole {
+                if let Some(Span::Run(run, rows)) = whole {
                     page.begin_key(key, 0);
-                    page.push(span);
+                    page.push(Span::Run(run, rows));
+                    let max_rows = page.capacity(self.max_rows).map_or(0, |limit| limit.run);
+                    let skipped = walk.skip_keys_of(run, window.hash_limit(), max_rows)?;
+                    page.push_skipped_keys(run, skipped);
                 } else {
                     self.locate_key(walk.rows(), &mut page)?;
                 }
@@ -180,13 +192,19 @@ impl QueryView {
         page: &LocatedPage,
         added: usize,
     ) -> Result<Option<Cursor>, ReadError> {
-        let number = page.keys.partition_point(|key| key.first_row <= added) - 1;
-        let start = number.checked_sub(1).map_or(0, |before| page.keys[before].end);
-        let PageKey { end, first_row, position } = page.keys[number];
-        Cursor::for_row(
-            &mut self.rows_of(&page.key_bytes[start..end]),
-            position + added - first_row,
-        )
+        let number = page.owners.partition_point(|(first_row, _)| *first_row <= added) - 1;
+        let (first_row, owner) = &page.owners[number];
+        let (key, position) = match owner {
+            Owner::Key(key, position) => {
+                (&page.key_bytes[key.clone()], position + added - first_row)
+            }
+            Owner::SkippedKeys(run, first) => {
+                let row = first + (added - first_row) as u64;
+                let entry = self.rows_of(&[]).read_run(*run, |reader| reader.key_of(row))?;
+                (entry.key, (row - entry.rows.start) as usize)
+            }
+        };
+        Cursor::for_row(&mut self.rows_of(key), position)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Visits the keys of an index in order, by merging the keys of the memtable and of each run.
 
+use std::ops::Range;
+
 use stela_runs::{DiskAccess, key_hash};
 
 use super::{KeyRows, Presence};
@@ -69,6 +71,40 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
         self.hash = hash;
         self.rows.reset(key, list.map(|(_, _, list)| list));
         Ok(true)
+    }
+
+    /// Skips keys that only the run of the selected key has, without reading their blocks. Returns their rows, which
+    /// are all live and at most `max_rows`. The keys have hashes below `hash_limit`.
+    ///
+    /// The selected key must be a [single span](KeyRows::as_single_span) of this run. Its rows cannot be read afterwards.
+    ///
+    /// # Errors
+    /// Fails if the run cannot be read.
+    pub fn skip_keys_of(
+        &mut self,
+        run: usize,
+        hash_limit: u64,
+        max_rows: usize,
+    ) -> Result<Range<u64>, ReadError> {
+        // One attempt per block is enough, because a skip ends at the start of a block.
+        let Some(entry) = self.rows.runs[run].present().filter(|entry| entry.starts_block()) else {
+            return Ok(0..0);
+        };
+        let others = self.rows.runs.iter().filter(|other| other.presence == Presence::Absent);
+        let next_hashes = others.filter_map(|other| Some(other.entry.as_ref()?.hash));
+        let hash_limit = next_hashes
+            .chain(self.next_in_memtable.map(|(hash, ..)| hash))
+            .fold(hash_limit, u64::min);
+        let (entry, run) = (entry.clone(), &mut self.rows.runs[run]);
+        let start = entry.rows.end;
+        let end = (start + max_rows as u64).min(run.layer.run().rows());
+        let row_limit = run.layer.dead.first_dead(start..end);
+        let Some(next) = run.read(|reader| reader.skip_keys(&entry, hash_limit, row_limit))? else {
+            return Ok(0..0);
+        };
+        let skipped = start..next.rows.start;
+        (run.entry, run.presence) = (Some(next), Presence::Absent);
+        Ok(skipped)
     }
 
     /// Returns the hash of the selected key.

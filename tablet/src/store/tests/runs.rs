@@ -4,6 +4,7 @@
 //! and reloaded at random, and meets simulated page faults. `STELA_SEED` sets the first seed, and `STELA_HISTORIES` the
 //! number of histories per test.
 
+mod many_keys;
 mod reads;
 mod writes;
 

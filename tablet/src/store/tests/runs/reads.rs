@@ -149,13 +149,24 @@ impl History<'_> {
             cursor: &[],
             concurrent_writes: self.rng.random(),
         };
+        self.compare_query(index, &query, range, context);
+    }
+
+    pub(super) fn compare_query(
+        &self,
+        index: u32,
+        query: &Query,
+        range: QueryRange<'_>,
+        context: &str,
+    ) {
+        let columns = &self.oracle.table().columns;
         let run = |store: &Store| -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
-            let (mut result, mut cursor) = (QueryResult::new(&query, &columns), Bytes::new());
+            let (mut result, mut cursor) = (QueryResult::new(query, columns), Bytes::new());
             loop {
                 let range = QueryRange { cursor: &cursor, ..range };
-                let view = store.view_query(index, &(&query).into(), range, self.now)?;
+                let view = store.view_query(index, &query.into(), range, self.now)?;
                 let (reply, _) = view.aggregate(&self.fixture.log)?;
-                result.merge(query.decode_partials(&reply.buckets, &columns).unwrap())?;
+                result.merge(query.decode_partials(&reply.buckets, columns).unwrap())?;
                 if reply.cursor.is_empty() {
                     return result.rows().collect();
                 }

@@ -71,7 +71,7 @@ impl History<'_> {
     }
 
     /// Builds a row whose first column has one of `keys` values.
-    fn new_row(&mut self, keys: u32) -> pb::Row {
+    pub(super) fn new_row(&mut self, keys: u32) -> pb::Row {
         let mut values = vec![
             Value::Varchar(format!("a{}", self.rng.random_range(0..keys))),
             Value::Varchar(format!("b{}", self.rng.random_range(0..HOT_KEYS))),
@@ -100,7 +100,12 @@ impl History<'_> {
         }
     }
 
-    fn submit_put(&mut self, rows: Vec<pb::Row>, if_absent: bool, expected: Option<&Expected>) {
+    pub(super) fn submit_put(
+        &mut self,
+        rows: Vec<pb::Row>,
+        if_absent: bool,
+        expected: Option<&Expected>,
+    ) {
         self.rows.extend(rows.iter().cloned());
         let request = pb::PutRequest { rows, if_absent, ..Default::default() };
         let body = self.oracle.put(&request, expected, Format::Summed, self.now, RUNS_LEVEL);
@@ -232,7 +237,7 @@ impl History<'_> {
         }
     }
 
-    fn publish_schema(&mut self) {
+    pub(super) fn publish_schema(&mut self) {
         let mut table = self.schema.clone();
         if self.kind == TableKind::Schemaless {
             table.columns.clear();
