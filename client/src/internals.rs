@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::row;
 use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
@@ -82,7 +83,13 @@ impl<'a, T> AggregateRows<'a, T> {
     /// # Errors
     /// Returns the error reported by the cluster.
     pub async fn stored(self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
-        self.execute().await
+        let (table, rows) = self.execute().await?;
+        let encode = |(time, values): (u64, Vec<_>)| match row::encode(&table.columns, &values) {
+            Ok(bytes) => Ok((time, bytes.into())),
+            Err(e) => Err(Refusal::new(Code::InvalidParameter, e.to_string())),
+        };
+        let rows = rows.into_iter().map(encode).collect::<Result<_, _>>()?;
+        Ok((table, rows))
     }
 }
 

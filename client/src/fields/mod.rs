@@ -253,21 +253,30 @@ pub(super) fn deserialize_row<T: DeserializeOwned>(
     time: u64,
     value: &Bytes,
 ) -> Result<T, ConversionError> {
-    let cell = |name, content| Cell { name, content };
-    let mut cells = Vec::with_capacity(table.columns.len() + 3);
     if table.has_schema() {
         let values =
             row::decode(&table.columns, value).map_err(|e| ConversionError(e.to_string()))?;
-        let named = table.columns.iter().zip(values);
-        cells.extend(named.map(|(column, value)| cell(&column.name, Content::Value(value))));
-    } else {
-        cells.push(cell(KEY, Content::Bytes(Bytes::copy_from_slice(key))));
-        cells.push(cell(VALUE, Content::Bytes(value.clone())));
+        return deserialize_values(table, time, values);
     }
-    if has_time_field(table) {
-        cells.push(cell(TIME, Content::Time(time)));
-    }
-    T::deserialize(RowDeserializer(cells))
+    let cell = |name, bytes| Cell { name, content: Content::Bytes(bytes) };
+    let cells = [cell(KEY, Bytes::copy_from_slice(key)), cell(VALUE, value.clone())];
+    T::deserialize(RowDeserializer(cells.into_iter().chain(time_cell(table, time)).collect()))
+}
+
+/// Converts the values of a row's columns to an application value.
+pub(super) fn deserialize_values<T: DeserializeOwned>(
+    table: &Table,
+    time: u64,
+    values: Vec<Value>,
+) -> Result<T, ConversionError> {
+    let named = table.columns.iter().zip(values);
+    let cells =
+        named.map(|(column, value)| Cell { name: &column.name, content: Content::Value(value) });
+    T::deserialize(RowDeserializer(cells.chain(time_cell(table, time)).collect()))
+}
+
+fn time_cell(table: &Table, time: u64) -> Option<Cell<'static>> {
+    has_time_field(table).then_some(Cell { name: TIME, content: Content::Time(time) })
 }
 
 /// A field of an application row.

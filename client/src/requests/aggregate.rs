@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
 use stela_query::{Condition, Function, PartialResult, QueryResult, QueryText};
 use stela_types::code::{Code, Refusal};
-use stela_types::row;
+use stela_types::row::Value;
 use stela_types::schema::{Index, Table};
 
 use super::super::read::{self, ReadFrom, with_epoch};
@@ -265,9 +265,8 @@ impl<'a, T> AggregateRows<'a, T> {
         }
     }
 
-    /// Runs the query. Returns the result's schema as a table definition, and the time and encoded bytes of each result
-    /// row.
-    pub(crate) async fn execute(mut self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
+    /// Runs the query. Returns the result's schema as a table definition, and the time and values of each result row.
+    pub(crate) async fn execute(mut self) -> Result<(Table, Vec<(u64, Vec<Value>)>), Refusal> {
         let (index, (start, end)) = (self.selector.resolve().await?.index, self.range);
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
             let text = format!("the start of the range, {start}, must not be after its end, {end}");
@@ -298,11 +297,10 @@ impl<'a, T> AggregateRows<'a, T> {
             let (time, values) = bucket?;
             let time =
                 if self.text.every.is_some() { time } else { unit.to_millis(start.unwrap_or(0)) };
-            let value = row::encode(&columns, &values)
-                .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
-            // Each row is held three times: encoded, converted, and in the caller's output format.
-            self.meter(3 * value.len() + FIELD_OVERHEAD_BYTES * (columns.len() + 1))?;
-            rows.push((time, value.into()));
+            // Each row is held three times: as values, converted, and in the caller's output format.
+            let bytes: usize = values.iter().map(value_bytes).sum();
+            self.meter(3 * bytes + FIELD_OVERHEAD_BYTES * (columns.len() + 1))?;
+            rows.push((time, values));
             if last_yield.elapsed() > YIELD_INTERVAL {
                 tokio::task::yield_now().await;
                 last_yield = Instant::now();
@@ -311,6 +309,11 @@ impl<'a, T> AggregateRows<'a, T> {
         let indexes = vec![Index::new("time", &[])];
         Ok((Table { columns, indexes, ..Table::new(&schema.name, 1, 1) }, rows))
     }
+}
+
+/// Returns the approximate size of a value when it is encoded.
+fn value_bytes(value: &Value) -> usize {
+    size_of::<u64>() + if let Value::Varchar(text) = value { text.len() } else { 0 }
 }
 
 impl<T: DeserializeOwned> AggregateRows<'_, T> {
@@ -322,7 +325,7 @@ impl<T: DeserializeOwned> AggregateRows<'_, T> {
     pub async fn with_columns(self) -> Result<(Table, Vec<T>), Refusal> {
         let (table, rows) = self.execute().await?;
         let rows =
-            rows.iter().map(|(time, value)| fields::deserialize_row(&table, &[], *time, value));
+            rows.into_iter().map(|(time, values)| fields::deserialize_values(&table, time, values));
         let rows = rows.collect::<Result<_, _>>()?;
         Ok((table, rows))
     }
