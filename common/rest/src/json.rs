@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 use serde_json::{Value, json};
-use stela_types::schema::{ColumnType, Table};
+use stela_types::schema::{Column, ColumnType, Table};
 
 const BASE64: &str = "base64";
 
@@ -154,8 +154,41 @@ impl<'de> Deserialize<'de> for OutputRow {
     }
 }
 
+/// The result rows of an aggregate query, which share the names of their fields.
+pub(crate) struct ResultRows {
+    pub(crate) columns: Vec<Column>,
+    /// The value of each column, followed by the row's time unless a column has that name.
+    pub(crate) rows: Vec<Vec<StoredValue>>,
+}
+
+impl ResultRows {
+    /// Converts 64-bit integers to strings.
+    pub(crate) fn convert_numbers_to_text(&mut self) {
+        for (StoredValue(value), column) in
+            self.rows.iter_mut().flat_map(|row| row.iter_mut().zip(&self.columns))
+        {
+            if value.is_number() && column.kind == ColumnType::BigInt {
+                *value = Value::String(value.to_string());
+            }
+        }
+    }
+}
+
+impl Serialize for ResultRows {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        struct Row<'a>(&'a [Column], &'a [StoredValue]);
+        impl Serialize for Row<'_> {
+            fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                let names = self.0.iter().map(|column| column.name.as_str()).chain(["time"]);
+                to.collect_map(names.zip(self.1.iter().map(|StoredValue(value)| value)))
+            }
+        }
+        to.collect_seq(self.rows.iter().map(|row| Row(&self.columns, row)))
+    }
+}
+
 /// A stored column value, converted to JSON.
-struct StoredValue(Value);
+pub(crate) struct StoredValue(Value);
 
 impl<'de> Deserialize<'de> for StoredValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

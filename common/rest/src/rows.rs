@@ -19,7 +19,7 @@ use serde_json::Value;
 use stela_client::{CountRows, GivenKey, Key as _, QueryText, ScanRows, TableHandle};
 
 use super::body::RequestBody;
-use super::json::{self, InputRow, OutputRow};
+use super::json::{self, InputRow, OutputRow, ResultRows};
 use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result, ok};
 use super::threads::{Disconnected, Lane};
@@ -263,8 +263,8 @@ impl RowParams {
 }
 
 #[derive(Serialize)]
-struct Rows {
-    rows: Vec<OutputRow>,
+struct Rows<T> {
+    rows: T,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }
@@ -361,13 +361,14 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
 async fn aggregates(table: &TableHandle, params: &RowParams, meter: Arc<Meter>) -> Result {
     let meter = |bytes| meter.add(bytes);
     let request = match &params.keys[..] {
-        [] => table.aggregate_all::<OutputRow>(),
+        [] => table.aggregate_all(),
         keys => table.aggregate_keys(keys),
     };
     let request = within!(request, params).with_query(params.query.clone()).metered(&meter);
-    let (columns, mut rows) = request.with_columns().await?;
+    let (result, rows) = request.with_columns().await?;
+    let mut rows = ResultRows { columns: result.columns, rows };
     if params.numbers_as_text {
-        rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();
+        rows.convert_numbers_to_text();
     }
     Ok(ok(Rows { rows, next: None }))
 }
