@@ -21,6 +21,7 @@ use stela_client::ColumnType::{BigInt, Timestamp, Varchar};
 use stela_client::{Client, Code, NewTable, Range, Replace, TableHandle, Value, WriteError};
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
+use stela_proto::tablet::GetTableStatusRequest;
 use stela_types::schema::Index;
 use tokio::process::Command;
 
@@ -116,7 +117,6 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     );
 
     let table = client.table(DB, TABLE).await?;
-    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let mut violations = find_mismatches(&cluster, &client, &table, &written).await?;
     let cancelled = cancel_writes(&cluster, &next).await?;
     println!("{cancelled} writes were given up, and followed by others");
@@ -126,7 +126,6 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         table.put(&reading).await?;
         *numbers = BTreeSet::from([n]);
     }
-    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     violations.extend(find_mismatches(&cluster, &client, &table, &written).await?);
     violations.extend(check_retries_and_conditional_puts(&table).await?);
 
@@ -179,6 +178,25 @@ async fn add_index(client: &Client, name: &str, column: &str) -> Result<Duration
     Ok(started.elapsed())
 }
 
+/// Waits until every replica has applied the same entries. It asks the tablets, because the offsets at the nameserver
+/// come from heartbeats that may precede the last write.
+async fn await_equal_offsets(cluster: &Cluster, table: &TableHandle) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let mut offsets = BTreeSet::new();
+        for tablet in cluster.servers_with_role(Role::Tablet) {
+            let request = GetTableStatusRequest { tid: Some(table.schema().tid.0), pid: None };
+            let reply = cluster.tablet_at(tablet, 0)?.get_table_status(request).await?;
+            offsets.extend(reply.into_inner().rows.iter().map(|row| row.commit));
+        }
+        if offsets.len() == 1 {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "the replicas stay at the offsets {offsets:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// Checks the stored rows against `written`, and compares them across all indexes and replicas. Returns the mismatches.
 async fn find_mismatches(
     cluster: &Cluster,
@@ -186,6 +204,8 @@ async fn find_mismatches(
     table: &TableHandle,
     written: &BTreeMap<(String, u64), BTreeSet<u64>>,
 ) -> Result<Vec<String>> {
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
+    await_equal_offsets(cluster, table).await?;
     let mut mismatches = Vec::new();
     let rows = scan_index(client, table, "by_sensor", None).await?;
     for (row_id, rows) in &rows {
