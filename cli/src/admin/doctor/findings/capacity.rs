@@ -45,7 +45,7 @@ fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Finding
         (
             &["memory-full"],
             format!("memory: its indexes use {} of {}", size::format(used), size::format(limit)),
-            "check that snapshots are not paused or failing, raise --max_memory_mb, or add a tablet",
+            "check for paused or failing snapshots, raise --max_memory_mb, add a tablet, or shorten a ttl",
         )
     } else {
         (

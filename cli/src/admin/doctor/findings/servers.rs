@@ -84,7 +84,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
             "memory-full",
             "stela_tablet_refuses_for_memory",
             "memory",
-            "check that snapshots are not paused or failing, raise --max_memory_mb, or add a tablet",
+            "check for paused or failing snapshots, raise --max_memory_mb, add a tablet, or shorten a ttl",
         ),
     ] {
         if get(name) > 0.0 {
