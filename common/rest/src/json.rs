@@ -100,6 +100,13 @@ pub(crate) fn possibly_rounded_columns<'a>(row: &Value, table: &'a Table) -> Vec
         .collect()
 }
 
+/// Converts the value of a `bigint` column to a string, and leaves nulls and other columns unchanged.
+fn convert_bigint_to_text(value: &mut Value, column: &Column) {
+    if value.is_number() && column.kind == ColumnType::BigInt {
+        *value = Value::String(value.to_string());
+    }
+}
+
 /// A row for a response, with its columns in schema order.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct OutputRow(Vec<(String, Value)>);
@@ -117,9 +124,8 @@ impl OutputRow {
     /// Converts 64-bit integers to strings.
     pub(crate) fn with_numbers_as_text(mut self, table: &Table) -> Self {
         for (name, value) in &mut self.0 {
-            let is_long = |at: usize| table.columns[at].kind == ColumnType::BigInt;
-            if value.is_number() && table.column(name).is_some_and(is_long) {
-                *value = Value::String(value.to_string());
+            if let Some(at) = table.column(name) {
+                convert_bigint_to_text(value, &table.columns[at]);
             }
         }
         self
@@ -167,9 +173,7 @@ impl ResultRows {
         for (StoredValue(value), column) in
             self.rows.iter_mut().flat_map(|row| row.iter_mut().zip(&self.columns))
         {
-            if value.is_number() && column.kind == ColumnType::BigInt {
-                *value = Value::String(value.to_string());
-            }
+            convert_bigint_to_text(value, column);
         }
     }
 }
