@@ -35,9 +35,9 @@ impl Stretch {
 
 /// The owner of some consecutive rows of a page.
 enum Owner {
-    /// One key, as a range of [`LocatedPage::key_bytes`], and the position of the first row in the key.
+    /// The rows belong to the key at this range of [`LocatedPage::key_bytes`], and start at this position in its list.
     Key(Range<usize>, usize),
-    /// Keys that were not visited, as the number of the run that has all their rows, and the first of these rows.
+    /// The rows belong to keys that were not visited. They are all in this run, and start at this row number.
     SkippedKeys(usize, u64),
 }
 
