@@ -91,6 +91,8 @@ pub struct Runs {
     pub max_runs: usize,
     /// A flush merges the newest runs into its output, as long as they total at most this many bytes.
     pub flush_merge_bytes: u64,
+    /// The size in bytes of the slices in which a flush rebuilds and writes a large memtable.
+    pub flush_slice_bytes: u64,
 }
 
 impl Config {
@@ -132,6 +134,7 @@ impl Config {
                 merge_bytes_s: 64 << 20,
                 max_runs: 24,
                 flush_merge_bytes: 256 << 10,
+                flush_slice_bytes: 24 << 20,
             },
             log_keep: 1 << 30,
             guard: Arc::default(),

@@ -16,12 +16,19 @@ use crate::store::{RUNS_LEVEL, Store};
 
 /// A flush checks whether it may continue whenever it has written this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
+/// The approximate maximum number of slices of a flush. Each adds a run, and too many runs slow down writers.
+const MAX_SLICES: u64 = 8;
 
 impl Node {
     /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
     pub(crate) fn uses_runs(&self, p: &LocalReplica) -> bool {
         (self.level() >= RUNS_LEVEL && self.config.data_format != Format::Plain)
             || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
+    }
+
+    /// Returns the size at which a flush writes the rows that it has rebuilt so far, given the size of the live memtables.
+    pub(super) fn flush_slice_bytes(&self, memtable_bytes: u64) -> u64 {
+        self.config.runs.flush_slice_bytes.max(memtable_bytes / MAX_SLICES)
     }
 
     /// Writes the memtables of `store` to runs in `dir`, and returns the resulting runs. The path of every new file is
@@ -32,7 +39,7 @@ impl Node {
         dir: &Path,
         max_merged_bytes: u64,
         created: &mut Vec<PathBuf>,
-    ) -> Result<Vec<IndexRuns>, SnapshotError> {
+    ) -> io::Result<Vec<IndexRuns>> {
         let (check, unchecked) = (self.write_check(), Cell::new(CHECK_INTERVAL_BYTES));
         let on_write = |bytes: usize| {
             unchecked.set(unchecked.get() + bytes);
@@ -42,16 +49,12 @@ impl Node {
             unchecked.set(0);
             check()
         };
-        let runs = store.flush(&self.log, max_merged_bytes, &mut |fill| {
+        store.flush(&self.log, max_merged_bytes, &mut |fill| {
             let id = new_run_id();
             let path = files::run(dir, id);
             created.push(path.clone());
             self.write_run(&path, id, &on_write, fill)
-        })?;
-        if runs.iter().any(|runs| runs.layers().len() > MAX_RUNS) {
-            return Err(SnapshotError::Aborted("an index has too many runs, because merges fail"));
-        }
-        Ok(runs)
+        })
     }
 
     /// Returns a function that fails once the tablet is stopping, or writing more would use up the disk reserve.
@@ -91,6 +94,9 @@ impl Node {
         runs: Vec<IndexRuns>,
         path: &Path,
     ) -> Result<Snapshot, SnapshotError> {
+        if runs.iter().any(|runs| runs.layers().len() > MAX_RUNS) {
+            return Err(SnapshotError::Aborted("an index has too many runs, because merges fail"));
+        }
         let disk = self.files.disk();
         disk.sync_dir(&self.files.snapshots_of(header.key), SyncReason::Replace)?;
         manifest::write(disk, &files::temp_path_for(path), header.clone(), &runs)?;

@@ -7,7 +7,8 @@
 //!
 //! **Invariants**
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
-//! * Snapshots are made one at a time, so only one partition needs twice its memory.
+//! * A flush holds only one slice of the separate store in memory, and writes a run for each slice. A full snapshot needs
+//!   twice the partition's memory, so snapshots are made one at a time.
 //! * Entries of a running snapshot are never truncated
 //!   ([`Snapshots::forbids_truncation`](crate::replica::snapshots::Snapshots::forbids_truncation)), so a finished file is always
 //!   valid.
@@ -111,6 +112,8 @@ struct SnapshotPlan {
     free: u64,
     /// The limit on the size of the runs that a flush merges into its output.
     max_merged_bytes: u64,
+    /// The size at which the memtables of the separate store are written to runs.
+    slice_bytes: u64,
 }
 
 /// Marks the snapshot as no longer running when dropped.
@@ -333,6 +336,10 @@ impl Node {
         let manifest = self.uses_runs(p).then(|| next_manifest(p, offset));
         // A corrupt replica may be unable to read its runs, and a running merge needs its inputs to remain.
         let may_merge = !allow_corrupt && !self.merges.is_merging(key);
+        let slice_bytes = match manifest {
+            Some(_) => self.flush_slice_bytes(p.store.memtable_bytes()),
+            None => u64::MAX,
+        };
         p.snapshots.begin(offset);
         Ok(Some(SnapshotPlan {
             header: Header {
@@ -358,6 +365,7 @@ impl Node {
             expires: p.store.expires(),
             free,
             max_merged_bytes: if may_merge { self.config.runs.flush_merge_bytes } else { 0 },
+            slice_bytes,
         }))
     }
 
@@ -371,19 +379,40 @@ impl Node {
     ) -> Result<Snapshot, SnapshotError> {
         let space_left = self.snapshot_space_left();
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
+        let dir = self.files.snapshots_of(key);
+        let mut flush =
+            |store: &Store| self.flush_store(store, &dir, plan.max_merged_bytes, new_runs);
+        let is_slice_full = |store: &Store| store.memtable_bytes() > plan.slice_bytes;
+        let mut flush_full_slice = |store: &mut Store| -> io::Result<()> {
+            if is_slice_full(store) {
+                let runs = flush(store)?;
+                store.adopt_flushed_runs(runs);
+            }
+            Ok(())
+        };
         let (mut store, mut dedup) = match &plan.previous {
             Some(below) => {
                 // Data that was corrupted since it was opened must not get a new checksum.
                 below.verify().map_err(|e| SnapshotError::corrupt(&e))?;
                 let dedup = Dedup::from(&below.header().dedup);
-                (Store::load(plan.table.clone(), below.clone())?, dedup)
+                (Store::load_with(plan.table.clone(), below, &mut flush_full_slice)?, dedup)
             }
             None => (Store::new(plan.table.clone()), Dedup::default()),
         };
         store.set_expires(plan.expires);
         let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
-        let (from, to) = (store.base().next(), plan.header.offset);
-        let replayed = source.replay(from, to, &mut store, Some(&mut dedup), &go_on)?;
+        let (mut replayed, to) = (store.base(), plan.header.offset);
+        while replayed < to && go_on() {
+            flush_full_slice(&mut store)?;
+            let should_continue = |store: &Store| go_on() && !is_slice_full(store);
+            replayed = source.replay(
+                replayed.next(),
+                to,
+                &mut store,
+                Some(&mut dedup),
+                &should_continue,
+            )?;
+        }
         self.check_not_stopping()?;
         let does_not_fit =
             || io::Error::new(io::ErrorKind::StorageFull, "it does not fit on the disk");
@@ -393,8 +422,7 @@ impl Node {
 
         let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
         if header.manifest.is_some() {
-            let dir = self.files.snapshots_of(key);
-            let runs = self.flush_store(&store, &dir, plan.max_merged_bytes, new_runs)?;
+            let runs = flush(&store)?;
             drop(store);
             return self.write_manifest(&header, runs, path);
         }
@@ -496,7 +524,7 @@ impl Node {
                 (p.entries.offset_index.clone(), p.applied)
             };
             let source = ReplaySource { log: &self.log, offset_index: &places, key };
-            let go_on = || self.check_not_stopping().is_ok();
+            let go_on = |_: &Store| self.check_not_stopping().is_ok();
             have = source.replay(have.next(), to, &mut store, None, &go_on)?;
             self.check_not_stopping()?;
         }

@@ -193,13 +193,9 @@ impl StoreRebuild {
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
         let filled = load_base_store(&self.table, self.snapshot, None).and_then(|mut store| {
             let source = ReplaySource { log, offset_index: &self.offset_index, key };
-            source.replay(
-                store.base().next(),
-                self.to,
-                &mut store,
-                Some(&mut dedup),
-                should_continue,
-            )?;
+            source.replay(store.base().next(), self.to, &mut store, Some(&mut dedup), &|_| {
+                should_continue()
+            })?;
             let mut reader = Reader { log, segment: None };
             for entry in &self.tail {
                 let body = reader.read(entry)?;

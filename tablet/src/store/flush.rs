@@ -59,6 +59,12 @@ impl Store {
         };
         self.indexes.iter().zip(&self.runs).map(flush_index).collect()
     }
+
+    /// Empties the memtables and continues with `runs`, which a [flush](Self::flush) of this store has just returned.
+    pub fn adopt_flushed_runs(&mut self, runs: Vec<IndexRuns>) {
+        self.indexes.fill_with(Index::default);
+        self.runs = runs;
+    }
 }
 
 /// Writes the live rows of neighboring runs as one run.

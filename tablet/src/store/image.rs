@@ -36,13 +36,49 @@ pub struct InvalidIndex {
     checkpoint: String,
 }
 
+/// Decodes the keys of a file with their rows, and validates their order. `position` translates a stored value position,
+/// or returns `None` if it is out of range.
+fn validated_keys(
+    keys: Keys<'_>,
+    ordered: impl Fn(&[u8], &[u8]) -> bool,
+    position: impl Fn(u64) -> Option<u64>,
+) -> impl Iterator<Item = Result<(&[u8], List), &'static str>> {
+    let mut previous = None;
+    keys.map(move |key| {
+        let (key, rows) = key?;
+        if previous.replace(key).is_some_and(|previous| !ordered(previous, key)) {
+            return Err("keys are not in order");
+        }
+        if rows.iter().any(|row| position(row.position).is_none()) {
+            return Err("a row is beyond the values");
+        }
+        let rows = rows
+            .iter()
+            .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
+        Ok((key, List::ordered(rows).ok_or("rows are not in order")?))
+    })
+}
+
 impl Store {
     /// Loads the store from a snapshot.
     ///
     /// # Errors
     /// Fails if the snapshot's indexes are inconsistent.
     pub fn load(table: Arc<Table>, snapshot: Arc<Snapshot>) -> io::Result<Self> {
-        let mut store = Self::new(table);
+        Self::load_with(table, &snapshot, &mut |_| Ok(()))
+    }
+
+    /// Like [`load`](Self::load), but calls `after_key` after each key of a full snapshot. The callback may flush the
+    /// store to limit its memory.
+    ///
+    /// # Errors
+    /// Fails if the snapshot's indexes are inconsistent, or if the callback fails.
+    pub fn load_with(
+        table: Arc<Table>,
+        snapshot: &Arc<Snapshot>,
+        after_key: &mut dyn FnMut(&mut Self) -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let mut store = Self { snapshot: Some(snapshot.clone()), ..Self::new(table) };
         let header = snapshot.header();
         let plain = snapshot.format() == crate::snapshot::PLAIN;
         let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
@@ -62,13 +98,12 @@ impl Store {
         }
         snapshot.map().sequential(true);
         for (at, section) in header.indexes.iter().enumerate() {
-            let key_bytes = store
-                .load_index(at, snapshot.keys(at), section.rows, ordered, position)
-                .map_err(|what| snapshot.invalid(&format!("{what} (index {at})")))?;
+            let invalid = |what| snapshot.invalid(&format!("{what} (index {at})"));
+            let keys = validated_keys(snapshot.keys(at), ordered, position);
+            let key_bytes = store.load_index(at, keys, section.rows, invalid, &mut *after_key)?;
             store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
         }
         snapshot.map().sequential(false);
-        store.snapshot = Some(snapshot);
         Ok(store)
     }
 
@@ -87,9 +122,9 @@ impl Store {
             store.replace_manifest(snapshot);
         }
         for (at, (keys, rows)) in saved.indexes().enumerate() {
-            store.load_index(at, keys, rows, Index::key_precedes, Some).map_err(|what| {
-                InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") }
-            })?;
+            let invalid = |what| InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") };
+            let keys = validated_keys(keys, Index::key_precedes, Some);
+            store.load_index(at, keys, rows, invalid, |_| Ok(()))?;
             // A checkpoint has no row sizes, so the size of the files serves as a first guess.
             let runs = &store.runs[at];
             let guess = if runs.is_empty() {
@@ -103,33 +138,27 @@ impl Store {
     }
 
     /// Loads one index from the keys of a file. Returns the total length of the rows' keys.
-    fn load_index(
+    fn load_index<'a, E>(
         &mut self,
         at: usize,
-        keys: Keys<'_>,
-        rows: u64,
-        ordered: impl Fn(&[u8], &[u8]) -> bool,
-        position: impl Fn(u64) -> Option<u64>,
-    ) -> Result<u64, &'static str> {
-        let index = self.indexes.get_mut(at).ok_or("the table does not have the index")?;
-        let (mut before, mut key_bytes) = (None, 0);
-        for key in keys {
-            let (key, rows) = key?;
-            if before.replace(key).is_some_and(|before| !ordered(before, key)) {
-                return Err("keys are not in order");
-            }
-            if rows.iter().any(|row| position(row.position).is_none()) {
-                return Err("a row is beyond the values");
-            }
-            let rows = rows
-                .iter()
-                .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
-            let list = List::ordered(rows).ok_or("rows are not in order")?;
-            key_bytes += key.len() as u64 * list.len() as u64;
-            index.load(key, list);
+        keys: impl Iterator<Item = Result<(&'a [u8], List), &'static str>>,
+        expected_rows: u64,
+        invalid: impl Fn(&'static str) -> E,
+        mut after_key: impl FnMut(&mut Self) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        if at >= self.indexes.len() {
+            return Err(invalid("the table does not have the index"));
         }
-        if index.rows() != rows {
-            return Err("rows are missing");
+        let (mut rows, mut key_bytes) = (0, 0);
+        for key in keys {
+            let (key, list) = key.map_err(&invalid)?;
+            rows += list.len() as u64;
+            key_bytes += key.len() as u64 * list.len() as u64;
+            self.indexes[at].load(key, list);
+            after_key(self)?;
+        }
+        if rows != expected_rows {
+            return Err(invalid("rows are missing"));
         }
         Ok(key_bytes)
     }

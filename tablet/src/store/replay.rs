@@ -70,7 +70,7 @@ pub struct ReplaySource<'a> {
 
 impl ReplaySource<'_> {
     /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
-    /// `should_continue` returns false. Returns the offset of the last applied entry.
+    /// `should_continue` returns false, which is called before each batch. Returns the offset of the last applied entry.
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied, or refers to an index that the store's table does not have.
@@ -80,10 +80,10 @@ impl ReplaySource<'_> {
         to: Offset,
         store: &mut Store,
         mut dedup: Option<&mut Dedup>,
-        should_continue: &dyn Fn() -> bool,
+        should_continue: &dyn Fn(&Store) -> bool,
     ) -> Result<Offset, ReplayError> {
         let mut next = from;
-        while next <= to && should_continue() {
+        while next <= to && should_continue(store) {
             let records = offset_index::read_entries(
                 self.log,
                 self.offset_index,

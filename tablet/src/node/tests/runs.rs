@@ -218,6 +218,50 @@ async fn full_snapshot_is_converted_to_runs_in_the_background() {
 }
 
 #[tokio::test]
+async fn large_memtable_is_flushed_in_slices() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.runs.flush_slice_bytes = 0;
+    let running = start_at(RUNS_LEVEL, Disk::real(), config.clone());
+    running.lead(KEY, 1).await;
+    // A slice has at least 1 MiB of log. Timestamps repeat across slices, and the deletion reaches into earlier ones.
+    for n in 0..900 {
+        running.put(KEYS[n as usize % KEYS.len()], 1 + n % 50, &[n as u8; 4000]).await;
+        if n == 700 {
+            running.delete("l").await;
+        }
+    }
+    let before = observe(&running.node, KEY, &KEYS);
+    running.node.make_snapshot(KEY).await.unwrap();
+    assert!(run_count(&running.node, 0) >= 3, "{} runs", run_count(&running.node, 0));
+    assert_eq!(observe(&running.node, KEY, &KEYS), before);
+    assert_no_stray_files(dir.path(), &running.node, "after the flush");
+    running.kill().await;
+    assert_eq!(observe_all(&open_on(Disk::real(), config), &KEYS), before);
+}
+
+#[tokio::test]
+async fn power_cut_during_a_conversion_in_slices_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let recorder = Arc::new(Recorder::new().without_physical_sync());
+    let mut config = config(dir.path());
+    config.runs.flush_slice_bytes = 0;
+    let running = start_at(Level(3), Disk::recording(recorder.clone()), config);
+    running.lead(KEY, 1).await;
+    running.put_batch(0).await;
+    running.node.make_snapshot(KEY).await.unwrap();
+    running.delete("l").await;
+    running.put_batch(1).await;
+    running.node.raise_level(RUNS_LEVEL).unwrap();
+    let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
+    running.node.make_snapshot(KEY).await.unwrap();
+    // Each key of the full snapshot is a slice, and so is the log. The run of the deleted key is dropped.
+    assert_eq!((run_count(&running.node, 0), &observe(&running.node, KEY, &KEYS)), (3, &before));
+    assert_no_stray_files(dir.path(), &running.node, "after the conversion");
+    assert_power_cuts_lose_nothing(dir.path(), &recorder.ops(), from, &before);
+}
+
+#[tokio::test]
 async fn runs_are_merged_in_the_background() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());

@@ -147,6 +147,13 @@ impl<'a> History<'a> {
         self.reload();
     }
 
+    /// Flushes a slice: the subject continues with the new runs, which no manifest lists.
+    fn flush_slice(&mut self) {
+        let (dir, log) = (self.run_dir.path(), &self.fixture.log);
+        let runs = self.subject.flush(log, 0, &mut |fill| create_run(dir, self.rng.random(), fill));
+        self.subject.adopt_flushed_runs(runs.unwrap());
+    }
+
     /// Rebuilds the subject from its last manifest and the later entries, as a restart does.
     fn reload(&mut self) {
         let Some(path) = &self.manifest else { return };
@@ -201,7 +208,8 @@ impl<'a> History<'a> {
             69..72 => ("change TTL", Self::change_ttl),
             72..74 => ("change schema", Self::change_schema),
             74..78 => ("advance time", |history| history.now += MINUTE_MS),
-            78..87 => ("flush", Self::flush),
+            78..85 => ("flush", Self::flush),
+            85..87 => ("flush a slice", Self::flush_slice),
             87 => ("reload", Self::reload),
             _ => ("merge", |history| match history.merge.take() {
                 Some(merge) => history.finish_merge(merge),
