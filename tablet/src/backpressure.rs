@@ -1,5 +1,5 @@
 //! Slows writes gradually while flushes or merges fall behind, so that memory and the number of runs stay bounded without
-//! a sudden stall.
+//! a sudden stall. The same applies to committed entries that are applied more slowly than they arrive.
 //!
 //! Writes pause for a share of every short period, which leaves that time to the flush or merge. Replicas whose snapshots
 //! are paused or failing do not count, because waiting would not help them. The memory limit still applies to those.
@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_shard::replica::Replica as _;
+use tokio_util::sync::CancellationToken;
 
 use crate::node::Node;
 
@@ -18,6 +20,9 @@ const MAX_PAUSE_MS: u64 = 18;
 const MEMTABLE_BYTES_PER_REPLICA: u64 = 256 << 10;
 /// The number of runs above the target at which the pause begins, and at which it is longest.
 const EXCESS_RUNS: Range<u64> = 8..40;
+/// The number of unapplied entries of a replica at which the pause begins, and at which writes stop. No other limit
+/// bounds the memory of these entries.
+const UNAPPLIED_ENTRIES: Range<u64> = 1 << 19..1 << 20;
 
 /// The current pause of writes.
 #[derive(Default)]
@@ -26,13 +31,15 @@ pub(crate) struct Backpressure {
 }
 
 impl Backpressure {
-    /// Waits until the pause of the current period has ended.
-    pub(crate) async fn wait(&self) {
-        let pause_ms = self.pause_ms.load(Ordering::Relaxed);
-        if pause_ms != 0
+    /// Waits until the pause has ended, or until `stop` is cancelled.
+    pub(crate) async fn wait(&self, stop: &CancellationToken) {
+        while let pause_ms @ 1.. = self.pause_ms.load(Ordering::Relaxed)
             && let left @ 1.. = pause_ms.saturating_sub(Millis::now().0 % PERIOD_MS)
         {
             tokio::time::sleep(Duration::from_millis(left)).await;
+            if pause_ms < PERIOD_MS || stop.is_cancelled() {
+                return;
+            }
         }
     }
 
@@ -42,7 +49,7 @@ impl Backpressure {
     }
 }
 
-/// The work that flushes and merges have yet to do.
+/// The work that the tablet has accepted but not yet done.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Backlog {
     /// The size of the memtables that can be flushed.
@@ -51,6 +58,8 @@ pub(crate) struct Backlog {
     pub(crate) memtable_limit: u64,
     /// The most runs that any index has above the target.
     excess_runs: u64,
+    /// The most committed entries that any replica has yet to apply, apart from replicas that are blocked.
+    unapplied_entries: u64,
     /// Whether full snapshots wait for their conversion, which occupies the flushes.
     is_converting: bool,
 }
@@ -61,6 +70,10 @@ impl Backlog {
         for shard in node.shards() {
             replicas += shard.partitions.len() as u64;
             for p in shard.partitions.values() {
+                if p.is_behind() || p.is_waiting_for_disk() {
+                    backlog.unapplied_entries =
+                        backlog.unapplied_entries.max(p.unapplied_entries());
+                }
                 if !(p.may_snapshot() && node.uses_runs(p)) || p.snapshots.has_failed {
                     continue;
                 }
@@ -87,6 +100,9 @@ impl Backlog {
     }
 
     fn pause_ms(&self) -> u64 {
+        if self.unapplied_entries >= UNAPPLIED_ENTRIES.end {
+            return PERIOD_MS;
+        }
         let ramp = |value: u64, range: Range<u64>| {
             let excess = value.clamp(range.start, range.end) - range.start;
             excess.saturating_mul(MAX_PAUSE_MS) / (range.end - range.start).max(1)
@@ -97,7 +113,8 @@ impl Backlog {
             true => 0,
             false => ramp(self.memtable_bytes, memtables),
         };
-        for_memtables.max(ramp(self.excess_runs, EXCESS_RUNS))
+        let for_entries = ramp(self.unapplied_entries, UNAPPLIED_ENTRIES);
+        for_memtables.max(ramp(self.excess_runs, EXCESS_RUNS)).max(for_entries)
     }
 }
 
@@ -115,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_grows_gradually_and_never_fills_the_period() {
+    fn pause_for_flushes_and_merges_grows_gradually_and_never_fills_the_period() {
         let idle = Backlog { memtable_limit: 100, ..Backlog::default() };
         let for_bytes = |memtable_bytes| Backlog { memtable_bytes, ..idle }.pause_ms();
         assert_eq!([0, 150, 160, 200, 250, u64::MAX].map(for_bytes), [0, 0, 1, 9, 18, 18]);
@@ -123,5 +140,29 @@ mod tests {
         assert_eq!([0, 8, 10, 24, 40, 500].map(for_runs), [0, 0, 1, 9, 18, 18]);
         assert_eq!(Backlog { memtable_bytes: 900, is_converting: true, ..idle }.pause_ms(), 0);
         assert_eq!(Backlog { memtable_limit: u64::MAX, ..idle }.pause_ms(), 0);
+    }
+
+    #[test]
+    fn too_many_unapplied_entries_stop_writes() {
+        let pause =
+            |unapplied_entries| Backlog { unapplied_entries, ..Backlog::default() }.pause_ms();
+        assert_eq!([0, 1 << 19, 3 << 18, 1 << 20].map(pause), [0, 0, 9, PERIOD_MS]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stopped_writes_wait_for_the_backlog_or_for_shutdown() {
+        const TIMEOUT: Duration = Duration::from_secs(1);
+        for is_shutdown in [false, true] {
+            let backpressure = Backpressure { pause_ms: PERIOD_MS.into() };
+            let stop = CancellationToken::new();
+            let mut wait = std::pin::pin!(backpressure.wait(&stop));
+            assert!(tokio::time::timeout(TIMEOUT, &mut wait).await.is_err());
+            if is_shutdown {
+                stop.cancel();
+            } else {
+                backpressure.pause_ms.store(0, Ordering::Relaxed);
+            }
+            assert!(tokio::time::timeout(TIMEOUT, wait).await.is_ok());
+        }
     }
 }

@@ -145,7 +145,7 @@ impl Node {
             ),
             (
                 "write_pause_ratio",
-                "The share of the time for which writes pause because flushes or merges are behind.",
+                "The share of the time for which writes pause because flushes, merges or indexing are behind.",
                 self.backpressure.share(),
             ),
             ("log_bytes", "The files of the log.", self.log.size().bytes as f64),

@@ -202,7 +202,7 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
             () = node.stop.cancelled() => return,
             () = inbox.wait(at) => {}
         }
-        node.backpressure.wait().await;
+        node.backpressure.wait(&node.stop).await;
         // Let other tasks queue their writes before this batch is taken.
         tokio::task::yield_now().await;
         let writes = inbox.take(&node, at);

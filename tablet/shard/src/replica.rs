@@ -14,9 +14,6 @@ use super::health::Health;
 use super::outbox::{FollowerOutbox, LeaderOutbox};
 use super::waiting::{WaitList, Waiter};
 
-/// The maximum backlog of unapplied committed entries. Beyond it, applying no longer yields to other work.
-const MAX_APPLY_BACKLOG: u64 = 1 << 20;
-
 /// A position in a partition's history, as readers see it.
 ///
 /// An unclean election can reuse offsets, so positions are ordered by the number of unclean elections first. The derived
@@ -206,8 +203,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
         while self.applied < self.committed {
             let next = self.applied.next();
             let applied = apply(next)?;
-            let out_of_time =
-                out_of_time() && self.committed.0 - self.applied.0 < MAX_APPLY_BACKLOG;
+            let out_of_time = out_of_time();
             match applied {
                 Applied::Done | Applied::Existed => {}
                 Applied::Partly if out_of_time => break,
@@ -229,6 +225,12 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
         }
         self.dedup.committed(self.applied);
         Ok(newly_blocked)
+    }
+
+    /// Returns the number of committed entries that have not been applied yet.
+    #[must_use]
+    pub fn unapplied_entries(&self) -> u64 {
+        self.committed.0.saturating_sub(self.applied.0)
     }
 
     /// Returns whether a leader has applied everything that earlier leaders may have acknowledged.

@@ -124,7 +124,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
-            node.backpressure.wait().await;
+            node.backpressure.wait(&node.stop).await;
             let handled = fragments
                 .receive(&mut next)
                 .and_then(|()| handle_frame(node, *conn, *peer, next, &mut logged_corrupt));
