@@ -1,20 +1,26 @@
 //! Tracks the disk read for which a replica's next entry is waiting.
 
+use std::collections::HashSet;
+
 use stela_runs::DiskAccess;
 
 use crate::store::error::PendingRead;
 
-/// The number of consecutive reads after which a step waits for the disk itself. This guarantees progress if pages are
+/// The number of repeated reads after which a step waits for the disk itself. This guarantees progress if pages are
 /// evicted as fast as they are loaded, or if the kernel does not report them as resident.
-const MAX_READS_PER_STEP: u32 = 1024;
+const MAX_REPEATED_READS: u32 = 64;
+/// The number of reads that are remembered, which is far more than one step needs.
+const MAX_REMEMBERED_READS: usize = 1 << 16;
 
 /// The state of a replica's background reads.
 #[derive(Default)]
 pub struct DiskWait {
     requested: Option<Box<PendingRead>>,
     is_waiting: bool,
-    /// The number of reads since a step last finished without one.
-    reads: u32,
+    /// The fingerprints of the reads since a step last finished without one.
+    reads: HashSet<u64>,
+    /// The number of those reads that loaded the same data again.
+    repeated_reads: u32,
 }
 
 impl DiskWait {
@@ -24,17 +30,23 @@ impl DiskWait {
         self.is_waiting
     }
 
-    /// Returns the mode of the next step. A step runs during a wait only if the backlog must not grow any further.
+    /// Returns the mode of the next step.
     pub(super) fn access(&self) -> DiskAccess {
-        let must_wait = self.is_waiting || self.reads >= MAX_READS_PER_STEP;
-        if must_wait { DiskAccess::Wait } else { DiskAccess::NoWait }
+        if self.repeated_reads >= MAX_REPEATED_READS {
+            DiskAccess::Wait
+        } else {
+            DiskAccess::NoWait
+        }
     }
 
     /// Records the end of a step, and the read that it needs.
     pub(super) fn on_step(&mut self, read: Option<Box<PendingRead>>) {
-        self.reads = if read.is_some() { self.reads + 1 } else { 0 };
-        if read.is_some() {
-            (self.requested, self.is_waiting) = (read, true);
+        if !self.reads.is_empty() && (read.is_none() || self.reads.len() == MAX_REMEMBERED_READS) {
+            (self.reads, self.repeated_reads) = (HashSet::new(), 0);
+        }
+        if let Some(read) = read {
+            self.repeated_reads += u32::from(!self.reads.insert(read.fingerprint()));
+            (self.requested, self.is_waiting) = (Some(read), true);
         }
     }
 
@@ -46,5 +58,36 @@ impl DiskWait {
     /// Records that the read has finished.
     pub fn finish(&mut self) {
         self.is_waiting = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::values::ValueFiles;
+
+    fn read(wait: &mut DiskWait, position: u64) {
+        wait.on_step(Some(Box::new(PendingRead::Values(ValueFiles::default(), vec![position]))));
+        assert!(wait.is_waiting() && wait.take_request().is_some());
+        wait.finish();
+    }
+
+    #[test]
+    fn steps_never_block_while_their_reads_make_progress() {
+        let mut wait = DiskWait::default();
+        for position in 0..100_000 {
+            read(&mut wait, position);
+            assert_eq!(wait.access(), DiskAccess::NoWait);
+        }
+        assert!(wait.reads.len() <= MAX_REMEMBERED_READS);
+    }
+
+    #[test]
+    fn one_step_blocks_if_loaded_pages_keep_being_evicted() {
+        let mut wait = DiskWait::default();
+        (0..u64::from(MAX_REPEATED_READS) + 3).for_each(|n| read(&mut wait, n % 3));
+        assert_eq!(wait.access(), DiskAccess::Wait);
+        wait.on_step(None);
+        assert_eq!(wait.access(), DiskAccess::NoWait);
     }
 }

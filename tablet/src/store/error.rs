@@ -1,5 +1,6 @@
 //! The errors of reading rows.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -72,6 +73,16 @@ pub enum PendingRead {
 }
 
 impl PendingRead {
+    /// Returns a hash that is equal for reads of the same data.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        match self {
+            Self::Run(file, range) => hasher.hash_one((file.id(), range)),
+            Self::Values(_, positions) => hasher.hash_one(positions),
+        }
+    }
+
     /// Reads the data into the page cache. This blocks, so the caller must not hold a lock.
     pub fn load(&self) {
         match self {
