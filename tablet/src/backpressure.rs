@@ -43,6 +43,11 @@ impl Backpressure {
         }
     }
 
+    /// Returns whether writes pause until further notice.
+    pub(crate) fn has_stopped_writes(&self) -> bool {
+        self.pause_ms.load(Ordering::Relaxed) == PERIOD_MS
+    }
+
     /// Returns the share of the time for which writes pause.
     pub(crate) fn share(&self) -> f64 {
         self.pause_ms.load(Ordering::Relaxed) as f64 / PERIOD_MS as f64

@@ -68,6 +68,9 @@ pub async fn tick(node: Arc<Node>) {
             if std::mem::replace(&mut checked_end, end) != end || node.backpressure.share() > 0.0 {
                 backpressure::update(&node);
             }
+        } else if node.backpressure.has_stopped_writes() {
+            // A stop also delays the read permits that this tablet grants, so it must end as soon as possible.
+            backpressure::update(&node);
         }
         let mut slow_now = BTreeMap::new();
         node.with_each_section(|section| {
