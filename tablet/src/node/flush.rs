@@ -26,9 +26,14 @@ impl Node {
             || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
     }
 
-    /// Returns the size at which a flush writes the rows that it has rebuilt so far, given the size of the live memtables.
-    pub(super) fn flush_slice_bytes(&self, memtable_bytes: u64) -> u64 {
-        self.config.runs.flush_slice_bytes.max(memtable_bytes / MAX_SLICES)
+    /// Returns the size at which a flush of a replica writes the rows that it has rebuilt so far, or `None` if it must
+    /// write them all at once. Slices include rows that later entries delete, so they need more disk space.
+    pub(super) fn flush_slice_bytes(&self, store: &Store, free_bytes: u64) -> Option<u64> {
+        let unflushed =
+            if store.has_full_snapshot() { store.disk() } else { store.bytes_since_snapshot() };
+        let needed = unflushed.saturating_mul(store.table().indexes.len() as u64);
+        let fits = needed < free_bytes.saturating_sub(self.config.disk_reserve);
+        fits.then(|| self.config.runs.flush_slice_bytes.max(store.memtable_bytes() / MAX_SLICES))
     }
 
     /// Writes the memtables of `store` to runs in `dir`, and returns the resulting runs. The path of every new file is

@@ -7,7 +7,7 @@
 //!
 //! **Invariants**
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
-//! * A flush holds only one slice of the separate store in memory, and writes a run for each slice. A full snapshot needs
+//! * A flush normally holds only one slice of the separate store in memory, and writes a run for each slice. A full snapshot needs
 //!   twice the partition's memory, so snapshots are made one at a time.
 //! * Entries of a running snapshot are never truncated
 //!   ([`Snapshots::forbids_truncation`](crate::replica::snapshots::Snapshots::forbids_truncation)), so a finished file is always
@@ -112,8 +112,22 @@ struct SnapshotPlan {
     free: u64,
     /// The limit on the size of the runs that a flush merges into its output.
     max_merged_bytes: u64,
-    /// The size at which the memtables of the separate store are written to runs.
-    slice_bytes: u64,
+    /// The size at which the memtables of the separate store are written to runs, if they may be sliced.
+    slice_bytes: Option<u64>,
+}
+
+impl SnapshotPlan {
+    /// Returns the slice size, unless runs would change the result of a deletion that the live store applied without any.
+    fn safe_slice_bytes(&self, source: ReplaySource<'_>) -> Result<Option<u64>, ReplayError> {
+        let previous = self.previous.as_deref();
+        let has_runs = previous.is_some_and(|s| s.runs().iter().any(|runs| !runs.is_empty()));
+        if self.slice_bytes.is_none() || has_runs || self.table.indexes.len() == 1 {
+            return Ok(self.slice_bytes);
+        }
+        let from = previous.map_or(Offset(0), |snapshot| snapshot.header().offset).next();
+        let must_not_slice = source.has_deletion_by_position(from, self.header.offset)?;
+        Ok(self.slice_bytes.filter(|_| !must_not_slice))
+    }
 }
 
 /// Marks the snapshot as no longer running when dropped.
@@ -336,10 +350,7 @@ impl Node {
         let manifest = self.uses_runs(p).then(|| next_manifest(p, offset));
         // A corrupt replica may be unable to read its runs, and a running merge needs its inputs to remain.
         let may_merge = !allow_corrupt && !self.merges.is_merging(key);
-        let slice_bytes = match manifest {
-            Some(_) => self.flush_slice_bytes(p.store.memtable_bytes()),
-            None => u64::MAX,
-        };
+        let slice_bytes = manifest.as_ref().and_then(|_| self.flush_slice_bytes(&p.store, free));
         p.snapshots.begin(offset);
         Ok(Some(SnapshotPlan {
             header: Header {
@@ -382,7 +393,9 @@ impl Node {
         let dir = self.files.snapshots_of(key);
         let mut flush =
             |store: &Store| self.flush_store(store, &dir, plan.max_merged_bytes, new_runs);
-        let is_slice_full = |store: &Store| store.memtable_bytes() > plan.slice_bytes;
+        let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
+        let slice_bytes = plan.safe_slice_bytes(source)?.unwrap_or(u64::MAX);
+        let is_slice_full = |store: &Store| store.memtable_bytes() > slice_bytes;
         let mut flush_full_slice = |store: &mut Store| -> io::Result<()> {
             if is_slice_full(store) {
                 let runs = flush(store)?;
@@ -400,7 +413,6 @@ impl Node {
             None => (Store::new(plan.table.clone()), Dedup::default()),
         };
         store.set_expires(plan.expires);
-        let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
         let (mut replayed, to) = (store.base(), plan.header.offset);
         while replayed < to && go_on() {
             flush_full_slice(&mut store)?;

@@ -97,14 +97,15 @@ impl Store {
             store.runs[at] = runs.clone();
         }
         snapshot.map().sequential(true);
-        for (at, section) in header.indexes.iter().enumerate() {
+        let loaded = header.indexes.iter().enumerate().try_for_each(|(at, section)| {
             let invalid = |what| snapshot.invalid(&format!("{what} (index {at})"));
             let keys = validated_keys(snapshot.keys(at), ordered, position);
             let key_bytes = store.load_index(at, keys, section.rows, invalid, &mut *after_key)?;
             store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
-        }
+            Ok(())
+        });
         snapshot.map().sequential(false);
-        Ok(store)
+        loaded.map(|()| store)
     }
 
     /// Loads the store from checkpointed indexes (see [`write_checkpoint`](Self::write_checkpoint)) and the snapshot that they refer to.

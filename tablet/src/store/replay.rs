@@ -5,7 +5,7 @@ use stela_common::log::{self, Log};
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::Store;
-use super::entry::{Entry, Malformed};
+use super::entry::{Content, Entry, Malformed};
 use super::offset_index::{self, LookupError, OffsetIndex};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::{Applied, ApplyError};
@@ -69,6 +69,32 @@ pub struct ReplaySource<'a> {
 }
 
 impl ReplaySource<'_> {
+    /// Returns whether any of the entries `from..=to` is a deletion from before format level 4 that finds its rows in
+    /// other indexes by the positions of their values. Runs do not have these positions.
+    ///
+    /// # Errors
+    /// Fails if an entry cannot be read.
+    pub fn has_deletion_by_position(self, from: Offset, to: Offset) -> Result<bool, ReplayError> {
+        let mut next = from;
+        while next <= to {
+            let (log, index) = (self.log, self.offset_index);
+            for record in
+                offset_index::read_entries(log, index, self.key, next, to, READ_BATCH_BYTES)?
+            {
+                // The replay reports malformed entries.
+                if let Ok(entry) = Entry::parse(record.body())
+                    && let Content::Deletes(deletes) = entry.content()
+                    && deletes.everywhere
+                    && !deletes.by_value
+                {
+                    return Ok(true);
+                }
+                next = next.next();
+            }
+        }
+        Ok(false)
+    }
+
     /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
     /// `should_continue` returns false, which is called before each batch. Returns the offset of the last applied entry.
     ///

@@ -262,6 +262,42 @@ async fn power_cut_during_a_conversion_in_slices_loses_nothing() {
 }
 
 #[tokio::test]
+async fn conversion_is_not_sliced_before_a_deletion_by_position() {
+    for has_deletion in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        config.runs.flush_slice_bytes = 0;
+        let running = start_at(Level(3), Disk::real(), config);
+        let mut table = schemaless_table();
+        table.indexes.push(table.indexes[0].clone());
+        table.indexes[1].name = "second".into();
+        running.lead_table(KEY, 1, table).await;
+        running.put_batch(0).await;
+        running.node.make_snapshot(KEY).await.unwrap();
+        running.put_batch(1).await;
+        if has_deletion {
+            running.delete("l").await;
+        }
+        running.node.raise_level(RUNS_LEVEL).unwrap();
+        running.node.make_snapshot(KEY).await.unwrap();
+        assert_eq!(run_count(&running.node, 0), if has_deletion { 1 } else { 4 });
+    }
+}
+
+#[tokio::test]
+async fn flush_is_not_sliced_if_deleted_rows_might_not_fit_on_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start_at(RUNS_LEVEL, Disk::real(), config(dir.path()));
+    running.lead(KEY, 1).await;
+    running.put("k", 1, &[7; 4000]).await;
+    running.delete("k").await;
+    let (shard, reserve) = (running.node.shard(KEY), running.node.config.disk_reserve);
+    let slice_bytes =
+        |free| running.node.flush_slice_bytes(&shard.partitions[&KEY].store, reserve + free);
+    assert_eq!([4000, 8000].map(slice_bytes), [None, Some(24 << 20)]);
+}
+
+#[tokio::test]
 async fn runs_are_merged_in_the_background() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
