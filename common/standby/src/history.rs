@@ -1,0 +1,123 @@
+//! Markers, and the history that they give a partition's log.
+//!
+//! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the logs
+//! of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one (X3).
+
+use stela_types::ids::{Epoch, Offset};
+
+use crate::generation::Generation;
+
+/// A log entry with which a primary's leader opens or seals its log. The derived ordering is the order in which markers
+/// supersede each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Marker {
+    /// The generation of the cluster that wrote the marker.
+    pub generation: Generation,
+    /// The epoch, in that cluster, of the leader that wrote the marker.
+    pub epoch: Epoch,
+    /// Whether this is a seal, which only another marker may follow.
+    pub is_seal: bool,
+}
+
+/// The markers and the length of a log, including the part that a snapshot has replaced.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct History {
+    /// The markers, in log order.
+    markers: Vec<(Offset, Marker)>,
+    last: Offset,
+}
+
+impl History {
+    /// Records one more entry, which is a marker or, for `None`, any other entry.
+    pub fn push(&mut self, marker: Option<Marker>) {
+        self.last = self.last.next();
+        self.markers.extend(marker.map(|marker| (self.last, marker)));
+    }
+
+    /// Returns the offset of the last entry.
+    #[must_use]
+    pub fn last(&self) -> Offset {
+        self.last
+    }
+
+    /// Returns the offset of the first marker, or 0 if there is none.
+    #[must_use]
+    pub fn first_marker_offset(&self) -> Offset {
+        self.markers.first().map_or(Offset(0), |(offset, _)| *offset)
+    }
+
+    /// Returns the last marker.
+    #[must_use]
+    pub fn last_marker(&self) -> Option<Marker> {
+        self.marker_at(self.last)
+    }
+
+    /// Returns the generation of the seal with which the log ends, if it does.
+    #[must_use]
+    pub fn seal(&self) -> Option<Generation> {
+        self.last_marker().filter(|marker| marker.is_seal).map(|marker| marker.generation)
+    }
+
+    /// Returns the last marker at or before an entry, or `None` if the log lacks the entry or such a marker.
+    #[must_use]
+    pub fn marker_at(&self, offset: Offset) -> Option<Marker> {
+        let found = self.markers.iter().rfind(|(at, _)| *at <= offset && offset <= self.last);
+        found.map(|(_, marker)| *marker)
+    }
+
+    /// Returns the offset up to which two logs of the same partition are known to be identical. It is 0 unless they
+    /// share a marker, because nothing identifies the entries before the first one.
+    #[must_use]
+    pub fn common_offset(&self, other: &Self) -> Offset {
+        let shared = self.markers.iter().zip(&other.markers).take_while(|(a, b)| a == b).count();
+        let end = |history: &Self| match history.markers.get(shared) {
+            Some((first_unshared, _)) => Offset(first_unshared.0 - 1),
+            None => history.last,
+        };
+        if shared == 0 { Offset(0) } else { end(self).min(end(other)) }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::generation::ClusterId;
+
+    /// Builds a history in which a digit is an opening marker with that epoch, `s` is a seal, and
+    /// a dot is any other entry.
+    pub(crate) fn history(entries: &str) -> History {
+        let (mut history, generation) = (History::default(), Generation::first(ClusterId(1)));
+        for entry in entries.chars() {
+            let open = |n| Marker { generation, epoch: Epoch(u64::from(n)), is_seal: false };
+            let seal = history.last_marker().map(|last| Marker { is_seal: true, ..last });
+            history.push(entry.to_digit(10).map(open).or(seal.filter(|_| entry == 's')));
+        }
+        history
+    }
+
+    proptest! {
+        #[test]
+        fn common_offset_is_the_length_of_the_common_prefix(
+            shared in "[.]{0,2}0[.0-2]{0,8}", one in "[.0-2]{0,5}", other in "[.0-2]{0,5}",
+        ) {
+            let (one, other) = (format!("{shared}{one}"), format!("{shared}{other}"));
+            let expected = one.chars().zip(other.chars()).take_while(|(a, b)| a == b).count();
+            prop_assert_eq!(history(&one).common_offset(&history(&other)), Offset(expected as u64));
+        }
+    }
+
+    #[test]
+    fn logs_without_a_shared_marker_have_nothing_in_common() {
+        assert_eq!(history("..1").common_offset(&history("..2")), Offset(0));
+    }
+
+    #[test]
+    fn marker_covers_the_entries_up_to_the_next_one() {
+        let log = history(".0.1");
+        let found = [1, 2, 3, 4, 5].map(|at| log.marker_at(Offset(at)).map(|m| m.epoch.0));
+        assert_eq!(found, [None, Some(0), Some(0), Some(1), None]);
+        assert!(history("0.s").seal().is_some() && history("0.s1").seal().is_none());
+    }
+}
