@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The drills tier: every drill in its short form, optimized and timed, the upgrades from each release, and the
-# placement simulation.
+# simulations of placement and of replication between clusters.
 source .ci/lib.sh
 need_rust
 need_program git git
@@ -11,6 +11,7 @@ step "compiling the release build"
 build_release
 
 part target/release/stela-tests placement --seeds 500
+part target/release/stela-tests sites
 part in_memory target/release/stela-tests suite
 
 for script in rolling-restart kill-and-return all-down-and-up manual-mode; do

@@ -15,6 +15,7 @@ mod placement;
 mod put;
 mod released;
 mod sim;
+mod sites;
 mod stopped;
 mod suite;
 mod terminal;
@@ -76,6 +77,8 @@ enum Command {
     Sim(sim::Args),
     /// Simulate the placement of replicas and leaders in random clusters by running the real controller
     Placement(placement::Args),
+    /// Simulate replication, switchovers and failovers between clusters
+    Sites(sites::Args),
     /// Run the short form of every drill, timed and one at a time, including upgrades from each release
     Suite(suite::Args),
     /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
@@ -152,6 +155,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         }
         Command::Sim(args) => sim::run_command(&args),
         Command::Placement(args) => Ok(placement::run_command(&args)),
+        Command::Sites(args) => Ok(sites::run_command(&args)),
         Command::Suite(args) => suite::run(&args),
         Command::Nightly(args) => nightly::run(&args),
         Command::Put { puts } => put::run(puts).map(|()| Outcome::Pass),

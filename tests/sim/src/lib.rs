@@ -24,6 +24,7 @@
 //! A seed and a profile fully determine a run. `stela-tests sim --seed N --trace` replays a run and prints each step.
 //!
 //! The module [`placement`] is a separate simulation, which checks where the controller puts replicas and leaders.
+//! The module [`sites`] simulates replication between clusters.
 
 mod client;
 mod clock;
@@ -53,6 +54,7 @@ mod retention;
 pub mod run;
 mod serve;
 mod shell;
+pub mod sites;
 mod stale_disks;
 mod streams;
 mod tablet;

@@ -1,0 +1,48 @@
+//! A simulation of replication between two or three clusters, which runs the decisions of [`stela_standby`].
+//!
+//! Clients write and retry on any cluster while an operator starts, aborts and forces changes of the primary. Messages
+//! between clusters are delayed, reordered, duplicated, and lost in one-way cuts. Replication inside a cluster is
+//! modeled by its guarantees, which the main simulation checks: see `partition.rs`. At the end of a run all faults stop,
+//! and the clusters must converge. `oracle.rs` lists the invariants.
+//!
+//! A seed fully determines a run. `stela-tests sites --seed N --trace` replays one.
+
+mod mistake;
+mod operator;
+mod oracle;
+mod partition;
+mod report;
+mod stream;
+mod world;
+
+pub use self::mistake::Mistake;
+pub use self::report::{Report, run_batch};
+pub use self::world::trace;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SEEDS: u64 = 500;
+
+    #[test]
+    fn invariants_hold_under_all_faults() {
+        let report = run_batch(1, SEEDS);
+        assert!(report.violations.is_empty() && report.coverage_gaps().is_empty(), "{report}");
+    }
+
+    #[test]
+    fn every_mistake_is_detected() {
+        for mistake in Mistake::ALL {
+            // The rarest violations start at a seed that is known to detect them, which only saves time.
+            let first_seed = match mistake {
+                Mistake::NoMarkerAfterCleanElection => 1008,
+                Mistake::WatermarkAfterSeal => 1870,
+                Mistake::SendUncommitted => 10_299,
+                _ => 1,
+            };
+            let detected = mistake.find_detecting_seed(first_seed, 20_000);
+            assert!(detected.is_some(), "{mistake:?} was not detected");
+        }
+    }
+}
