@@ -23,8 +23,10 @@ use super::{Store, entry};
 const ROWS_PER_STEP: usize = 256;
 /// The number of rows of other indexes that are examined in one step. Looking up a key counts as `KEY_COST` rows.
 const CANDIDATES_PER_STEP: usize = 2048;
-const KEY_COST: usize = 4;
-/// If finding a batch of twins examines many other rows, later batches grow up to this size to share that work.
+const KEY_COST: usize = 8;
+/// The work of finding a key in the runs and decoding its block, in examined rows.
+const RUN_LOOKUP_COST: usize = 64;
+/// If finding a batch of twins examines many keys or other rows, later batches grow up to this size to share that work.
 const MAX_BATCH_ROWS: usize = 16_384;
 
 /// The terms under which an entry removes twins.
@@ -86,7 +88,7 @@ pub(super) struct TwinSearch {
     twins: Twins,
     /// The search under the first key of `twins`.
     current: Option<ValueSearch>,
-    /// The number of rows that the current batch has examined.
+    /// The work of the current batch, in examined rows.
     examined: usize,
 }
 
@@ -176,7 +178,9 @@ impl Store {
                 (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
             };
             self.remove(index, &key, removal);
-            (cost, search.examined) = (cost + KEY_COST + examined, search.examined + examined);
+            cost += KEY_COST + examined;
+            // The batch size must not depend on whether this replica has runs.
+            search.examined += examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
             if search.current.as_ref().is_none_or(ValueSearch::is_done) {
                 search.current = None;
                 first.remove();
