@@ -281,7 +281,8 @@ fn write_rows(path: &Path, rows: u64) -> Result<()> {
     for n in 0..rows {
         writeln!(text, "key{},{},{n:0100}", n / 100, 1 + n)?;
     }
-    Ok(fs::write(path, text)?)
+    // Without a sync, the kernel would write the file back during a measured phase, and delay the tablets' syncs.
+    Ok(fs::replace(&fs::Disk::real(), path, text)?)
 }
 
 async fn import(cluster: &Cluster, file: &Path) -> Result<()> {
