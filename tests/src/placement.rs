@@ -38,13 +38,7 @@ pub fn run_command(args: &Args) -> Outcome {
 fn batch(first_seed: u64, seeds: u64) -> Outcome {
     let report = run_batch(first_seed, seeds);
     print!("{report}");
-    if !report.violations.is_empty() {
-        Outcome::Fail
-    } else if report.coverage_gaps().is_empty() {
-        Outcome::Pass
-    } else {
-        Outcome::Unknown
-    }
+    Outcome::of_simulation(report.violations.len(), &report.coverage_gaps())
 }
 
 fn trace(seed: u64) -> Outcome {

@@ -58,11 +58,7 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
         let report = run_batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
         println!("{report}");
         let lacking = if forced.is_some() { Vec::new() } else { report.coverage_gaps() };
-        if report.violations.is_empty() && !lacking.is_empty() {
-            Outcome::Unknown
-        } else {
-            outcome_of(report.violations.is_empty())
-        }
+        Outcome::of_simulation(report.violations.len(), &lacking)
     };
     println!("{outcome}");
     Ok(outcome)

@@ -43,13 +43,7 @@ pub fn run_command(args: &Args) -> Outcome {
 fn batch(args: &Args) -> Outcome {
     let report = run_batch(args.seed, args.seeds);
     print!("{report}");
-    if !report.violations.is_empty() {
-        Outcome::Fail
-    } else if report.coverage_gaps().is_empty() {
-        Outcome::Pass
-    } else {
-        Outcome::Unknown
-    }
+    Outcome::of_simulation(report.violations.len(), &report.coverage_gaps())
 }
 
 fn detect(mistake: Mistake, args: &Args) -> Outcome {

@@ -25,6 +25,18 @@ pub enum Outcome {
     Fail,
 }
 
+impl Outcome {
+    /// Returns the verdict on a batch of simulated runs. Without enough coverage, a lack of violations proves nothing.
+    #[must_use]
+    pub fn of_simulation(violations: usize, coverage_gaps: &[String]) -> Self {
+        match (violations, coverage_gaps) {
+            (0, []) => Self::Pass,
+            (0, _) => Self::Unknown,
+            _ => Self::Fail,
+        }
+    }
+}
+
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
