@@ -3,7 +3,7 @@
 
 use crate::generation::{ClusterId, Generation};
 
-/// What a cluster currently does.
+/// The replication mode of a cluster, which its [`Role`] determines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
     /// The cluster accepts writes.
@@ -62,7 +62,7 @@ impl Role {
         self.generation
     }
 
-    /// Returns what the cluster currently does.
+    /// Returns the cluster's replication mode.
     #[must_use]
     pub fn mode(&self) -> Mode {
         match self.successor {

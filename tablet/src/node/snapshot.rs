@@ -7,8 +7,8 @@
 //!
 //! **Invariants**
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
-//! * A flush normally holds only one slice of the separate store in memory, and writes a run for each slice. A full snapshot needs
-//!   twice the partition's memory, so snapshots are made one at a time.
+//! * A flush normally holds only one slice of the separate store in memory, and writes a run for each slice. A full
+//!   snapshot needs twice the partition's memory, so snapshots are made one at a time.
 //! * Entries of a running snapshot are never truncated
 //!   ([`Snapshots::forbids_truncation`](crate::replica::snapshots::Snapshots::forbids_truncation)), so a finished file is always
 //!   valid.

@@ -89,7 +89,7 @@ pub(super) struct TwinSearch {
     /// The search under the first key of `twins`.
     current: Option<ValueSearch>,
     /// The work of the current batch, in examined rows.
-    examined: usize,
+    batch_cost: usize,
 }
 
 impl TwinSearch {
@@ -179,17 +179,17 @@ impl Store {
             };
             self.remove(index, &key, removal);
             cost += KEY_COST + examined;
-            // The batch size must not depend on whether this replica has runs.
-            search.examined += examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
+            // A search by position has no runs to read.
+            search.batch_cost += examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
             if search.current.as_ref().is_none_or(ValueSearch::is_done) {
                 search.current = None;
                 first.remove();
             }
         }
-        if search.examined > 4 * search.in_batch * self.indexes.len() {
+        if search.batch_cost > 4 * search.in_batch * self.indexes.len() {
             search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
         }
-        (search.in_batch, search.examined, search.is_batch_complete) = (0, 0, false);
+        (search.in_batch, search.batch_cost, search.is_batch_complete) = (0, 0, false);
         Ok(true)
     }
 
