@@ -115,8 +115,9 @@ impl Health {
         self.suspended.is_some()
     }
 
-    /// Stops the core until the given time. `view` is the latest view from the meta group.
+    /// Stops the core until the given time. `view` is the core's view, which a deferred one supersedes.
     pub fn suspend(&mut self, until: Millis, view: Option<View>) {
+        let view = self.resume().into_iter().chain(view).max_by_key(|view| view.version);
         self.suspended = Some(Suspended { until, view });
     }
 
