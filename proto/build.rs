@@ -6,7 +6,7 @@ use prost::Message;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = ["common", "nameserver", "heartbeat", "replication", "tablet", "raft"]
+    let files = ["common", "nameserver", "heartbeat", "replication", "tablet", "raft", "standby"]
         .map(|f| format!("{f}.proto"));
     let set = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);

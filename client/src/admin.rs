@@ -142,6 +142,9 @@ impl Admin {
         /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release causes
         /// [`LevelTooLow`](Code::LevelTooLow).
         show_quotas() -> ShowQuotasReply = show_quotas(pb::ShowQuotasRequest {});
+        /// Returns this cluster's role in replication between clusters, and the lag of the standbys. A nameserver of an
+        /// older release causes [`LevelTooLow`](Code::LevelTooLow).
+        show_replication() -> ShowReplicationReply = show_replication(pb::ShowReplicationRequest {});
         /// Succeeds if the database exists.
         use_db(name: &str) -> WriteReply = use_db(pb::DbRequest { name: name.into(), request: None });
     }
@@ -186,6 +189,28 @@ impl Admin {
         }
         let id = self.0.request_ids.next();
         let reply = send(self, pb::ChangeUserRequest { request: Some(id), ..request }).await;
+        self.0.request_ids.release(id);
+        reply
+    }
+
+    /// Adds or removes a standby cluster, or changes which cluster is the primary.
+    ///
+    /// # Errors
+    /// Returns the leading nameserver's error, which gives the reason.
+    pub async fn change_replication(
+        &self,
+        change: pb::change_replication_request::Change,
+    ) -> Result<pb::ChangeReplicationReply, Refusal> {
+        type Answer = Result<pb::ChangeReplicationReply, Refusal>;
+        fn send(this: &Admin, request: pb::ChangeReplicationRequest) -> Sending<'_, Answer> {
+            let call =
+                call!(change_replication(ChangeReplicationRequest) -> ChangeReplicationReply);
+            this.0.nameservers.send_request(true, this.deadline(), call, &request)
+        }
+        let id = self.0.request_ids.next();
+        let reply =
+            send(self, pb::ChangeReplicationRequest { request: Some(id), change: Some(change) })
+                .await;
         self.0.request_ids.release(id);
         reply
     }

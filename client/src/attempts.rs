@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_proto::tablet::{answer, call};
+use stela_proto::tablet::{Target, answer, call};
 use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
@@ -55,6 +55,21 @@ pub(super) fn retry_action(code: Code) -> RetryAction {
         | Code::Behind
         | Code::Quarantined => RetryAction::Retry,
         _ => RetryAction::Fail,
+    }
+}
+
+/// Returns the partition to which a call is addressed.
+fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
+    match call {
+        call::Kind::Put(request) => request.target.as_mut(),
+        call::Kind::PutIfNewest(request) => request.put.as_mut()?.target.as_mut(),
+        call::Kind::Delete(request) => request.target.as_mut(),
+        call::Kind::Get(request) => request.target.as_mut(),
+        call::Kind::Scan(request) => request.target.as_mut(),
+        call::Kind::Count(request) => request.target.as_mut(),
+        call::Kind::Traverse(request) => request.target.as_mut(),
+        call::Kind::Changes(request) => request.target.as_mut(),
+        call::Kind::Aggregate(request) => request.target.as_mut(),
     }
 }
 
@@ -115,6 +130,9 @@ impl<'a> Attempts<'a> {
     pub(super) fn target(&mut self) -> Option<(Arc<Link>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.route.insert(self.table.routes.route(self.pid));
+        if route.is_abandoned() {
+            return None;
+        }
         // After two unanswered attempts with no nameserver reachable, try the other replicas, which may know the
         // leader.
         if self.unanswered > 1
@@ -136,6 +154,9 @@ impl<'a> Attempts<'a> {
     ) -> Option<(Arc<Link>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.route.insert(self.table.routes.route(self.pid));
+        if route.is_abandoned() {
+            return None;
+        }
         let replica = match chooser {
             Some(chooser) => chooser.choose(&route.replicas),
             None => route.replicas.get(tries % route.replicas.len().max(1)).map(|r| r.link.clone()),
@@ -147,14 +168,20 @@ impl<'a> Attempts<'a> {
     pub(super) async fn attempt(
         &mut self,
         link: &Arc<Link>,
-        kind: call::Kind,
+        mut kind: call::Kind,
         size: usize,
     ) -> Result<answer::Kind, CallFailure> {
         let driver = &self.shared.driver;
+        // The table has another ID in each cluster.
+        if let Some((_, tid)) = self.route.as_ref().and_then(|route| route.location.as_ref())
+            && let Some(target) = target_of(&mut kind)
+        {
+            target.tid = *tid;
+        }
         let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
         let deadline = Deadline { at, limit: self.deadline };
         let until_replaced = || Box::pin(self.wait_until_replaced(link.endpoint())) as _;
-        link.call(driver.handle(), driver.cluster(), (kind, size), deadline, until_replaced).await
+        link.call(driver.handle(), (kind, size), deadline, until_replaced).await
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.
@@ -183,6 +210,9 @@ impl<'a> Attempts<'a> {
             if filling.is_none_or(|at| index.is_some_and(|index| index as usize != at)) {
                 return RetryAction::Retry;
             }
+        }
+        if code == Code::Standby && self.shared.nameservers.finder.may_know_other_clusters() {
+            return RetryAction::Retry;
         }
         if code == Code::IndexNotFound {
             // The index may have been dropped and re-created under a new id, which the next request needs.
@@ -225,7 +255,9 @@ impl<'a> Attempts<'a> {
         self.last_error = Some(refusal);
         let has_new_leader = redirect
             && epoch != 0
-            && self.table.routes.apply_leader_hint(&self.shared.driver, self.pid, leader, epoch);
+            && self.route.iter().flat_map(|route| &route.location).any(|(site, _)| {
+                self.table.routes.apply_leader_hint(site, self.pid, leader, epoch)
+            });
         if has_new_leader && self.redirects < 2 {
             self.redirects += 1;
             return Instant::now() < self.deadline;

@@ -6,11 +6,10 @@
 //! * Timers and connections belong to this runtime, so callers may use any executor.
 //! * The thread exits when the last clone of the client is dropped.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{Either, select};
@@ -20,17 +19,14 @@ use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::in_flight::{Reservation, SharedBudget, TableBudget};
-use super::link::Link;
 use super::secure::Security;
+use super::site::Site;
 
 /// The I/O thread, its connections, and the identity of their cluster.
 pub(super) struct Driver {
     handle: Handle,
     stop: CancellationToken,
-    links: Mutex<HashMap<String, Arc<Link>>>,
-    cluster: OnceLock<String>,
-    /// Shared with the links, which verify it whenever they connect.
-    cluster_id: Arc<OnceLock<String>>,
+    site: Mutex<Arc<Site>>,
     source: Option<IpAddr>,
     security: Security,
     in_flight: SharedBudget,
@@ -47,17 +43,8 @@ impl Driver {
             runtime.block_on(stopped.cancelled());
             runtime.shutdown_background();
         })?;
-        let links = Mutex::default();
-        Ok(Self {
-            handle,
-            stop,
-            links,
-            cluster: OnceLock::new(),
-            cluster_id: Arc::default(),
-            source,
-            security,
-            in_flight: SharedBudget::default(),
-        })
+        let site = Mutex::new(Arc::new(Site::new(String::new(), source, security.clone())));
+        Ok(Self { handle, stop, site, source, security, in_flight: SharedBudget::default() })
     }
 
     pub(super) fn handle(&self) -> &Handle {
@@ -73,38 +60,16 @@ impl Driver {
         &self.security
     }
 
-    /// Returns the name of the connected cluster. No request is sent to a tablet of another cluster.
-    pub(super) fn cluster(&self) -> &str {
-        self.cluster.get().map_or("", String::as_str)
+    /// Returns the cluster that the client uses.
+    pub(super) fn site(&self) -> Arc<Site> {
+        self.site.lock().clone()
     }
 
-    /// Sets the cluster name. Only the first call has an effect.
-    pub(super) fn set_cluster(&self, name: String) {
-        let _ = self.cluster.set(name);
-    }
-
-    /// Returns the cluster ID, or an empty string until a nameserver has reported one.
-    pub(super) fn cluster_id(&self) -> &str {
-        self.cluster_id.get().map_or("", String::as_str)
-    }
-
-    /// Pins the client to the first cluster ID that a nameserver reports.
-    pub(super) fn learn_cluster_id(&self, id: &str) {
-        if !id.is_empty() {
-            self.cluster_id.get_or_init(|| id.to_owned());
-        }
-    }
-
-    /// Returns the link to a tablet. The link connects on its first request.
-    pub(super) fn link(&self, endpoint: &str) -> Arc<Link> {
-        let mut links = self.links.lock();
-        if let Some(link) = links.get(endpoint) {
-            return link.clone();
-        }
-        let (security, cluster_id) = (self.security.clone(), self.cluster_id.clone());
-        let link = Arc::new(Link::new(endpoint.to_owned(), self.source, security, cluster_id));
-        links.insert(endpoint.to_owned(), link.clone());
-        link
+    /// Moves the client to the cluster with this name and ID. The ID may be empty if it is not known yet.
+    pub(super) fn set_site(&self, name: &str, id: &str) {
+        let site = Site::new(name.to_owned(), self.source, self.security.clone());
+        site.identity.learn_id(id);
+        std::mem::replace(&mut *self.site.lock(), Arc::new(site)).abandon();
     }
 
     /// Reserves `size` in-flight bytes for a request to a table. Returns `None` if they are not available by the deadline.

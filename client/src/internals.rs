@@ -171,12 +171,10 @@ impl Client {
         kind: pb::call::Kind,
     ) -> Result<R, Refusal> {
         let driver = &self.0.driver;
-        let link = driver.link(endpoint);
+        let link = driver.site().link(endpoint);
         let deadline = Instant::now() + self.0.timeout;
         let answer = link
-            .call(driver.handle(), driver.cluster(), (kind, q.size), deadline, || {
-                Box::pin(std::future::pending())
-            })
+            .call(driver.handle(), (kind, q.size), deadline, || Box::pin(std::future::pending()))
             .await;
         let kind = answer.map_err(|lost| Refusal::new(Code::RpcFailed, lost.text))?;
         let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;

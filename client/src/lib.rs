@@ -65,6 +65,7 @@ mod link;
 mod link_pin;
 mod manage;
 mod nameservers;
+mod primary_finder;
 mod rate_limit;
 mod read;
 mod request_ids;
@@ -72,6 +73,7 @@ mod requests;
 mod routing;
 pub mod secure;
 mod session;
+mod site;
 mod table;
 mod time_unit;
 mod token;
@@ -130,7 +132,8 @@ use stela_types::schema::Table;
 /// Options for connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Nameservers as `host:port`. At least one must be reachable.
+    /// Nameservers as `host:port`. At least one must be reachable. If the list has nameservers of a primary cluster and
+    /// of its standbys, the client uses the primary, and follows switchovers and failovers.
     pub nameservers: Vec<String>,
     /// The expected cluster name. `None` accepts any cluster.
     pub cluster: Option<String>,
@@ -175,7 +178,7 @@ async fn refresh_nameservers_periodically(client: Weak<Shared>) {
     }
 }
 
-/// A client of one cluster. Clones share connections, request ids and routes.
+/// A client of one cluster, or of the current primary among several. Clones share connections, request ids and routes.
 #[derive(Clone)]
 pub struct Client(Arc<Shared>, Arc<Tables>);
 
@@ -240,7 +243,14 @@ impl Client {
             affinity_seed: rand::random(),
             completion_timeout: OnceLock::new(),
         };
+        if shared.nameservers.finder.is_on_standby() {
+            shared.nameservers.follow_primary().await;
+        }
         let client = Self(Arc::new(shared), Arc::default());
+        if client.0.nameservers.finder.may_know_other_clusters() {
+            let wakeup = client.0.nameservers.finder.wakeup();
+            client.0.driver.handle().spawn(primary_finder::run(Arc::downgrade(&client.0), wakeup));
+        }
         client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));
         Ok(client)
     }
@@ -248,14 +258,14 @@ impl Client {
     /// Returns the name of the cluster.
     #[must_use]
     pub fn cluster(&self) -> String {
-        self.0.driver.cluster().to_owned()
+        self.0.driver.site().identity.name.clone()
     }
 
     /// Returns the ID that distinguishes this cluster from others with the same name. The ID is empty below format
     /// level 4.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        self.0.driver.cluster_id().to_owned()
+        self.0.driver.site().identity.id().to_owned()
     }
 
     /// Returns the endpoint (`host:port`) of the leading nameserver, waiting for an election if necessary.
@@ -292,8 +302,14 @@ impl Client {
     /// Returns [`TableNotFound`](Code::TableNotFound) if there is no such table, any other error from the nameserver,
     /// or [`RpcFailed`](Code::RpcFailed) if no nameserver responds within the client's timeout.
     pub async fn table(&self, db: &str, name: &str) -> Result<Arc<TableHandle>, Refusal> {
-        let reply = self.admin().show_table(db, name, false).await?;
-        self.0.driver.learn_cluster_id(&reply.cluster_id);
+        let (site, reply) = loop {
+            let site = self.0.driver.site();
+            let reply = self.admin().show_table(db, name, false).await?;
+            if !site.is_abandoned() {
+                break (site, reply);
+            }
+        };
+        site.identity.learn_id(&reply.cluster_id);
         let ours = |t: &stela_proto::common::Table| t.db == db && t.name == name;
         let Some(row) = reply.tables.iter().find(|row| row.table.as_ref().is_some_and(ours)) else {
             return Err(Refusal::new(Code::TableNotFound, format!("table {name} does not exist")));
@@ -302,10 +318,10 @@ impl Client {
             Table::try_from(row.table.as_ref().ok_or(stela_types::wire::Malformed("table"))?)?;
         let mut tables = self.1.lock();
         if let Some(open) = tables.get(&table.tid.0).filter(|open| *open.schema() == table) {
-            open.routes.update(&self.0.driver, &row.partitions);
+            open.routes.update(&site, table.tid.0, &row.partitions);
             return Ok(open.clone());
         }
-        let routes = Routes::new(&self.0.driver, row, &table);
+        let routes = Routes::new(&site, row, &table);
         let open = Arc::new(TableHandle::new(self.0.clone(), table, routes));
         tables.insert(open.tid(), open.clone());
         Ok(open)

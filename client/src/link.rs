@@ -24,11 +24,12 @@ use stela_proto::tablet::{
     tablet_client::TabletClient,
 };
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::secure::{Channel, Security};
+use super::site::ClusterIdentity;
 
 /// The maximum message size in either direction.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -110,11 +111,12 @@ pub(super) struct Link {
     /// The local address of its connections.
     source: Option<IpAddr>,
     security: Security,
-    cluster_id: Arc<OnceLock<String>>,
+    cluster: Arc<ClusterIdentity>,
     next_call_id: AtomicU64,
     /// Until this time, follower reads prefer other tablets.
     avoided_until: Mutex<Option<Instant>>,
     bulk: OnceLock<Arc<Link>>,
+    closing: Notify,
     state: Mutex<State>,
 }
 
@@ -168,16 +170,17 @@ impl Link {
         endpoint: String,
         source: Option<IpAddr>,
         security: Security,
-        cluster_id: Arc<OnceLock<String>>,
+        cluster: Arc<ClusterIdentity>,
     ) -> Self {
         Self {
             endpoint,
             source,
             security,
-            cluster_id,
+            cluster,
             next_call_id: AtomicU64::new(1),
             avoided_until: Mutex::default(),
             bulk: OnceLock::new(),
+            closing: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -190,10 +193,16 @@ impl Link {
     /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
     pub(super) fn bulk(&self) -> Arc<Self> {
         let create = || {
-            let (security, cluster_id) = (self.security.clone(), self.cluster_id.clone());
-            Arc::new(Self::new(self.endpoint.clone(), self.source, security, cluster_id))
+            let (security, cluster) = (self.security.clone(), self.cluster.clone());
+            Arc::new(Self::new(self.endpoint.clone(), self.source, security, cluster))
         };
         self.bulk.get_or_init(create).clone()
+    }
+
+    /// Closes the connections, which fails their pending calls.
+    pub(super) fn close(&self) {
+        self.closing.notify_waiters();
+        self.bulk.get().into_iter().for_each(|bulk| bulk.close());
     }
 
     /// Makes follower reads prefer other tablets for a while.
@@ -211,12 +220,11 @@ impl Link {
     pub(super) async fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,
-        cluster: &str,
         (kind, size): (call::Kind, usize),
         deadline: impl Into<Deadline>,
         until_replaced: impl FnOnce() -> BoxFuture<'a, ()>,
     ) -> Reply {
-        let (id, event) = self.enqueue(runtime, cluster, kind, size, deadline.into());
+        let (id, event) = self.enqueue(runtime, kind, size, deadline.into());
         let mut forget = CancelGuard(Some((self, id)));
         let reply = match event.await {
             Ok(CallEvent::Completed(reply)) => reply,
@@ -271,7 +279,6 @@ impl Link {
     fn enqueue(
         self: &Arc<Self>,
         runtime: &Handle,
-        cluster: &str,
         kind: call::Kind,
         size: usize,
         deadline: Deadline,
@@ -290,7 +297,7 @@ impl Link {
             (connect.then_some(state.generation), state.waker.take())
         };
         if let Some(generation) = connect {
-            runtime.spawn(self.clone().run_connection(generation, cluster.to_owned()));
+            runtime.spawn(self.clone().run_connection(generation));
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -299,8 +306,11 @@ impl Link {
     }
 
     /// Runs one connection until it closes, then fails all pending calls.
-    async fn run_connection(self: Arc<Self>, generation: u64, cluster: String) {
-        let ended = self.serve(generation, &cluster).await;
+    async fn run_connection(self: Arc<Self>, generation: u64) {
+        let ended = tokio::select! {
+            ended = self.serve(generation) => ended,
+            () = self.closing.notified() => Err("the client has moved to another cluster".to_owned().into()),
+        };
         let (denied, text) = match ended {
             Ok(()) => (false, format!("{} ended the session", self.endpoint)),
             Err(ConnectionFailure { denied, text }) => {
@@ -328,7 +338,6 @@ impl Link {
     async fn open_session(
         self: &Arc<Self>,
         generation: u64,
-        cluster: &str,
         received: Arc<AtomicU64>,
     ) -> Result<(TabletClient<Channel>, Streaming<SessionAnswer>), ConnectionFailure> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint))
@@ -350,13 +359,13 @@ impl Link {
         let identity = with_handshake_timeout("identity", client.identity(IdentityRequest {}))
             .await?
             .into_inner();
-        let found = identity.cluster;
+        let (found, cluster) = (identity.cluster, self.cluster.name.as_str());
         if !found.is_empty() && !cluster.is_empty() && found != cluster {
             return Err(format!("the tablet is of cluster '{found}', not '{cluster}'").into());
         }
         // While the cluster ID is being assigned, one side may learn it first. Retrying the call refreshes the client's
         // ID.
-        if identity.cluster_id != self.cluster_id.get().map_or("", String::as_str) {
+        if identity.cluster_id != self.cluster.id() {
             return Err(format!(
                 "the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
             )
@@ -368,15 +377,11 @@ impl Link {
         Ok((client, answers.into_inner()))
     }
 
-    async fn serve(
-        self: &Arc<Self>,
-        generation: u64,
-        cluster: &str,
-    ) -> Result<(), ConnectionFailure> {
+    async fn serve(self: &Arc<Self>, generation: u64) -> Result<(), ConnectionFailure> {
         let received = Arc::new(AtomicU64::new(0));
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut opening = std::pin::pin!(self.open_session(generation, cluster, received.clone()));
+        let mut opening = std::pin::pin!(self.open_session(generation, received.clone()));
         let (_client, mut answers) = loop {
             tokio::select! {
                 session = &mut opening => break session?,

@@ -27,6 +27,7 @@ use super::driver::Driver;
 use super::error::{ACCESS_DENIED_PREFIX, ConnectError};
 use super::level::unsupported_method_error;
 use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
+use super::primary_finder::PrimaryFinder;
 use super::requests::Sending;
 use super::secure::Channel;
 use super::unary;
@@ -79,6 +80,8 @@ reply!(
     ShowPlacementReply,
     PlanJobReply,
     ShowQuotasReply,
+    ChangeReplicationReply,
+    ShowReplicationReply,
     WriteReply
 );
 
@@ -147,7 +150,7 @@ impl Peer {
     /// Returns the channel, which checks the cluster ID because it may have reconnected to another process since the
     /// last request.
     fn channel(&self, driver: &Driver) -> Channel {
-        self.channel.clone().for_cluster(driver.cluster_id())
+        self.channel.clone().for_cluster(driver.site().identity.id())
     }
 }
 
@@ -159,6 +162,9 @@ pub(super) struct Nameservers {
     current: AtomicUsize,
     /// The leader, if it responded to the last request sent to it.
     leader: RwLock<Option<Arc<Peer>>>,
+    /// The addresses that the application has listed, which may belong to several clusters.
+    seeds: Vec<Arc<Peer>>,
+    pub(super) finder: PrimaryFinder,
 }
 
 impl Nameservers {
@@ -210,9 +216,13 @@ impl Nameservers {
                         _ => {
                             drop(probes);
                             peers[at].verified.store(true, Ordering::Relaxed);
-                            driver.set_cluster(reply.cluster.clone());
+                            driver.set_site(&reply.cluster, &reply.cluster_id);
+                            let finder = PrimaryFinder::new(&list);
+                            finder.record_seed(&peers[at].endpoint, &reply);
                             let this = Self {
                                 driver,
+                                seeds: peers.clone(),
+                                finder,
                                 peers: RwLock::new(peers),
                                 current: AtomicUsize::new(at),
                                 leader: RwLock::default(),
@@ -314,6 +324,13 @@ impl Nameservers {
                     // Stay with this nameserver, because the whole Raft group is not ready.
                     Err(refusal) if refusal.code == Code::Busy => refusal,
                     Err(refusal)
+                        if refusal.code == Code::Standby
+                            && self.finder.may_know_other_clusters() =>
+                    {
+                        self.finder.suspect_primary();
+                        refusal
+                    }
+                    Err(refusal)
                         if refusal.code == Code::NotLeader || refusal.code == Code::SetFailed =>
                     {
                         maybe_applied |= refusal.code == Code::SetFailed;
@@ -395,7 +412,7 @@ impl Nameservers {
                 }
                 None => return Err(AttemptError::unsent(peer, "no answer")),
             };
-            if found != self.driver.cluster() {
+            if found != self.driver.site().identity.name {
                 return Err(AttemptError::unsent(peer, &format!("it is of cluster '{found}'")));
             }
             peer.verified.store(true, Ordering::Relaxed);
@@ -489,15 +506,59 @@ impl Nameservers {
         };
     }
 
+    /// Asks the listed nameservers of other clusters for their roles, and moves the client to a new primary.
+    pub(super) async fn follow_primary(&self) {
+        let (candidates, until) = (self.finder.candidates(), Instant::now() + CONNECT_TIMEOUT);
+        let ask = async |seed: &Arc<Peer>| {
+            let reply = self
+                .driver
+                .timeout_at(until, unary::call(seed.channel.clone(), "cluster", Bytes::new()))
+                .await?;
+            Some((seed.clone(), pb::ClusterReply::decode(reply.ok()?).ok()?))
+        };
+        let mut replies: FuturesUnordered<_> =
+            self.seeds.iter().filter(|seed| candidates.contains(&seed.endpoint)).map(ask).collect();
+        // A nameserver that is down must not delay the next round for long.
+        let mut deadline = until;
+        while let Some(Some(answer)) = self.driver.timeout_at(deadline, replies.next()).await {
+            let Some((seed, reply)) = answer else { continue };
+            deadline = deadline.min(Instant::now() + HEDGE_DELAY);
+            self.finder.record_seed(&seed.endpoint, &reply);
+            if self.finder.is_new_primary(&reply) {
+                tracing::info!(
+                    cluster = reply.cluster,
+                    nameserver = seed.endpoint,
+                    "moving to the new primary cluster"
+                );
+                seed.verified.store(true, Ordering::Relaxed);
+                (*self.peers.write(), *self.leader.write()) = (vec![seed], None);
+                self.driver.set_site(&reply.cluster, &reply.cluster_id);
+                return self.update_peers(&reply);
+            }
+        }
+    }
+
     /// Adds the nameservers in `reply` to the known peers, and forgets discovered peers that are no longer members.
     pub(super) fn update_peers(&self, reply: &pb::ClusterReply) {
-        self.driver.learn_cluster_id(&reply.cluster_id);
+        if !self.driver.site().identity.learn_id(&reply.cluster_id) {
+            return;
+        }
+        self.finder.record_current(reply);
         let mut peers = self.peers.write();
         let current = peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
         let is_member =
             |endpoint: &str| reply.nameservers.iter().any(|row| row.endpoint == endpoint);
         if !reply.nameservers.is_empty() {
-            peers.retain(|p| p.is_seed || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
+            let is_own_seed =
+                |p: &Peer| p.is_seed && self.finder.is_current(&p.endpoint) != Some(false);
+            peers.retain(|p| is_own_seed(p) || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
+        }
+        for seed in
+            self.seeds.iter().filter(|seed| self.finder.is_current(&seed.endpoint) == Some(true))
+        {
+            if !peers.iter().any(|p| p.endpoint == seed.endpoint) {
+                peers.push(seed.clone());
+            }
         }
         for row in &reply.nameservers {
             if !row.endpoint.is_empty() && !peers.iter().any(|p| p.endpoint == row.endpoint) {

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stela_proto::nameserver as pb;
+use stela_proto::{common, nameserver as pb};
 use tokio::sync::watch;
 
 use super::Shared;
-use super::driver::Driver;
 use super::link::Link;
+use super::site::Site;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::locality::Zone;
@@ -40,9 +40,9 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    fn new(driver: &Driver, row: &pb::ReplicaRow) -> Self {
+    fn new(site: &Site, row: &pb::ReplicaRow) -> Self {
         Self {
-            link: driver.link(&row.endpoint),
+            link: site.link(&row.endpoint),
             zone: row.zone.parse().unwrap_or_default(),
             is_in_sync: row.alive && row.in_sync,
         }
@@ -52,6 +52,8 @@ impl Replica {
 /// The last known route of one partition.
 #[derive(Clone, Default)]
 pub(super) struct Route {
+    /// The cluster of the replicas, and the table's ID there.
+    pub(super) location: Option<(Arc<Site>, u32)>,
     pub(super) leader: Option<Arc<Link>>,
     /// The leader's epoch, or 0 if it is unknown.
     pub(super) epoch: u64,
@@ -62,6 +64,16 @@ pub(super) struct Route {
 }
 
 impl Route {
+    /// Returns whether the replicas belong to this cluster.
+    fn is_in(&self, site: &Arc<Site>) -> bool {
+        self.location.as_ref().is_some_and(|(own, _)| Arc::ptr_eq(own, site))
+    }
+
+    /// Returns whether the client has moved to another cluster, so that the route must not be used.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.location.as_ref().is_some_and(|(site, _)| site.is_abandoned())
+    }
+
     /// Returns whether the replica at `endpoint` has lost the leadership or the in-sync status that it had in `before`.
     pub(super) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
         let leads = |route: &Self| route.leader.as_ref().is_some_and(|l| l.endpoint() == endpoint);
@@ -76,7 +88,6 @@ impl Route {
 pub(super) struct Routes {
     db: String,
     name: String,
-    tid: u32,
     routes: Mutex<Vec<Arc<Route>>>,
     /// The newest definition that was received.
     definition: Mutex<Arc<Table>>,
@@ -94,12 +105,13 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(driver: &Driver, row: &pb::TableRow, table: &Table) -> Self {
+    pub(super) fn new(site: &Arc<Site>, row: &pb::TableRow, table: &Table) -> Self {
+        let unknown =
+            Arc::new(Route { location: Some((site.clone(), table.tid.0)), ..Route::default() });
         let routes = Self {
             db: table.db.clone(),
             name: table.name.clone(),
-            tid: table.tid.0,
-            routes: Mutex::new(vec![Arc::default(); table.partition_num as usize]),
+            routes: Mutex::new(vec![unknown; table.partition_num as usize]),
             definition: Mutex::new(Arc::new(table.clone())),
             last_refresh: Mutex::new(Instant::now()),
             last_success: tokio::sync::Mutex::default(),
@@ -109,7 +121,7 @@ impl Routes {
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
         };
-        routes.update(driver, &row.partitions);
+        routes.update(site, table.tid.0, &row.partitions);
         routes
     }
 
@@ -149,10 +161,18 @@ impl Routes {
         self.changed.subscribe()
     }
 
-    /// Updates the routes from the reply of a nameserver.
-    pub(super) fn update(&self, driver: &Driver, rows: &[pb::PartitionRow]) {
-        let mut changed = false;
+    /// Updates the routes from the reply of a nameserver of `site`, where the table has the ID `tid`.
+    pub(super) fn update(&self, site: &Arc<Site>, tid: u32, rows: &[pb::PartitionRow]) {
         let mut routes = self.routes.lock();
+        if site.is_abandoned() {
+            return;
+        }
+        // Each cluster has its own epochs.
+        let mut changed = routes.first().is_some_and(|route| !route.is_in(site));
+        if changed {
+            routes
+                .fill(Arc::new(Route { location: Some((site.clone(), tid)), ..Route::default() }));
+        }
         for row in rows {
             let Some(route) = routes.get_mut(row.pid as usize).map(Arc::make_mut) else { continue };
             if row.epoch < route.epoch {
@@ -160,13 +180,13 @@ impl Routes {
             }
             // An offline leader may still be listed as leader beside the current one, which is alive.
             let leader =
-                row.replicas.iter().find(|r| r.leader && r.alive).map(|r| driver.link(&r.endpoint));
+                row.replicas.iter().find(|r| r.leader && r.alive).map(|r| site.link(&r.endpoint));
             let same = |a: &Arc<Link>, b: &Option<Arc<Link>>| {
                 b.as_ref().is_some_and(|b| Arc::ptr_eq(a, b))
             };
             changed |=
                 row.epoch > route.epoch || leader.as_ref().is_some_and(|l| !same(l, &route.leader));
-            route.replicas = row.replicas.iter().map(|r| Replica::new(driver, r)).collect();
+            route.replicas = row.replicas.iter().map(|r| Replica::new(site, r)).collect();
             route.epoch = row.epoch;
             route.leaderless_reason.clone_from(&row.waits);
             route.leader = leader.or(route.leader.take());
@@ -177,23 +197,23 @@ impl Routes {
         }
     }
 
-    /// Updates a route from the leader hint in a tablet's error. Returns whether the route changed.
+    /// Updates a route from the leader hint in the error of a tablet of `site`. Returns whether the route changed.
     pub(super) fn apply_leader_hint(
         &self,
-        driver: &Driver,
+        site: &Arc<Site>,
         pid: u32,
         leader: &str,
         epoch: u64,
     ) -> bool {
         let mut routes = self.routes.lock();
         let Some(route) = routes.get_mut(pid as usize).map(Arc::make_mut) else { return false };
-        if epoch < route.epoch {
+        if epoch < route.epoch || !route.is_in(site) {
             return false;
         }
         let mut changed = epoch > route.epoch;
         route.epoch = epoch;
         if !leader.is_empty() && route.leader.as_ref().is_none_or(|l| l.endpoint() != leader) {
-            route.leader = Some(driver.link(leader));
+            route.leader = Some(site.link(leader));
             changed = true;
         }
         drop(routes);
@@ -205,6 +225,7 @@ impl Routes {
 
     /// Starts a refresh from the nameservers, unless one is running.
     pub(super) fn refresh(self: &Arc<Self>, shared: &Arc<Shared>) {
+        shared.nameservers.finder.suspect_primary();
         if self.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -214,10 +235,9 @@ impl Routes {
             let done = RefreshGuard(&this.refreshing);
             let result = this.fetch(&shared).await;
             match &result {
-                Ok(partitions) => this.update(&shared.driver, partitions),
                 // Wake waiting requests, so that they fail immediately.
                 Err(e) if e.code == Code::TableNotFound => this.changed.send_modify(|n| *n += 1),
-                Err(_) => {}
+                Ok(()) | Err(_) => {}
             }
             *this.refresh_error.lock() = result.err();
             drop(done);
@@ -237,8 +257,7 @@ impl Routes {
             shared.driver.sleep(pause).await;
         }
         let started = Instant::now();
-        let partitions = self.fetch(shared).await?;
-        self.update(&shared.driver, &partitions);
+        self.fetch(shared).await?;
         *answered = Some(started);
         Ok(())
     }
@@ -255,7 +274,8 @@ impl Routes {
         }
     }
 
-    async fn fetch(&self, shared: &Shared) -> Result<Vec<pb::PartitionRow>, Refusal> {
+    /// Fetches the definition and the routes from the cluster that the client uses.
+    async fn fetch(&self, shared: &Shared) -> Result<(), Refusal> {
         let request = pb::ShowTableRequest {
             db: self.db.clone(),
             name: self.name.clone(),
@@ -263,19 +283,32 @@ impl Routes {
             ..Default::default()
         };
         let deadline = Instant::now() + REFRESH_TIMEOUT;
+        let site = shared.driver.site();
         let reply: pb::ShowTableReply =
             shared.nameservers.send_hedged(deadline, "show_table", &request).await?;
-        shared.driver.learn_cluster_id(&reply.cluster_id);
+        if site.is_abandoned() || !site.identity.learn_id(&reply.cluster_id) {
+            return Err(Refusal::new(Code::RpcFailed, "the client has moved to another cluster"));
+        }
         if Level(reply.level) > self.level() {
             *self.level.lock() = Level(reply.level);
         }
-        let ours = |row: &pb::TableRow| row.table.as_ref().is_some_and(|t| t.tid == self.tid);
-        match reply.tables.into_iter().find(ours) {
-            Some(row) => {
-                if let Some(Ok(table)) = row.table.as_ref().map(Table::try_from) {
+        let (known, stream) = (self.route(0), self.definition().stream);
+        let is_ours = |table: &common::Table| match &known.location {
+            Some((_, tid)) if known.is_in(&site) => table.tid == *tid,
+            // The table may have been opened before it was replicated.
+            _ => table.stream != 0 && stream.is_none_or(|stream| stream.0 == table.stream),
+        };
+        match reply
+            .tables
+            .iter()
+            .find_map(|row| Some((row, row.table.as_ref().filter(|table| is_ours(table))?)))
+        {
+            Some((row, table)) => {
+                if let Ok(table) = Table::try_from(table) {
                     self.update_definition(table);
                 }
-                Ok(row.partitions)
+                self.update(&site, table.tid, &row.partitions);
+                Ok(())
             }
             None => Err(Refusal::new(
                 Code::TableNotFound,

@@ -12,7 +12,8 @@ use super::routing::Routes;
 use super::session::Session;
 use super::versions::SchemaHistory;
 use super::{Client, Shared};
-use stela_types::code::Refusal;
+use stela_types::clock::wall_ms;
+use stela_types::code::{Code, Refusal};
 use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
 use stela_types::schema::{Index, Table};
@@ -97,6 +98,21 @@ impl TableHandle {
     pub async fn refresh(&self) -> Result<bool, Refusal> {
         self.routes.refresh_now(&self.client.0).await?;
         Ok(self.schema.add(&self.routes.definition()))
+    }
+
+    /// On a standby cluster, returns how stale reads of this table may be: it has every write that the primary had
+    /// acknowledged that long ago. The result is zero on any other cluster, and `None` until the first copy is complete.
+    ///
+    /// # Errors
+    /// Fails if the table was dropped or no nameserver responds.
+    pub async fn staleness(&self) -> Result<Option<Duration>, Refusal> {
+        let reply = self.client.admin().show_table(self.db(), self.name(), false).await?;
+        let row = reply.tables.first().ok_or(Code::TableNotFound)?;
+        Ok(match row.complete_until {
+            None => Some(Duration::ZERO),
+            Some(0) => None,
+            Some(time) => Some(Duration::from_millis(wall_ms().saturating_sub(time))),
+        })
     }
 
     /// Refreshes the schema if any of these rows has more columns than are known.

@@ -190,7 +190,7 @@ mod tests {
         };
         let reply = pb::ShowTableReply {
             status: wire::ok(),
-            tables: vec![pb::TableRow { table: Some(table), partitions }],
+            tables: vec![pb::TableRow { table: Some(table), partitions, complete_until: None }],
             index: 1,
             more: false,
             level: 3,

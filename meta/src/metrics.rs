@@ -11,6 +11,7 @@ use stela_common::metrics::{Labels, MetricsText};
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::placement::table_survival;
 use stela_meta_state::state::State;
+use stela_proto::nameserver::{ShowReplicationReply, SiteRow};
 
 use crate::console::PartitionHealth;
 use crate::control::backups;
@@ -35,6 +36,7 @@ impl NameserverService {
             let survival = self.quorum_survival(&self.group().member_statuses());
             let help = "The loss that the nameservers' quorum survives: 0 nothing, 1 any nameserver, 2 any host, 3 any zone.";
             text.gauge("stela_quorum_survival", help, f64::from(survival as u8));
+            write_replication_metrics(&self.control().replication_status(), text);
         }
         self.control().read_state(|volatile, state| {
             let tables = table_survival(state, volatile.observed()).into_iter();
@@ -58,6 +60,33 @@ impl NameserverService {
             text.gauges("stela_database_quota_bytes", "The storage quota of a database.", values);
         });
     }
+}
+
+/// Writes the state of replication between clusters. The lag is reported by the primary and by the standby itself.
+fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsText) {
+    let help = "The role in replication between clusters: 0 none, 1 primary, 2 primary during a switchover, 3 standby.";
+    text.gauge("stela_replication_role", help, f64::from(status.mode));
+    let mut gauges = |name, help, value: &dyn Fn(&SiteRow) -> Option<f64>| {
+        let rows = status
+            .clusters
+            .iter()
+            .filter_map(|row| Some(([("site", row.alias.as_str())], value(row)?)));
+        let rows: Vec<_> = rows.collect();
+        text.gauges(name, help, rows.iter().map(|(labels, value)| (&labels[..], *value)));
+    };
+    let has_lag = |row: &SiteRow| status.standbys().any(|standby| standby.alias == row.alias);
+    let help = "1 while this cluster is in contact with another cluster of its group.";
+    gauges("stela_replication_connected", help, &|row| {
+        (!row.is_self).then(|| u8::from(row.connected).into())
+    });
+    let help = "The age of the oldest write that a standby may lack; +Inf while it has no complete copy of a table.";
+    gauges("stela_replication_lag_seconds", help, &|row| {
+        has_lag(row).then(|| row.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0))
+    });
+    let help = "The estimated size of the data that a standby lacks.";
+    gauges("stela_replication_lag_bytes", help, &|row| {
+        has_lag(row).then_some(row.lag_bytes as f64)
+    });
 }
 
 fn write_labelled_gauges(

@@ -81,6 +81,7 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
         let nameserver =
             Arc::new(NameserverService::new(group.clone(), control.clone(), own.min_password));
         routes.add_service(service::nameserver(nameserver.clone()));
+        routes.add_service(service::sites(nameserver.clone()));
         routes.add_service(service::registry(group.clone(), control));
         discovery::attach(routes, "stela.nameserver.Nameserver");
         let calls = http::router(nameserver, own.endpoint.clone());

@@ -27,9 +27,18 @@ package!(
     crate::session::EncodedRows
 );
 package!(raft, "stela.raft");
+package!(standby, "stela.standby");
 
 /// If a session has this header, the tablet sends progress answers with id 0 while it receives a large frame.
 pub const PROGRESS_HEADER: &str = "stela-progress";
 
 /// The encoded `FileDescriptorSet` of all protobuf files.
 pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptor.bin"));
+
+impl nameserver::ShowReplicationReply {
+    /// Returns the standbys whose lag this reply has: all of them on the primary, and only itself on a standby.
+    pub fn standbys(&self) -> impl Iterator<Item = &nameserver::SiteRow> {
+        let is_standby = self.mode() == common::ReplicationMode::Standby;
+        self.clusters.iter().filter(move |row| !row.is_primary && row.is_self == is_standby)
+    }
+}

@@ -22,7 +22,7 @@ use stela_types::wire::{Member, View};
 use crate::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use crate::disk::HostedTable;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
-use crate::removal;
+use crate::{removal, standby};
 
 /// Upper limit on how long a drain order can stop a leader from admitting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -234,6 +234,7 @@ fn apply_partition_view(
     } else {
         return false;
     }
+    standby::on_view(section, &view);
     apply_view(section, view)
 }
 

@@ -52,6 +52,10 @@ pub struct Config {
     /// The target size of the log, in bytes. Partitions that need older entries are snapshotted. A quarter is always
     /// retained for followers that were briefly unreachable.
     pub log_keep: u64,
+    /// The size up to which the log may grow for standby clusters that lag, in bytes.
+    pub standby_log_keep: u64,
+    /// The combined rate limit of the data sent to standby clusters, in bytes per second; 0 disables it.
+    pub standby_bytes_s: u64,
     /// Authentication and authorization of incoming requests.
     pub guard: Arc<Guard>,
 }
@@ -137,6 +141,8 @@ impl Config {
                 flush_slice_bytes: 24 << 20,
             },
             log_keep: 1 << 30,
+            standby_log_keep: 8 << 30,
+            standby_bytes_s: 64 << 20,
             guard: Arc::default(),
         }
     }

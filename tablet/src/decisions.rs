@@ -162,7 +162,11 @@ fn is_lease_only(down: &pb::HeartbeatDown) -> bool {
         views, drops, tablets, drains, more, tables, nameservers, access, ..
     } = down;
     let changes = [views.len(), drops.len(), tablets.len(), drains.len(), tables.len()];
-    changes == [0; 5] && !more && nameservers.is_empty() && access.is_empty()
+    changes == [0; 5]
+        && !more
+        && nameservers.is_empty()
+        && access.is_empty()
+        && down.sources.is_none()
 }
 
 /// Returns the expiry time of the lease that a message grants, if any.
@@ -282,6 +286,11 @@ fn apply_message(
     if !down.nameservers.is_empty() {
         node.known_nameservers.write().clone_from(&down.nameservers);
     }
+    // The role comes first, so that no replica leads under an older one than its predecessor.
+    node.sites.update(down).map_err(|error| {
+        tracing::error!(%error, "the nameserver's message is invalid");
+        HeartbeatEnd::Reconnect(String::new())
+    })?;
     assignments::apply(node, update).map_err(|e| {
         tracing::error!(error = %e, "cannot apply the nameserver's decisions");
         HeartbeatEnd::Reconnect(String::new())

@@ -71,7 +71,8 @@ pub(crate) async fn scan_step(
 ) -> Option<ExpiryCursor> {
     let now = node.time.now();
     let scan = node.with_section(key, |section| {
-        let p = section.shard.partitions.get_mut(&key)?;
+        // A standby receives the primary's expiry entries.
+        let p = section.shard.partitions.get_mut(&key).filter(|p| !node.sites.is_standby_of(p))?;
         // Do not start a new scan until the expiry entries of the previous scan have been applied.
         if expiry_mode(node, p) == ExpiryMode::Leader
             && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
@@ -155,7 +156,7 @@ fn remove(
         ExpiryMode::Leader if p.core.serving() => {
             let mut writer = Writer::expiry(now);
             parts.iter().for_each(|part| writer.expiry_range(part));
-            write_internal_entry(p, key, work, writer.finish());
+            write_internal_entry(node, p, key, work, writer.finish());
         }
         ExpiryMode::Leader => {}
     }

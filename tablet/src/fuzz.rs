@@ -200,7 +200,7 @@ impl FuzzHarness {
         let again = reencode(&entry, body);
         let read = Entry::parse(&again).expect("what was written is an entry");
         // Expiry entries are written by the leader and belong to no session.
-        if !matches!(entry.content(), Content::Expiry(_)) {
+        if !matches!(entry.content(), Content::Expiry(_) | Content::Marker(_)) {
             assert_eq!((read.session(), read.seq()), (entry.session(), entry.seq()));
         }
         match (entry.content(), read.content()) {
@@ -215,6 +215,7 @@ impl FuzzHarness {
             }
             (Content::Deletes(a), Content::Deletes(b)) => assert!(a.eq(b)),
             (Content::Expiry(a), Content::Expiry(b)) => assert!(a.eq(b)),
+            (Content::Marker(a), Content::Marker(b)) => assert_eq!(a, b),
             _ => panic!("it is of another kind"),
         }
 
@@ -490,6 +491,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Deletes(deletes) if deletes.by_value => Writer::delete_by_value(session, seq, now),
         Content::Deletes(deletes) => Writer::delete(session, seq, now, deletes.everywhere),
         Content::Expiry(_) => Writer::expiry(now),
+        Content::Marker(marker) => Writer::marker(now, &marker),
     };
     match entry.content() {
         Content::Rows(rows) => {
@@ -509,6 +511,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
             }
         }
         Content::Expiry(expiry) => expiry.for_each(|part| to.expiry_range(&part)),
+        Content::Marker(_) => {}
     }
     to.finish()
 }

@@ -426,6 +426,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         joining: node.lifecycle.is_joining(),
         stopping: node.lifecycle.is_stopping(),
         peers: node.silence_timers.report(),
+        standby: node.sites.take_reports(),
     }
 }
 

@@ -13,6 +13,7 @@
 //!   that falls behind. [`lost`] reads saved log tails, and [`disk`] manages the other files in the data directory.
 //! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
+//! * **Other clusters**: `standby` sends entries to standby clusters, and fetches them from the primary.
 //! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`directives`] validates its messages, `decisions`
 //!   applies them in order, [`assignments`] creates and updates replicas, `removal` deletes single replicas, and
 //!   [`report`] reports replica state. `partition_load` and `sync_latency` measure what placement needs.
@@ -62,6 +63,7 @@ pub mod scrub;
 pub mod service;
 mod size_sampling;
 pub mod snapshot;
+mod standby;
 pub mod start;
 pub mod store;
 mod sync_latency;

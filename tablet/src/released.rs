@@ -154,6 +154,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             assert_eq!(found.now, NOW);
             Body::Expiry { parts: found.collect() }
         }
+        Content::Marker(_) => panic!("no release has written a marker"),
     })
 }
 
@@ -320,6 +321,7 @@ fn table(level: u32) -> Table {
     let replace = if level >= 3 { Replace::Time } else { Replace::Nothing };
     Table {
         tid: TableId(5),
+        stream: None,
         db: "db1".into(),
         name: "t1".into(),
         columns: Vec::new(),

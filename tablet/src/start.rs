@@ -47,6 +47,7 @@ use crate::scrub;
 use crate::service::Service;
 use crate::size_sampling;
 use crate::snapshot::files::{self as snapshots, FoundSnapshots};
+use crate::standby;
 use crate::store::checkpoint;
 use crate::store::recover;
 use crate::write::{self, Inbox};
@@ -316,6 +317,7 @@ async fn serve(
     let service = Service::new(node.clone(), inbox.clone());
     let mut routes = Routes::builder();
     routes.add_service(service.tablet()).add_service(service.replication());
+    routes.add_service(standby::source_service(node.clone()));
     discovery::attach(&mut routes, "stela.tablet.Tablet");
     let own = Arc::downgrade(node);
     let gateway = Gateway::new(move || {
@@ -349,6 +351,7 @@ async fn serve(
     tasks.spawn(expiry::run_expiry_scans(node.clone()));
     tasks.spawn(rebuild::run(node.clone()));
     tasks.spawn(removal::run(node.clone()));
+    tasks.spawn(standby::run(node.clone()));
     tasks.spawn(maintenance::run_log_compaction(node.clone()));
     for lane in crate::merge_scheduler::LANES {
         tasks.spawn(crate::merge_scheduler::run(node.clone(), lane));

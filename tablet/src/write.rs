@@ -29,6 +29,7 @@ use crate::admission::QueuedWrite;
 use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
+use crate::standby;
 use crate::store::entry::{Content, Entry, Expected, hash};
 use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL};
 use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
@@ -220,7 +221,8 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 /// previous write that was added.
 fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
     let QueuedWrite { request, caller, bytes, permit } = write;
-    let (node, shard) = (section.node, &mut *section.shard);
+    let Section { node, shard, work } = &mut *section;
+    let node = *node;
     let since = shard.section_start;
     let (target, key) = (request.target(), request.key());
     // The leader hint is only needed if the caller has the wrong tablet or epoch.
@@ -253,6 +255,9 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
     }
     if target.epoch != 0 && target.epoch != epoch.0 {
         return refuse(caller, &Code::StaleEpoch.into(), epoch);
+    }
+    if let Err(refusal) = standby::admit_write(node, p, key, work) {
+        return refuse(caller, &refusal, epoch);
     }
     let (known, version) = (request.version(), p.store.table().version());
     if known > version && known != u32::MAX {
@@ -297,6 +302,11 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
     let permit = permit.filter(|_| verdict == RequestStatus::New);
     let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since, permit };
     match verdict {
+        RequestStatus::Pending(_) | RequestStatus::Committed(_)
+            if !standby::may_answer_retry(node, p) =>
+        {
+            return refuse(waiter.caller, &Code::NotServing.into(), epoch);
+        }
         RequestStatus::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
         }
@@ -393,26 +403,41 @@ pub fn clear_dropped_indexes(section: &mut Section<'_>) {
             continue;
         }
         let Some(body) = p.store.purge_deleted_indexes_entry(node.time.now()) else { continue };
-        write_internal_entry(p, *key, work, body);
+        write_internal_entry(node, p, *key, work, body);
     }
 }
 
-/// Writes an entry that the leader generates itself, without a client request.
+/// Writes an entry that the leader generates itself, without a client request. A standby gets these from its primary.
 pub fn write_internal_entry(
+    node: &Node,
     p: &mut LocalReplica,
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
     body: Bytes,
 ) {
-    let level = p.store.table().options.ack;
-    if let Ok(admitted) = p.core.admit(level, Millis::now()) {
-        p.last_own_entry = admitted.offset;
-        p.dedup.appended(admitted.offset, 0, 0);
-        let caller = Caller::Unary(oneshot::channel().0);
-        let admitted_at = Instant::now();
-        let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
-        work.write(key, Record::New { admitted, body, waiter });
+    if standby::admit_write(node, p, key, work).is_ok()
+        && let Ok(offset) =
+            append_without_caller(p, key, work, RequestId { session: 0, seq: 0 }, body)
+    {
+        p.last_own_entry = offset;
     }
+}
+
+/// Appends an entry for which no client waits at this tablet, and returns its offset.
+pub(crate) fn append_without_caller(
+    p: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+    request: RequestId,
+    body: Bytes,
+) -> Result<Offset, Code> {
+    let level = p.store.table().options.ack;
+    let admitted = p.core.admit(level, Millis::now()).map_err(code_of)?;
+    p.dedup.appended(admitted.offset, request.session, request.seq);
+    let (caller, admitted_at) = (Caller::Unary(oneshot::channel().0), Instant::now());
+    let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
+    work.write(key, Record::New { admitted, body, waiter });
+    Ok(admitted.offset)
 }
 
 fn needs_leader_hint(code: Code) -> bool {

@@ -316,6 +316,20 @@ pub(crate) const FLAGS: &[Flag] = &[
         "MiB of log to keep: a follower that lacks older entries gets a snapshot",
     ),
     flag(
+        "standby_log_keep_mb",
+        Kind::Number,
+        "8192",
+        &[Role::Tablet],
+        "MiB of log to keep for lagging standby clusters: a standby that lacks older entries is copied again",
+    ),
+    flag(
+        "standby_transfer_mb_s",
+        Kind::Number,
+        "64",
+        &[Role::Tablet],
+        "MiB per second of compressed data for standby clusters, in total; 0 means unlimited",
+    ),
+    flag(
         "make_snapshot_time",
         Kind::Number,
         "23",
@@ -407,6 +421,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "",
         SERVERS,
         "file with the secrets with which the cluster's servers authenticate each other, one per line; all are accepted",
+    ),
+    flag(
+        "replication_secrets",
+        Kind::Text,
+        "",
+        SERVERS,
+        "file with the secrets with which a primary and its standbys authenticate each other, one per line; all are accepted",
     ),
     flag(
         "tls_crl",

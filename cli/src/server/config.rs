@@ -188,6 +188,8 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.runs.memtable_bytes = bytes("memtable_mb")?;
     config.runs.merge_bytes_s = flags.number("merge_mb_s").saturating_mul(1 << 20);
     config.log_keep = bytes("log_keep_mb")?;
+    config.standby_log_keep = flags.number("standby_log_keep_mb").saturating_mul(1 << 20);
+    config.standby_bytes_s = flags.number("standby_transfer_mb_s").saturating_mul(1 << 20);
     config.data_format = match flags.number("data_format") {
         1 => stela_tablet::config::Format::Plain,
         2 => stela_tablet::config::Format::Summed,

@@ -146,6 +146,7 @@ mod tests {
             ..Default::default()
         };
         pb::TableRow {
+            complete_until: None,
             table: Some(common::Table {
                 tid,
                 db: db.into(),

@@ -105,6 +105,7 @@ pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
         tls_ca: path(&get, "tls_ca"),
         tls_crl: path(&get, "tls_crl"),
         peer_secrets: path(&get, PEER_SECRETS_FLAG),
+        replication_secrets: path(&get, "replication_secrets"),
     };
     Guard::new(cluster, &files).map_err(anyhow::Error::msg)
 }

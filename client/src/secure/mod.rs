@@ -120,6 +120,8 @@ struct Inner {
     known_tls_servers: Mutex<HashSet<(String, u16)>>,
     /// Whether to reject servers that cannot prove that they belong to the cluster.
     requires_peer_auth: AtomicBool,
+    /// Whether to also reject servers that do not support the peer handshake.
+    requires_handshake: AtomicBool,
     /// The reason why the last peer handshake failed, by the address of the server.
     peer_handshake_failures: Mutex<HashMap<String, String>>,
     sends_secret: Mutex<SendsSecret>,
@@ -238,6 +240,12 @@ impl Security {
     /// secrets.
     pub fn require_peer_auth(&self, required: bool) {
         self.0.requires_peer_auth.store(required, Ordering::Relaxed);
+    }
+
+    /// Rejects every server that does not prove that it knows a peer secret, even one that is too old to do so.
+    pub fn require_handshake(&self) {
+        self.require_peer_auth(true);
+        self.0.requires_handshake.store(true, Ordering::Relaxed);
     }
 
     /// Sets which older servers are sent the peer secret itself.

@@ -85,7 +85,12 @@ pub(super) async fn open(
         Wire::Plain(tcp) => Binding::Address(canonical(tcp.peer_addr()?)),
         Wire::Tls(tls) => Binding::of_tls(tls)?,
     };
-    let outcome = peer::prove(&mut wire, &secrets.get(), binding).await?;
+    let outcome = match peer::prove(&mut wire, &secrets.get(), binding).await? {
+        Outcome::Unsupported if security.0.requires_handshake.load(Ordering::Relaxed) => {
+            Outcome::Unproven("it does not support the handshake for --peer_secrets".into())
+        }
+        outcome => outcome,
+    };
     let address = to.authority().map_or("", |authority| authority.as_str());
     security.record_peer_handshake(address, &outcome);
     match outcome {

@@ -356,7 +356,7 @@ async fn rows_are_one_request_per_partition() {
     assert_eq!((good.calls.lock().len(), total), (2, 20));
 
     // The row's keys are in two partitions. One rejects the write, so the row may be stored only in the other (R33).
-    table.routes.apply_leader_hint(&client.0.driver, 1, &bad.endpoint, 2);
+    table.routes.apply_leader_hint(&client.0.driver.site(), 1, &bad.endpoint, 2);
     let (a, b) = (
         (0..).map(key).find(|k| table.partition_of(k) == 0),
         (0..).map(key).find(|k| table.partition_of(k) == 1),

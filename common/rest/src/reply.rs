@@ -99,6 +99,7 @@ pub(crate) fn status(code: Code) -> StatusCode {
             StatusCode::GATEWAY_TIMEOUT
         }
         Code::DiskFull | Code::MemoryFull | Code::QuotaExceeded => StatusCode::INSUFFICIENT_STORAGE,
+        Code::Standby => StatusCode::MISDIRECTED_REQUEST,
         Code::RateLimited => StatusCode::TOO_MANY_REQUESTS,
         Code::RpcFailed
         | Code::Busy

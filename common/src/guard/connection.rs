@@ -93,9 +93,10 @@ impl Guard {
         Ok((wire, accepted.rest))
     }
 
-    /// Returns the current peer secrets.
+    /// Returns the secrets that a handshake accepts: those of this cluster's servers, and the replication secrets.
     pub(super) fn secrets(&self) -> Vec<String> {
-        self.secrets.as_ref().map(|secrets| secrets.get().as_ref().clone()).unwrap_or_default()
+        let files = self.secrets.iter().chain(&self.other_clusters.secrets);
+        files.flat_map(|secrets| secrets.get().as_ref().clone()).collect()
     }
 
     /// Returns whether this server's advertised endpoint resolves to `to`.

@@ -95,7 +95,7 @@ impl RequestInfo {
     fn permission(&self, message: Option<&audit::Message>) -> Permission {
         match self.need {
             Some(RequiredAccess::Nothing | RequiredAccess::Login) => Permission::Login,
-            Some(RequiredAccess::Peer) => Permission::Server,
+            Some(RequiredAccess::Peer | RequiredAccess::OtherCluster) => Permission::Server,
             Some(RequiredAccess::Table(role)) => Permission::AnyDatabase(role),
             Some(RequiredAccess::Cluster(role)) => Permission::Database(role, None),
             Some(RequiredAccess::Database(role, "")) => Permission::Database(role, self.db.clone()),
@@ -173,7 +173,7 @@ async fn serve(
     next: Next,
 ) -> Response {
     request.extensions().get::<Origin>().into_iter().for_each(|origin| origin.activity.admit());
-    if info.need == Some(RequiredAccess::Peer) {
+    if matches!(info.need, Some(RequiredAccess::Peer | RequiredAccess::OtherCluster)) {
         // Replication, Raft and heartbeats have limits of their own, and must never wait for clients.
         return next.run(request).await;
     }
@@ -269,6 +269,12 @@ async fn authorize_and_serve(
     if info.need == Some(RequiredAccess::Nothing) {
         head.extensions.insert(guard.anonymous_caller(origin.as_ref()));
         return serve_health_check(guard, &info, Request::from_parts(head, body), next).await;
+    }
+    if info.need == Some(RequiredAccess::OtherCluster) {
+        return match guard.authorize_other_cluster(origin.as_ref()) {
+            Ok(()) => serve(guard, kind, &info, Request::from_parts(head, body), next).await,
+            Err(refusal) => denied_response(&info, StatusCode::UNAUTHORIZED, refusal),
+        };
     }
     let access = guard.access();
     let is_open = access.as_ref().is_some_and(|access| !access.on && !access.tls);

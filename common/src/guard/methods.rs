@@ -8,7 +8,8 @@ use std::sync::OnceLock;
 use stela_types::access::Role::{self, Admin, Operator, Reader, Writer};
 
 /// Streaming methods, whose duration is not a meaningful latency.
-const STREAMING_METHODS: [&str; 9] = [
+const STREAMING_METHODS: [&str; 10] = [
+    "Copy",
     "Session",
     "Heartbeat",
     "Stream",
@@ -56,6 +57,8 @@ pub enum RequiredAccess {
     Login,
     /// The caller must be a server of the cluster.
     Peer,
+    /// The caller must be a server of another cluster that knows the replication secret, if one is required.
+    OtherCluster,
     /// A role in the database of the table that the request names by id. The tablet checks it.
     Table(Role),
     /// A role for the database in this field of the message.
@@ -83,6 +86,7 @@ pub fn grpc_requirement(service: &str, method: &str) -> Option<RequiredAccess> {
         "stela.raft.Raft" | "stela.heartbeat.Registry" | "stela.replication.Replication" => {
             RequiredAccess::Peer
         }
+        "stela.standby.Sites" | "stela.standby.Source" => RequiredAccess::OtherCluster,
         "stela.nameserver.Nameserver" => nameserver_requirement(method)?,
         "stela.tablet.Tablet" => tablet_requirement(method)?,
         _ => return None,
@@ -91,7 +95,7 @@ pub fn grpc_requirement(service: &str, method: &str) -> Option<RequiredAccess> {
 
 fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
-        "Cluster" | "ShowDb" | "ShowQuotas" => RequiredAccess::Login,
+        "Cluster" | "ShowDb" | "ShowQuotas" | "ShowReplication" => RequiredAccess::Login,
         "ShowTable" => RequiredAccess::Database(Reader, "db"),
         "UseDb" => RequiredAccess::Database(Reader, "name"),
         "CreateTable" => RequiredAccess::Database(Operator, "table.db"),
@@ -104,6 +108,8 @@ fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
         | "UpdateTableAlive" | "SetTablePartition" | "MakeSnapshot" | "CancelOp" | "DeleteOp"
         | "SetSdkEndpoint" | "StartJob" | "CancelJob" | "RaiseLevel" | "HoldLevel"
         | "ChangeMembers" | "ForgetTablet" | "BeginRestore" | "EndRestore" | "AdoptTable"
+        // Only an admin may replicate users.
+        | "ChangeReplication"
         // Only an admin receives password hashes.
         | "SaveMetadata" => RequiredAccess::Cluster(Operator),
         "ShowAccess" | "SetAccess" | "ChangeUser" => RequiredAccess::Cluster(Admin),
@@ -122,7 +128,7 @@ fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
         "GetTableStatus" | "GetFollower" | "TableSchema" => RequiredAccess::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"
         | "DropReplica" | "PauseSnapshot" | "RecoverSnapshot" | "SendSnapshot" | "SetExpire"
-        | "Backup" | "Restore" => RequiredAccess::Cluster(Operator),
+        | "Backup" | "Restore" | "VerifyStandby" => RequiredAccess::Cluster(Operator),
         _ => return None,
     })
 }

@@ -22,6 +22,7 @@ mod layer;
 mod link;
 mod login_queue;
 pub mod methods;
+mod other_clusters;
 mod passwords;
 mod revocable;
 mod routes;
@@ -48,6 +49,7 @@ pub use self::caller::{Caller, PEER, SessionAuthorizer, may_read};
 pub use self::certificate::{CertificateIdentity, server_uri, user_uri};
 pub use self::connection::ConnectionAuth;
 pub use self::layer::{CALLER_HEADER, Origin, UNKNOWN_CALLER, check};
+pub use self::other_clusters::RemoteError;
 pub use self::passwords::{PasswordError, hash_password, new_token, token_hash};
 pub use self::routes::Route;
 pub use stela_types::access::{ALL, Access, Role, Token, User};
@@ -55,6 +57,7 @@ pub use stela_types::access::{ALL, Access, Role, Token, User};
 use self::browser::BrowserPolicy;
 use self::certificate::RevocationList;
 use self::freshness::PolicyFreshness;
+use self::other_clusters::OtherClusters;
 use self::passwords::PasswordChecker;
 use crate::budget::Budget;
 use crate::metrics::RequestLatencies;
@@ -70,6 +73,8 @@ pub struct SecurityFiles {
     pub tls_crl: Option<PathBuf>,
     /// The secrets of the cluster's servers.
     pub peer_secrets: Option<PathBuf>,
+    /// The secrets that a primary and its standbys share.
+    pub replication_secrets: Option<PathBuf>,
 }
 
 /// The reason why a [`Guard`] cannot be created from its [`SecurityFiles`].
@@ -78,6 +83,9 @@ pub enum GuardError {
     /// A certificate, key, revocation list or secrets file cannot be loaded.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The credentials for connections to other clusters cannot be loaded.
+    #[error(transparent)]
+    Credentials(#[from] secure::CredentialsError),
     /// A certificate revocation list is given without a CA certificate.
     #[error("--tls_crl requires the CA certificate: give --tls_ca")]
     CrlWithoutCa,
@@ -132,6 +140,7 @@ pub struct Guard {
     verifies_client_certificates: bool,
     revoked: Option<Reloaded<RevocationList>>,
     secrets: Option<Reloaded<Vec<String>>>,
+    other_clusters: OtherClusters,
     /// The access policy, or `None` until it is known.
     access: watch::Sender<Option<Arc<AccessPolicy>>>,
     /// Tracks how fresh the access policy is.
@@ -165,6 +174,7 @@ impl Default for Guard {
             verifies_client_certificates: false,
             revoked: None,
             secrets: None,
+            other_clusters: OtherClusters::default(),
             access: watch::Sender::new(Some(Arc::default())),
             policy_freshness: PolicyFreshness::default(),
             browsers: BrowserPolicy::default(),
@@ -202,6 +212,10 @@ impl Guard {
             verifies_client_certificates: files.tls.is_some() && files.tls_ca.is_some(),
             revoked: files.tls_crl.as_ref().map(revoked).transpose()?,
             secrets: files.peer_secrets.as_ref().map(secrets).transpose()?,
+            other_clusters: OtherClusters::new(
+                files,
+                files.replication_secrets.as_ref().map(secrets).transpose()?,
+            )?,
             ..Self::default()
         };
         if this.has_peer_credentials() {
@@ -275,6 +289,7 @@ impl Guard {
                 let security = secure::Security::process_default();
                 security.allow_plain(!access.needs_tls());
                 security.require_peer_auth(access.on);
+                self.other_clusters.security.allow_plain(!access.needs_tls());
                 *known = Some(Arc::new(access.into()));
             }
             new

@@ -62,7 +62,10 @@ impl MetricsText {
                 labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value)));
             let _ = write!(self.text, "{{{}}}", labels.collect::<Vec<_>>().join(","));
         }
-        let _ = writeln!(self.text, " {value}");
+        let _ = match value {
+            f64::INFINITY => writeln!(self.text, " +Inf"),
+            _ => writeln!(self.text, " {value}"),
+        };
     }
 
     /// Adds a gauge.

@@ -2,13 +2,15 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// The identity of a cluster. A cluster that is restored from a backup has a new one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
 /// A sequence of generations that only switchovers connect, so that no write is lost between them. Each failover starts
 /// a new lineage.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Lineage {
     /// The number of failovers that led to this lineage.
     pub failovers: u64,
@@ -20,7 +22,7 @@ pub struct Lineage {
 ///
 /// The derived ordering compares the lineage first. An isolated primary therefore cannot outrank a failover, however
 /// many switchovers it performs.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Generation {
     /// The lineage of the generation.
     pub lineage: Lineage,
@@ -51,9 +53,17 @@ impl Generation {
     }
 }
 
+impl ClusterId {
+    /// Returns the identity of the cluster with this hexadecimal cluster ID, or `None` if it has no ID yet.
+    #[must_use]
+    pub fn from_cluster_id(id: &str) -> Option<Self> {
+        u64::from_str_radix(id.get(..16)?, 16).ok().map(Self)
+    }
+}
+
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
+        write!(f, "{:016x}", self.0)
     }
 }
 

@@ -3,13 +3,14 @@
 //! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the logs
 //! of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one (X3).
 
+use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, Offset};
 
 use crate::generation::Generation;
 
 /// A log entry with which a primary's leader opens or seals its log. The derived ordering is the order in which markers
 /// supersede each other.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Marker {
     /// The generation of the cluster that wrote the marker.
     pub generation: Generation,
@@ -19,7 +20,8 @@ pub struct Marker {
     pub is_seal: bool,
 }
 
-/// The markers and the length of a log, including the part that a snapshot has replaced.
+/// The markers and the length of a log, including the part that a snapshot has replaced. A message may omit the
+/// markers before one that both sides have.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct History {
     /// The markers, in log order.
@@ -28,6 +30,25 @@ pub struct History {
 }
 
 impl History {
+    /// Creates the history of the first `last` entries of a log that has these markers, in log order.
+    #[must_use]
+    pub fn new(markers: impl IntoIterator<Item = (Offset, Marker)>, last: Offset) -> Self {
+        Self { markers: markers.into_iter().take_while(|(at, _)| *at <= last).collect(), last }
+    }
+
+    /// Returns the markers with their offsets, in log order.
+    #[must_use]
+    pub fn markers(&self) -> &[(Offset, Marker)] {
+        &self.markers
+    }
+
+    /// Returns the history without the markers before the one that covers `offset`.
+    #[must_use]
+    pub fn since(&self, offset: Offset) -> Self {
+        let first = self.markers.partition_point(|(at, _)| *at <= offset).saturating_sub(1);
+        Self { markers: self.markers[first..].to_vec(), last: self.last }
+    }
+
     /// Records one more entry, which is a marker or, for `None`, any other entry.
     pub fn push(&mut self, marker: Option<Marker>) {
         self.last = self.last.next();
@@ -69,12 +90,16 @@ impl History {
     /// share a marker, because nothing identifies the entries before the first one.
     #[must_use]
     pub fn common_offset(&self, other: &Self) -> Offset {
-        let shared = self.markers.iter().zip(&other.markers).take_while(|(a, b)| a == b).count();
-        let end = |history: &Self| match history.markers.get(shared) {
+        // A marker is written once, so two logs that have it are identical up to it, whatever markers are omitted.
+        let start = self.first_marker_offset().max(other.first_marker_offset());
+        let [own, others] = [self, other]
+            .map(|log| &log.markers[log.markers.partition_point(|(at, _)| *at < start)..]);
+        let shared = own.iter().zip(others).take_while(|(a, b)| a == b).count();
+        let end = |markers: &[(Offset, Marker)], last| match markers.get(shared) {
             Some((first_unshared, _)) => Offset(first_unshared.0 - 1),
-            None => history.last,
+            None => last,
         };
-        if shared == 0 { Offset(0) } else { end(self).min(end(other)) }
+        if shared == 0 { Offset(0) } else { end(own, self.last).min(end(others, other.last)) }
     }
 }
 
@@ -104,7 +129,9 @@ pub(crate) mod tests {
         ) {
             let (one, other) = (format!("{shared}{one}"), format!("{shared}{other}"));
             let expected = one.chars().zip(other.chars()).take_while(|(a, b)| a == b).count();
-            prop_assert_eq!(history(&one).common_offset(&history(&other)), Offset(expected as u64));
+            let (one, other, expected) = (history(&one), history(&other), Offset(expected as u64));
+            prop_assert_eq!(one.common_offset(&other), expected);
+            prop_assert_eq!(one.common_offset(&other.since(expected)), expected);
         }
     }
 

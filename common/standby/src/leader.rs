@@ -59,17 +59,18 @@ impl LeaderView {
         Some(Marker { generation: self.role.generation(), epoch: self.epoch, is_seal })
     }
 
-    /// Returns the marker that the leader must append before any other entry (X3).
+    /// Returns the marker that the leader must append before any other entry, given the last one in its log (X3).
     #[must_use]
-    pub fn marker_to_append(&self, log: &History) -> Option<Marker> {
-        self.own_marker().filter(|marker| Some(*marker) > log.last_marker())
+    pub fn marker_to_append(&self, last: Option<Marker>) -> Option<Marker> {
+        self.own_marker().filter(|marker| Some(*marker) > last)
     }
 
-    /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry (X4). Given
-    /// the committed history, it returns whether the leader may answer a retry from an entry that it has inherited.
+    /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry, given the last
+    /// marker in its log (X4). Given the last committed marker, it returns whether the leader may answer a retry from an
+    /// entry that it has inherited.
     #[must_use]
-    pub fn is_writable(&self, log: &History) -> bool {
-        self.own_marker().is_some_and(|marker| !marker.is_seal && log.last_marker() == Some(marker))
+    pub fn is_writable(&self, last: Option<Marker>) -> bool {
+        self.own_marker().is_some_and(|marker| !marker.is_seal && last == Some(marker))
     }
 
     /// Answers a standby, given the committed history and the last entry that the log no longer has (X5). Returns
@@ -84,7 +85,8 @@ impl LeaderView {
         self.own_marker().filter(|marker| committed.last_marker() == Some(*marker))?;
         let common = committed.common_offset(&request.history);
         let cannot_rewind = common < request.history.last() && common < request.rewind_limit;
-        Some(if common == Offset(0) || common < last_trimmed || cannot_rewind {
+        let needs_first_copy = common == Offset(0) && !can_start_empty(&request.history, committed);
+        Some(if needs_first_copy || common < last_trimmed || cannot_rewind {
             Offer::SnapshotReaching(common.max(committed.first_marker_offset()))
         } else {
             Offer::EntriesAfter(common)
@@ -96,8 +98,9 @@ impl LeaderView {
     pub fn on_entries(&self, log: &History, rewind_limit: Offset, source: &History) -> Action {
         match self.compare(log, source) {
             Comparison::Stale => Action::Ignore,
-            // The first copy is a snapshot, so that the log never has entries without a marker.
-            _ if log.common_offset(source) == Offset(0) => Action::Ignore,
+            _ if log.common_offset(source) == Offset(0) && !can_start_empty(log, source) => {
+                Action::Ignore
+            }
             Comparison::Behind => Action::Append,
             Comparison::DivergedAfter(common) if common >= rewind_limit => Action::Rewind(common),
             // The next request asks for a snapshot.
@@ -132,6 +135,12 @@ impl LeaderView {
     }
 }
 
+/// Returns whether the first copy can consist of entries. Otherwise it must be a snapshot, so that the standby's log
+/// never has entries without a marker.
+fn can_start_empty(log: &History, source: &History) -> bool {
+    log.last() == Offset(0) && source.first_marker_offset() == Offset(1)
+}
+
 /// The relation between a standby's log and the history in a reply.
 enum Comparison {
     /// The reply is not from the followed generation, or is no newer than the log.
@@ -158,15 +167,15 @@ mod tests {
     #[test]
     fn writes_need_the_leaders_own_opening_marker() {
         let mut leader = view(PRIMARY, 1);
-        let logs = ["..", "0.", "0.1", "1s"].map(history);
-        assert_eq!(logs.each_ref().map(|log| leader.is_writable(log)), [false, false, true, false]);
+        let logs = ["..", "0.", "0.1", "1s"].map(|log| history(log).last_marker());
+        assert_eq!(logs.map(|log| leader.is_writable(log)), [false, false, true, false]);
         let needs_marker =
-            |leader: LeaderView| logs.each_ref().map(|log| leader.marker_to_append(log).is_some());
+            |leader: LeaderView| logs.map(|log| leader.marker_to_append(log).is_some());
         assert_eq!(needs_marker(leader), [true, true, false, false]);
         leader.role.begin_switchover(STANDBY).unwrap();
         assert_eq!(needs_marker(leader), [true, true, true, false]);
         assert_eq!(needs_marker(view(STANDBY, 1)), [false; 4]);
-        assert!(!leader.is_writable(&logs[2]) && !view(STANDBY, 1).is_writable(&logs[2]));
+        assert!(!leader.is_writable(logs[2]) && !view(STANDBY, 1).is_writable(logs[2]));
     }
 
     #[test]
@@ -176,7 +185,9 @@ mod tests {
                 FetchRequest { history: history(standby), rewind_limit: Offset(rewind_limit) };
             view(PRIMARY, 1).offer(&history("0..1.."), Offset(last_trimmed), &request)
         };
-        assert_eq!(offer("", 0, 0), Some(Offer::SnapshotReaching(Offset(1))));
+        assert_eq!(offer("", 0, 0), Some(Offer::EntriesAfter(Offset(0))));
+        assert_eq!(offer("", 0, 1), Some(Offer::SnapshotReaching(Offset(1))));
+        assert_eq!(offer("2", 0, 0), Some(Offer::SnapshotReaching(Offset(1))));
         assert_eq!(offer("0.", 2, 2), Some(Offer::EntriesAfter(Offset(2))));
         assert_eq!(offer("0.", 2, 3), Some(Offer::SnapshotReaching(Offset(2))));
         assert_eq!(offer("0....", 3, 0), Some(Offer::EntriesAfter(Offset(3))));

@@ -1,6 +1,9 @@
 //! The role of a cluster. Each change is one entry in the cluster's own metadata log, so any nameserver can resume an
 //! interrupted switchover.
 
+use serde::{Deserialize, Serialize};
+use stela_types::code::{Code, Refusal};
+
 use crate::generation::{ClusterId, Generation};
 
 /// The replication mode of a cluster, which its [`Role`] determines.
@@ -41,7 +44,7 @@ pub enum RoleError {
 }
 
 /// The replication state in a cluster's metadata. Its generation never decreases.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Role {
     cluster: ClusterId,
     generation: Generation,
@@ -54,6 +57,12 @@ impl Role {
     #[must_use]
     pub fn new(cluster: ClusterId, generation: Generation) -> Self {
         Self { cluster, generation, successor: None }
+    }
+
+    /// Returns the cluster that has this role.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
     }
 
     /// Returns the highest generation that the cluster knows.
@@ -70,6 +79,23 @@ impl Role {
             None if self.generation.primary == self.cluster => Mode::Primary,
             None => Mode::Standby,
         }
+    }
+
+    /// Checks that the cluster accepts writes, given the alias and the nameservers of the primary.
+    ///
+    /// # Errors
+    /// Returns [`Code::Standby`], with the primary's address.
+    pub fn check_writable(&self, alias: &str, nameservers: &[String]) -> Result<(), Refusal> {
+        let text = match self.mode() {
+            Mode::Primary => return Ok(()),
+            Mode::Draining { .. } => {
+                "a switchover is in progress, so this cluster rejects writes; retry at the new primary".to_owned()
+            }
+            Mode::Standby => {
+                format!("{}: the primary is {alias} at {}", Code::Standby.text(), nameservers.join(","))
+            }
+        };
+        Err(Refusal::new(Code::Standby, text))
     }
 
     /// Adopts a generation that another cluster has announced, if it is higher (X2). This is how a successor is

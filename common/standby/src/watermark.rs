@@ -15,6 +15,8 @@ pub struct Watermark {
     pub time_ms: u64,
     /// The commit offset at that time.
     pub offset: Offset,
+    /// The table version up to which the backfills of added indexes are in the log up to that offset (X12).
+    pub filled_version: u32,
 }
 
 impl Watermark {
@@ -23,7 +25,7 @@ impl Watermark {
     #[must_use]
     pub fn new(committed: &History, time_ms: u64) -> Option<Self> {
         let marker = committed.last_marker().filter(|marker| !marker.is_seal)?;
-        Some(Self { marker, time_ms, offset: committed.last() })
+        Some(Self { marker, time_ms, offset: committed.last(), filled_version: 0 })
     }
 
     fn is_reached_by(&self, committed: &History) -> bool {
@@ -52,14 +54,14 @@ impl Completeness {
         }
     }
 
-    /// Returns the time before which the partition has every write that the lineage of `generation` acknowledged.
+    /// Returns the latest watermark of the lineage of `generation` whose entries are committed.
     #[must_use]
-    pub fn complete_until_ms(&self, generation: Generation, committed: &History) -> Option<u64> {
+    pub fn latest(&self, generation: Generation, committed: &History) -> Option<Watermark> {
         let is_valid = |watermark: &Watermark| {
             watermark.marker.generation.lineage == generation.lineage
                 && watermark.is_reached_by(committed)
         };
-        self.reached.into_iter().chain(self.pending).filter(is_valid).map(|w| w.time_ms).max()
+        self.reached.into_iter().chain(self.pending).filter(is_valid).max_by_key(|w| w.time_ms)
     }
 }
 
@@ -78,7 +80,7 @@ mod tests {
             completeness
                 .receive(Watermark::new(&log(time_ms), time_ms).unwrap(), &log(time_ms - 3));
         }
-        let until = |generation, log| completeness.complete_until_ms(generation, &log);
+        let until = |generation, log| completeness.latest(generation, &log).map(|w| w.time_ms);
         assert_eq!([17, 18, 14].map(|n| until(generation, log(n))), [Some(15), Some(18), None]);
         assert_eq!(until(generation.after_switchover(ClusterId(2)), log(17)), Some(15));
         assert_eq!(until(generation.after_failover(ClusterId(2)), log(17)), None);

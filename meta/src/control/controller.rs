@@ -71,6 +71,7 @@ async fn run_as_controller(control: &Arc<Control>) -> OutcomeUnknown {
     let mut background = JoinSet::new();
     background.spawn(backups::run_schedule(control.clone()));
     background.spawn(backups::run_test_restores(control.clone()));
+    background.spawn(super::sites::run(control.clone()));
     tokio::select! {
         () = tick_loop(control) => OutcomeUnknown,
         unsettled = planning_loop(control) => unsettled,

@@ -20,6 +20,7 @@ use stela_common::log::Position;
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::plan::{Drain, Phase, Report};
 use stela_meta_state::state::State;
+use stela_proto::common::ReplicationRole;
 use stela_proto::heartbeat as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
@@ -32,7 +33,7 @@ use tokio::time::Instant;
 use super::failure_detector::StreamId;
 use super::updates::{TabletUpdate, UpdateTracker};
 use super::volatile_state::VolatileState;
-use super::{ActiveController, Control};
+use super::{ActiveController, Control, sites};
 
 /// The maximum number of heartbeats per tablet that wait for a linearizable read.
 const MAX_PENDING_HEARTBEATS: usize = 64;
@@ -212,6 +213,10 @@ struct HeartbeatSession {
     access: String,
     /// The quota grants last sent to the tablet.
     quotas: Option<pb::QuotaGrants>,
+    /// The cluster's role in replication that was last sent to the tablet.
+    role: Option<ReplicationRole>,
+    /// The primary's routes that were last sent to the tablet.
+    sources: Option<Arc<pb::Sources>>,
 }
 
 impl HeartbeatSession {
@@ -245,6 +250,8 @@ impl HeartbeatSession {
             nameservers,
             access,
             quotas: None,
+            role: None,
+            sources: None,
         })
     }
 
@@ -304,7 +311,8 @@ impl HeartbeatSession {
                 }
                 Ok(()) = applied.changed(), if !has_more => {
                     let news = self.next_update();
-                    if !news.is_empty() {
+                    // Writes are paused until the tablets learn of a switchover's next step.
+                    if !news.is_empty() || self.current_role() != self.role {
                         self.send(sender, news, None).await?;
                     }
                 }
@@ -343,6 +351,9 @@ impl HeartbeatSession {
             volatile.handle_heartbeat(state, self.stream, up, now).map(|decisive| (decisive, ahead))
         };
         let (decisive, ahead) = self.control.update_volatile(hear)?;
+        if let Some(reports) = &up.standby {
+            self.control.record_standby_reports(self.tablet, reports);
+        }
         if let Some(ahead_ms) = ahead {
             let endpoint = self.control.endpoint_of(self.tablet);
             tracing::warn!(%endpoint, ahead_ms, "a tablet's clock is skewed; it is not used for row expiry");
@@ -352,6 +363,10 @@ impl HeartbeatSession {
             self.control.planner_wakeup.send_replace(());
         }
         Ok(())
+    }
+
+    fn current_role(&self) -> Option<ReplicationRole> {
+        self.control.group.store().read(State::replication).as_ref().map(sites::wire::role)
     }
 
     fn drains(&self) -> Vec<pb::Drain> {
@@ -418,6 +433,11 @@ impl HeartbeatSession {
             replicas_to_join: pending(Phase::Joining),
             leaders_to_hand_over: pending(Phase::Stopping),
         };
+        self.role = self.current_role();
+        let (sources, standbys_complete_until) = self.control.sites.for_tablets();
+        let sources =
+            sources.filter(|new| !self.sources.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, new)));
+        self.sources = sources.clone().or(self.sources.take());
         let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
@@ -440,6 +460,9 @@ impl HeartbeatSession {
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
             quotas,
             lifecycle: Some(lifecycle),
+            role: self.role.clone(),
+            sources: sources.as_deref().cloned(),
+            standbys_complete_until,
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),

@@ -9,7 +9,7 @@
 //!
 //! * `controller`: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
-//! * [`backups`]: scheduled backups.
+//! * [`backups`]: scheduled backups. `sites`: replication between clusters.
 //! * [`manual_election`]: manual elections requested by operators.
 //! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
@@ -41,6 +41,7 @@ pub mod mass_failure;
 pub mod quotas;
 pub mod reachability;
 mod recent_operations;
+pub(crate) mod sites;
 pub mod suspicion;
 pub mod synced_logs;
 mod tablet_usage;
@@ -93,6 +94,7 @@ pub struct Control {
     drain_wakeup: watch::Sender<()>,
     probes: ProbeCache,
     calls: execute::InFlightCalls,
+    sites: sites::Sites,
     streams: AtomicU64,
 }
 
@@ -116,6 +118,7 @@ impl Control {
             drain_wakeup: watch::Sender::new(()),
             probes: ProbeCache::default(),
             calls: execute::InFlightCalls::default(),
+            sites: sites::Sites::default(),
             streams: AtomicU64::new(0),
         });
         tokio::spawn(controller::run(this.clone()));
@@ -229,6 +232,7 @@ impl Control {
 
     fn reset_volatile_state(&self) {
         *self.volatile.lock() = VolatileState::new(self.timing, Millis::now());
+        self.sites.reset();
     }
 
     fn incarnation_of(&self, tablet: TabletId) -> Incarnation {

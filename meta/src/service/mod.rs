@@ -4,6 +4,7 @@
 //!   elections and table options. `members`: Raft membership. `orders`: operator commands. `replicas`: operator commands
 //!   that remove or hold a replica. `table_changes`: changes that the tablets must apply before the reply. `show`: the
 //!   rows of `showtable`. `forward`: forwarding to the active controller.
+//! * `replication`: operator commands for replication between clusters. `sites`: requests from other clusters.
 //! * `registry`: requests from tablets to the active controller.
 
 mod access;
@@ -17,18 +18,22 @@ mod placement;
 mod quotas;
 mod registry;
 mod replicas;
+mod replication;
 mod show;
+mod sites;
 mod table_changes;
 
 use std::sync::Arc;
 
 use stela_proto::heartbeat::registry_server::RegistryServer;
 use stela_proto::nameserver::nameserver_server::NameserverServer;
+use stela_proto::standby::sites_server::SitesServer;
 use stela_types::schema::limits;
 
 pub(crate) use self::access::{AUTH_PROBE_TIMEOUT, peers_have_auth_disabled, sync_access_policy};
 pub use self::nameserver::NameserverService;
 pub use self::registry::RegistryService;
+pub use self::sites::SitesService;
 use crate::control::Control;
 use crate::group::Group;
 
@@ -41,6 +46,12 @@ const MAX_TABLET_MESSAGE_BYTES: usize = 64 << 20;
 #[must_use]
 pub fn nameserver(service: Arc<NameserverService>) -> NameserverServer<NameserverService> {
     NameserverServer::from_arc(service).max_decoding_message_size(MAX_CLIENT_MESSAGE_BYTES)
+}
+
+/// Returns the gRPC server for the requests of other clusters.
+pub fn sites(service: Arc<NameserverService>) -> SitesServer<SitesService> {
+    SitesServer::new(SitesService(service))
+        .max_decoding_message_size(crate::control::sites::MAX_MESSAGE_BYTES)
 }
 
 /// Returns the gRPC server for tablet requests.

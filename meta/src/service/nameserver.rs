@@ -34,7 +34,7 @@ use super::forward::Forwarder;
 use super::orders::IntoOrder;
 use super::{manual, orders, show};
 use crate::control::failpoints::{self, When};
-use crate::control::{Control, backups};
+use crate::control::{Control, backups, sites};
 use crate::group::Committed;
 use crate::group::Group;
 use crate::raft::recovery;
@@ -206,8 +206,16 @@ impl NameserverService {
             Routed::Forwarded(reply) => return Ok(reply),
         };
         self.group.linearizable().await?;
+        let complete_until = self.control.complete_until();
         Ok(self.control.read_state(|volatile, state| {
-            let (tables, more) = show::tables(volatile, state, &request, Millis::now());
+            let (mut tables, more) = show::tables(volatile, state, &request, Millis::now());
+            for row in &mut tables {
+                row.complete_until = row
+                    .table
+                    .as_ref()
+                    .and_then(|table| complete_until.get(&TableId(table.tid)))
+                    .copied();
+            }
             let (index, level) = (state.applied, state.level.0);
             let cluster_id = state.cluster_id().to_owned();
             pb::ShowTableReply { status: wire::ok(), tables, index, more, level, cluster_id }
@@ -338,6 +346,7 @@ impl Nameserver for NameserverService {
             build: version::with_commit(),
             cluster_id: self.group.store().read(|state| state.cluster_id().to_owned()),
             tablets: u32::try_from(tablets).unwrap_or(u32::MAX),
+            role: self.group.store().read(State::replication).as_ref().map(sites::wire::role),
         }))
     }
 
@@ -689,6 +698,57 @@ impl Nameserver for NameserverService {
         };
         let permitted = quotas.map(|mut reply| {
             reply.quotas.retain(|row| may_read(caller.as_ref(), &row.db));
+            reply
+        });
+        Ok(read_response(permitted, |r| &mut r.status))
+    }
+
+    async fn change_replication(
+        &self,
+        request: Request<pb::ChangeReplicationRequest>,
+    ) -> Result<Response<pb::ChangeReplicationReply>, Status> {
+        // A new standby receives the password hashes if the group replicates users.
+        if let Some(pb::change_replication_request::Change::Add(add)) = &request.get_ref().change
+            && let Some(caller) = request.extensions().get::<Caller>()
+            && (add.users
+                || self.group.store().read(State::replication).is_some_and(|r| r.membership.users))
+            && let Err(refusal) = caller.require_role(Role::Admin, None)
+        {
+            return Ok(read_response(Err(refusal), |r: &mut pb::ChangeReplicationReply| {
+                &mut r.status
+            }));
+        }
+        let send_request = |mut there: Peer, r| async move { there.change_replication(r).await };
+        let changed = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(request)) => {
+                let warning = self.apply_replication_change(request).await;
+                warning.map(|warning| pb::ChangeReplicationReply { status: wire::ok(), warning })
+            }
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(read_response(changed, |r| &mut r.status))
+    }
+
+    async fn show_replication(
+        &self,
+        request: Request<pb::ShowReplicationRequest>,
+    ) -> Result<Response<pb::ShowReplicationReply>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let send_request = |mut there: Peer, r| async move { there.show_replication(r).await };
+        let status = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(_)) => {
+                self.read(|_| ()).await.map(|()| self.control.replication_status())
+            }
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        let permitted = status.map(|mut reply| {
+            reply.databases.retain(|db| may_read(caller.as_ref(), db));
+            reply
+                .clusters
+                .iter_mut()
+                .for_each(|row| row.tables.retain(|table| may_read(caller.as_ref(), &table.db)));
             reply
         });
         Ok(read_response(permitted, |r| &mut r.status))

@@ -95,7 +95,11 @@ fn table(volatile: &VolatileState, state: &State, table: &Table, now: Millis) ->
         let key = PartitionKey { tid: table.tid, pid };
         partition(volatile, state, key, p, now)
     });
-    pb::TableRow { table: Some(table.into()), partitions: partitions.collect() }
+    pb::TableRow {
+        complete_until: None,
+        table: Some(table.into()),
+        partitions: partitions.collect(),
+    }
 }
 
 fn partition(

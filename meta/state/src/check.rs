@@ -11,6 +11,7 @@ use stela_types::schema::{Hidden, Sync, Table};
 
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
 use crate::op::{Op, OpKind, OpStatus};
+use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
 use crate::state::{
     AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS,
     MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State, Tablet,
@@ -95,7 +96,8 @@ fn queue(
 
 /// Checks that names are unique, ids do not exceed their counters, and every table has all of its partitions (R37).
 fn catalog(state: &State) -> Result<(), InvariantViolation> {
-    let mut names = BTreeSet::new();
+    let (mut names, mut streams) = (BTreeSet::new(), BTreeSet::new());
+    let replication = state.replication();
     for (tid, table) in &state.tables {
         holds!(
             table.tid == *tid && tid.0 != 0 && tid.0 <= state.counters.table,
@@ -116,6 +118,13 @@ fn catalog(state: &State) -> Result<(), InvariantViolation> {
         holds!(
             table.created_index != 0 && table.created_index <= state.applied,
             "table {tid} was never created"
+        );
+        let is_covered = replication.as_ref().is_some_and(|r| r.membership.covers(&table.db));
+        holds!(
+            table.stream.map_or(!is_covered || table.hidden.is_some(), |id| is_covered
+                && streams.insert(id)),
+            "table {tid} has the stream ID {:?}, which does not match its database",
+            table.stream
         );
         let pids = state.partitions_of(*tid).map(|(pid, _)| pid.0);
         holds!(pids.eq(0..table.partition_num), "table {tid} lacks partitions, or has more");
@@ -164,7 +173,7 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolat
     }
     holds!(
         partition.last_unclean <= partition.epoch
-            && (partition.last_unclean.0 == 0) == (partition.uncleans == 0),
+            && (partition.last_unclean.0 == 0) == (partition.uncleans + partition.resets == 0),
         "{key} counts {} unclean epochs, the last one {}",
         partition.uncleans,
         partition.last_unclean
@@ -276,7 +285,8 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
     for (key, setting) in &state.config {
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
-        if key == ACCESS || key == CLUSTER_ID || key.starts_with(QUOTA_PREFIX) || of_backups {
+        let is_known = [ACCESS, CLUSTER_ID, REPLICATION, WATERMARKS, LEADER_MODE].contains(&&**key);
+        if is_known || key.starts_with(QUOTA_PREFIX) || of_backups {
             continue;
         }
         let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];
@@ -322,6 +332,11 @@ pub fn step(before: &State, after: &State) -> Result<(), InvariantViolation> {
             let restoring = |table: &Table| matches!(table.hidden, Some(Hidden::Restoring(_)));
             if before.tables.get(&key.tid).is_some_and(restoring) {
                 // A table that is being restored has no acknowledged writes to lose.
+            } else if was.resets != is.resets {
+                holds!(
+                    (was.leader, is.in_sync.len(), is.last_unclean) == (is.leader, 1, is.epoch),
+                    "the reset of {key} did not leave its leader alone in an unclean epoch"
+                );
             } else if was.epoch == is.epoch {
                 same_epoch(after, *key, was, is)?
             } else {

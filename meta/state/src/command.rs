@@ -18,6 +18,7 @@ use stela_types::wire::Member;
 
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
+use crate::replication::ReplicationChange;
 use crate::state::AUTO_BALANCE;
 
 /// The commands of one Raft entry. Each gets its own reply. A rejected command changes nothing and does not affect the
@@ -283,6 +284,8 @@ pub enum Command {
         /// See [`Quota::write_bytes_per_second`](stela_types::quota::Quota::write_bytes_per_second).
         write_bytes_per_second: Option<u64>,
     },
+    /// Changes the replication between clusters.
+    Replication(ReplicationChange),
 }
 
 impl Command {
@@ -309,7 +312,7 @@ impl Command {
                 Level(2).max(table.level()).max(table.options.level())
             }
             Self::SetTable { changes, .. } => changes.level(),
-            Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),
+            Self::SetLocality { .. } | Self::SetQuota { .. } | Self::Replication(_) => Level(4),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // `SetLevel` is proposed only when every process supports the new level, and any such version understands
             // the command.

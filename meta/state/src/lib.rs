@@ -11,6 +11,7 @@ pub mod apply;
 pub mod check;
 pub mod command;
 pub mod job;
+pub mod mirror;
 pub mod mutations;
 pub mod object;
 pub mod op;
@@ -18,6 +19,7 @@ pub mod order;
 pub mod placement;
 pub mod plan;
 pub mod recovery;
+pub mod replication;
 pub mod state;
 
 #[cfg(test)]

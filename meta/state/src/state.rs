@@ -125,6 +125,14 @@ pub struct Partition {
     /// The number of unclean elections (R35).
     #[serde(default)]
     pub uncleans: u64,
+    /// The number of epochs in which a standby's leader could rewind or replace its log (X7). Tablets and clients treat
+    /// them as unclean elections. Set from level 4 on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub resets: u64,
+    /// The number of failovers between clusters in the partition's history. Each of them invalidates the tokens of
+    /// readers, like an unclean election. Set from level 4 on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub failovers: u64,
     /// The planned switch in progress (R12).
     #[serde(default)]
     pub switch: Option<Switch>,
@@ -544,7 +552,9 @@ impl Partition {
     /// only have sent lower counts.
     #[must_use]
     pub fn uncleans_known(&self) -> u64 {
-        self.began_again.map_or(0, |index| index.0) + self.uncleans
+        let own = self.began_again.map_or(0, |index| index.0) + self.uncleans + self.resets;
+        // Each cluster counts on its own, so a failover must exceed every count that another one has sent.
+        own.saturating_add(self.failovers.saturating_mul(1 << 40))
     }
 
     /// Returns the view of this partition without the zones of its replicas.

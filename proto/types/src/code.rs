@@ -128,6 +128,9 @@ codes! {
     QuotaExceeded = 189, "the database has reached its storage quota";
     /// The database exceeds its write rate quota. The put was not applied, and the message states when to retry it.
     RateLimited = 190, "the database exceeds its write rate quota";
+    /// The cluster is a standby, or is handing over to one, and rejects changes to replicated tables. The message names
+    /// the primary.
+    Standby = 191, "this cluster is a standby and rejects writes";
     /// The nameserver is not the leader and cannot reach the leader.
     NotLeader = 300, "nameserver is not leader";
     /// A manual command is rejected because `auto_failover` is enabled.

@@ -40,6 +40,10 @@ id! {
     TableId(u32)
 }
 id! {
+    /// The ID of a table in replication between clusters. It is the same in all of them, and never 0.
+    StreamId(u64)
+}
+id! {
     /// The number of a partition within its table, starting at 0.
     PartitionId(u32)
 }

@@ -201,6 +201,7 @@ impl From<&schema::Index> for Index {
 impl From<&Table> for schema::Table {
     fn from(t: &Table) -> Self {
         Self {
+            stream: None,
             tid: t.tid,
             db: t.db.clone(),
             name: t.name.clone(),

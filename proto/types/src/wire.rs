@@ -8,7 +8,9 @@ use stela_proto::nameserver as ns;
 
 use crate::code::{Code, Refusal};
 use crate::history::{Before, IndexBefore};
-use crate::ids::{Epoch, Incarnation, PartitionId, PartitionKey, TableId, TabletId, Version};
+use crate::ids::{
+    Epoch, Incarnation, PartitionId, PartitionKey, StreamId, TableId, TabletId, Version,
+};
 use crate::schema::{Added, Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
 
 /// A field of a message is missing or out of range.
@@ -331,6 +333,7 @@ impl From<&Table> for pb::Table {
             },
             created: t.created,
             before: t.before.iter().map(Into::into).collect(),
+            stream: t.stream.map_or(0, |stream| stream.0),
             ..t.options.to_wire()
         }
     }
@@ -359,6 +362,7 @@ impl TryFrom<&pb::Table> for Table {
             },
             created: t.created,
             before: t.before.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            stream: (t.stream != 0).then_some(StreamId(t.stream)),
         })
     }
 }

@@ -93,6 +93,11 @@ impl Drop for SnapshotDownload {
     }
 }
 
+/// Returns a path for a temporary file among the incoming ones, which the next start removes.
+pub(crate) fn download_path(node: &Node, key: PartitionKey, id: u64) -> PathBuf {
+    node.files.incoming_dir().join(format!("{key}_{id:016x}{DOWNLOAD_SUFFIX}"))
+}
+
 /// Copies a run to a new file. The installation syncs it.
 fn write_run(disk: &Disk, path: &Path, from: &mut dyn Read) -> io::Result<()> {
     let file = disk.create_new(path)?;

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-pub(crate) use self::download::remove_restore_leftovers;
+pub(crate) use self::download::{download_path, remove_restore_leftovers};
 pub(crate) use self::restore::serve as restore;
 pub(crate) use self::save::serve as save;
 use crate::node::Node;

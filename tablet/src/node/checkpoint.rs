@@ -60,6 +60,7 @@ impl Node {
                     tail: p.entries.entries_after(p.applied),
                     grown: p.store.bytes_since_snapshot(),
                     indexes: p.store.write_checkpoint(to)?,
+                    markers: p.store.markers().clone(),
                 })
             };
             partitions().map(replica).collect()

@@ -67,6 +67,7 @@ use crate::lifecycle::Lifecycle;
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
 use crate::replicate::SilenceTimers;
+use crate::standby::Sites;
 use crate::store::error::PendingRead;
 use crate::sync_latency::SyncLatency;
 use crate::time::ClusterTime;
@@ -155,6 +156,8 @@ pub struct Node {
     pub(crate) load: AtomicU32,
     /// Snapshots that are sent to and received from other tablets.
     pub transfers: Transfers,
+    /// The state of replication between clusters.
+    pub(crate) sites: Sites,
     /// Serializes making, installing and removing snapshots.
     pub snapshots: Arc<tokio::sync::Mutex<()>>,
     /// The running merges.
@@ -226,6 +229,7 @@ impl Node {
         let now = Millis::now();
         Arc::new(Self {
             transfers: Transfers::new(config.transfer_bytes_s),
+            sites: Sites::new(config.standby_bytes_s),
             incarnation,
             files,
             stop,

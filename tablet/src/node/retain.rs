@@ -1,7 +1,7 @@
 //! Log retention: decides how much of the log is kept (R29).
 //!
 //! The log is kept from the lowest position still needed by a replica (the entries after its snapshot), by a follower
-//! that is catching up, or by a transfer. Followers count only while the log is within its size limit; a follower that
+//! that is catching up, by a standby cluster, or by a transfer. Followers count only while the log is within its size limit; a follower that
 //! lags further gets a snapshot. If the log is too long, the partition that needs its oldest part is snapshotted,
 //! however small it is; a full snapshot waits for the [budget](super::budget). If that is impossible, its records are moved to
 //! separate files.
@@ -61,7 +61,13 @@ impl Node {
             }
             // Entries in the last segment do not make the log longer.
             let last = self.log.end().0 / self.segment_length();
-            let next = pinning.next().filter(|(_, at)| at.0 / self.segment_length() < last);
+            // While standbys retain the log, a snapshot would not shorten it, so only old entries force one.
+            let target_start = self
+                .retained_for_standbys()
+                .map(|_| self.log.end().0.saturating_sub(self.log_keep()));
+            let next = pinning.next().filter(|(_, at)| {
+                at.0 / self.segment_length() < last && target_start.is_none_or(|start| at.0 < start)
+            });
             let Some((key, _)) = next
                 .filter(|(key, _)| self.is_log_over_limit() && self.budget_allows_snapshot(*key))
             else {
@@ -158,6 +164,16 @@ impl Node {
         if self.is_disk_low() { 0 } else { self.config.log_keep }
     }
 
+    /// Returns the position from which the log is kept for standby clusters, within their limit.
+    fn retained_for_standbys(&self) -> Option<Position> {
+        let needed = self.sites.needed_log_position().filter(|_| !self.is_disk_low())?;
+        // The log takes at most half of the space that is left for it, so that a dead standby never fills the disk.
+        let free = self.free_disk_bytes().saturating_sub(self.config.disk_reserve);
+        let limit =
+            self.config.standby_log_keep.min(free.saturating_add(self.log.size().bytes) / 2);
+        Some(needed.max(Position(self.log.end().0.saturating_sub(limit))))
+    }
+
     /// Returns whether free disk space is below the reserve.
     fn is_disk_low(&self) -> bool {
         self.disk_low.load(Ordering::Relaxed)
@@ -189,7 +205,7 @@ impl Node {
         // Concurrent appends land after these positions, so they are safe.
         let recent = Position(self.log.end().0.saturating_sub(self.log_keep() / 4));
         let mut oldest_needed =
-            pins.values().fold(recent, |oldest_needed, pinned| oldest_needed.min(*pinned));
+            pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);
         for shard in self.shards() {
             let needed = shard.needed_log_positions().map(|(_, at)| at);
             let followers = shard.shipped_from().filter(|_| !long);

@@ -157,7 +157,7 @@ impl Node {
     }
 
     /// Runs `work` on a blocking thread that holds [`Node::snapshots`], even if the caller stops waiting.
-    pub(super) async fn with_snapshot_lock<T: Send + 'static>(
+    pub(crate) async fn with_snapshot_lock<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
@@ -346,6 +346,8 @@ impl Node {
         };
         let mut epochs = p.entries.epochs.clone();
         epochs.truncate(offset);
+        let mut markers = p.store.markers().clone();
+        markers.truncate(offset);
         let table = p.store.table().clone();
         let manifest = self.uses_runs(p).then(|| next_manifest(p, offset));
         // A corrupt replica may be unable to read its runs, and a running merge needs its inputs to remain.
@@ -368,6 +370,7 @@ impl Node {
                 values_end: 0,
                 indexes: Vec::new(),
                 manifest,
+                markers,
             },
             table,
             previous: p.store.snapshot().cloned(),

@@ -1,50 +1,98 @@
 //! Fetches the files of a snapshot from the leader, and resumes where an earlier attempt has stopped.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use stela_client::secure;
-use stela_common::clock::Millis;
+use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
 use stela_common::fs;
 use stela_proto::replication as pb;
-use stela_proto::replication::replication_client::ReplicationClient;
 use stela_types::ids::PartitionKey;
-use tonic::Streaming;
-use tonic::transport::Endpoint;
+use tonic::Status;
 
 use super::partial_file::{self, PartKind, PartialSnapshot};
 use super::receive::{POLL_INTERVAL, RebuildError};
 use super::send::blocking;
-use crate::node::{Address, Node};
+use crate::node::Node;
 use crate::snapshot::manifest::ManifestRun;
-use crate::snapshot::{Header, RunFile, files};
-use crate::transfer::{MAX_CHUNK_BYTES, SnapshotRequest, TransferProgress};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::snapshot::{Header, RunFile, SnapshotFile, files};
+use crate::transfer::{MAX_CHUNK_BYTES, TransferProgress};
 
 /// The file to fetch.
 #[derive(Clone, Copy)]
-pub(super) enum Wanted {
+enum Wanted {
     /// The leader's newest snapshot file, or the one that is partly here.
     Snapshot,
     /// A run of a snapshot. `progress` counts the snapshot's runs that are complete.
     Run { snapshot_id: u64, run_id: u64, progress: TransferProgress },
 }
 
-/// The leader from which a replica fetches.
-pub(super) struct Source<'a> {
-    pub(super) node: &'a Arc<Node>,
-    pub(super) key: PartitionKey,
-    /// The creation index of the table.
-    pub(super) created: u64,
-    pub(super) want: SnapshotRequest,
-    pub(super) address: Address,
+/// The part of a file that is still missing.
+#[derive(Clone, Copy)]
+pub(crate) struct FileRequest {
+    /// The snapshot to resume, or 0 for the newest.
+    pub(crate) snapshot_id: u64,
+    /// The run to fetch, or 0 for the snapshot file.
+    pub(crate) run_id: u64,
+    /// The number of bytes that have arrived.
+    pub(crate) offset: u64,
 }
 
-impl Source<'_> {
+/// The chunks of a file.
+pub(crate) type Chunks = BoxStream<'static, Result<pb::FetchChunk, Status>>;
+
+/// A tablet that sends its snapshot: the leader in this cluster, or the leader in the primary cluster.
+pub(crate) trait Sender: Sync {
+    /// Requests a file.
+    fn request(
+        &self,
+        file: FileRequest,
+    ) -> impl Future<Output = Result<Chunks, RebuildError>> + Send;
+    /// Returns whether the snapshot is still needed.
+    fn is_wanted(&self) -> bool;
+}
+
+/// The transfer of one partition's snapshot into the directory of incoming files.
+pub(crate) struct Source<'a, S> {
+    pub(crate) node: &'a Arc<Node>,
+    pub(crate) key: PartitionKey,
+    /// Identifies the table in the names of partial files.
+    pub(crate) created: u64,
+    pub(crate) sender: S,
+}
+
+impl<S: Sender> Source<'_, S> {
+    /// Fetches a snapshot that passes `check`, and its runs. Returns its path and its header.
+    pub(crate) async fn fetch_snapshot(
+        &self,
+        check: impl FnOnce(&Header) -> io::Result<()> + Send + 'static,
+    ) -> Result<(PathBuf, Header), RebuildError> {
+        let path = self.fetch(Wanted::Snapshot).await?;
+        let (disk, opened) = (self.node.files.disk().clone(), path.clone());
+        let checked = blocking(move || {
+            let header = SnapshotFile::open(&disk, &opened)?.header().clone();
+            check(&header).map(|()| header)
+        });
+        let header = match checked.await {
+            Ok(header) => header,
+            Err(error) => {
+                fs::remove(self.node.files.disk(), &path)?;
+                return Err(error.into());
+            }
+        };
+        if let Err(error) = self.fetch_runs(&header).await {
+            if matches!(error, RebuildError::Replaced(_)) {
+                // The complete runs stay, because the next snapshot probably shares most of them.
+                fs::remove(self.node.files.disk(), &path)?;
+            }
+            return Err(error);
+        }
+        Ok((path, header))
+    }
+
     /// Fetches and verifies the runs of a snapshot that are not in the directory of incoming files yet.
-    pub(super) async fn fetch_runs(&self, header: &Header) -> Result<(), RebuildError> {
+    async fn fetch_runs(&self, header: &Header) -> Result<(), RebuildError> {
         let (key, disk, dir) = (self.key, self.node.files.disk(), self.node.files.incoming_dir());
         let runs: Vec<ManifestRun> =
             header.manifest.iter().flat_map(|m| m.runs()).copied().collect();
@@ -88,7 +136,7 @@ impl Source<'_> {
     }
 
     /// Fetches one file. Returns the path of the complete file.
-    pub(super) async fn fetch(&self, wanted: Wanted) -> Result<PathBuf, RebuildError> {
+    async fn fetch(&self, wanted: Wanted) -> Result<PathBuf, RebuildError> {
         let Self { node, key, created, .. } = *self;
         let (disk, dir) = (node.files.disk().clone(), node.files.incoming_dir());
         let (find_disk, find_dir) = (disk.clone(), dir.clone());
@@ -104,8 +152,15 @@ impl Source<'_> {
             // An earlier request fetched this file. Its entries are committed, so it may still be usable.
             return Ok(blocking(move || complete.finish()).await?);
         }
-        let mut chunks = self.request(wanted, part.as_ref()).await?;
-        while let Some(chunk) = while_wanted(node, key, chunks.message()).await?? {
+        let (snapshot_id, run_id) = match wanted {
+            Wanted::Snapshot => (part.as_ref().map_or(0, PartialSnapshot::id), 0),
+            Wanted::Run { snapshot_id, run_id, .. } => (snapshot_id, run_id),
+        };
+        let offset = part.as_ref().map_or(0, PartialSnapshot::len);
+        // The leader may have to make the snapshot first, so wait without a timeout for as long as it is needed.
+        let request = self.sender.request(FileRequest { snapshot_id, run_id, offset });
+        let mut chunks = self.while_wanted(request).await??;
+        while let Some(chunk) = self.while_wanted(chunks.try_next()).await?? {
             let resumes = part.as_ref().is_some_and(|p| {
                 (p.id(), p.total(), p.len()) == (chunk.snapshot_id, chunk.total, chunk.offset)
             });
@@ -158,60 +213,14 @@ impl Source<'_> {
         }
     }
 
-    async fn request(
-        &self,
-        wanted: Wanted,
-        part: Option<&PartialSnapshot>,
-    ) -> Result<Streaming<pb::FetchChunk>, RebuildError> {
-        let Self { node, key, created: created_index, want, ref address } = *self;
-        let (snapshot_id, run_id) = match wanted {
-            Wanted::Snapshot => (part.map_or(0, PartialSnapshot::id), 0),
-            Wanted::Run { snapshot_id, run_id, .. } => (snapshot_id, run_id),
-        };
-        let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
-        let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
-            .map_err(transient)?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2))
-            .keep_alive_while_idle(true);
-        let channel = secure::connect(&address).await.map_err(transient)?;
-        let request = pb::FetchRequest {
-            cluster: node.config.cluster.clone(),
-            tid: key.tid.0,
-            pid: key.pid.0,
-            created_index,
-            tablet: node.tablet().0,
-            incarnation: node.incarnation.0,
-            to_tablet: want.peer.0,
-            to_incarnation: want.incarnation.0,
-            snapshot_id,
-            run_id,
-            offset: part.map_or(0, PartialSnapshot::len),
-        };
-        tracing::info!(%key, peer = %want.peer, from = request.offset, run_id, "fetches a snapshot");
-        let mut client = ReplicationClient::new(channel);
-        // The leader may have to make the snapshot first, so wait without a timeout for as long as it is needed.
-        let answered = while_wanted(node, key, client.fetch(request)).await?;
-        Ok(answered?.into_inner())
-    }
-}
-
-async fn while_wanted<T>(
-    node: &Node,
-    key: PartitionKey,
-    work: impl Future<Output = T>,
-) -> Result<T, RebuildError> {
-    let mut work = std::pin::pin!(work);
-    loop {
-        let exists = node.shard(key).partitions.contains_key(&key);
-        if !exists || !node.transfers.jobs.lock().is_wanted(key, Millis::now()) {
-            return Err(RebuildError::Unwanted);
+    async fn while_wanted<T>(&self, work: impl Future<Output = T>) -> Result<T, RebuildError> {
+        let mut work = std::pin::pin!(work);
+        while self.sender.is_wanted() {
+            tokio::select! {
+                done = &mut work => return Ok(done),
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
         }
-        tokio::select! {
-            done = &mut work => return Ok(done),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
+        Err(RebuildError::Unwanted)
     }
 }

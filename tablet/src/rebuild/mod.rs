@@ -14,13 +14,16 @@
 //! * No node lock is held while reading, sending or receiving. All outgoing transfers share one rate limit, and the
 //!   number of concurrent transfers in each direction is limited.
 //!
-//! `send` is the leader's side, `receive` the follower's side, and `part` the partial file that the follower writes.
+//! `send` is the leader's side, `receive` the follower's side, and `partial_file` the file that `fetch` writes. A
+//! standby cluster gets its first copy through the same code.
 
 mod fetch;
 mod partial_file;
 mod receive;
 mod send;
 
-pub(crate) use receive::remove_stale_partial_files;
+pub(crate) use fetch::{Chunks, FileRequest, Sender, Source};
 pub use receive::run;
+pub(crate) use receive::{RebuildError, remove_incoming_files, remove_stale_partial_files};
 pub use send::serve;
+pub(crate) use send::{OutgoingFile, blocking};

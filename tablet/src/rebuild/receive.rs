@@ -5,18 +5,22 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stela_client::secure;
 use stela_common::clock::Millis;
 use stela_common::fs;
+use stela_proto::replication as pb;
+use stela_proto::replication::replication_client::ReplicationClient;
 use stela_types::ids::PartitionKey;
+use tonic::transport::Endpoint;
 
-use super::fetch::{Source, Wanted};
+use super::fetch::{Chunks, FileRequest, Sender, Source};
 use super::partial_file;
-use super::send::blocking;
-use crate::node::Node;
+use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, SnapshotFile};
+use crate::snapshot::Header;
 use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest};
 
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to check that transfers, and the data retained for followers, are still needed.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader with less free disk space than this many segments retains no log for transfers.
@@ -24,7 +28,7 @@ const MIN_FREE_SEGMENTS: u64 = 4;
 
 /// The reason why a rebuild attempt failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RebuildError {
+pub(crate) enum RebuildError {
     /// A transient failure of the connection or the leader.
     #[error("{0}")]
     Transient(String),
@@ -91,6 +95,11 @@ pub(crate) fn remove_stale_partial_files(node: &Node) {
     }
 }
 
+/// Removes the incoming files of a partition.
+pub(crate) fn remove_incoming_files(node: &Node, key: PartitionKey) -> io::Result<()> {
+    partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |of| of == key)
+}
+
 fn release_stale_sources(node: &Node) {
     let segments = MIN_FREE_SEGMENTS * node.config.segment_bytes;
     let full = fs::free_bytes(node.files.log_dir()).is_ok_and(|space| space.available < segments);
@@ -133,6 +142,52 @@ async fn run_attempt(node: Arc<Node>, key: PartitionKey, want: SnapshotRequest) 
     node.transfers.wake.notify_one();
 }
 
+/// The leader in this cluster, from which a follower fetches.
+struct Leader<'a> {
+    node: &'a Node,
+    key: PartitionKey,
+    /// The creation index of the table.
+    created: u64,
+    want: SnapshotRequest,
+    address: Address,
+}
+
+impl Sender for Leader<'_> {
+    async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
+        let Self { node, key, created: created_index, want, ref address } = *self;
+        let FileRequest { snapshot_id, run_id, offset } = file;
+        let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
+        let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
+            .map_err(transient)?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(Duration::from_secs(2))
+            .keep_alive_timeout(Duration::from_secs(2))
+            .keep_alive_while_idle(true);
+        let channel = secure::connect(&address).await.map_err(transient)?;
+        let request = pb::FetchRequest {
+            cluster: node.config.cluster.clone(),
+            tid: key.tid.0,
+            pid: key.pid.0,
+            created_index,
+            tablet: node.tablet().0,
+            incarnation: node.incarnation.0,
+            to_tablet: want.peer.0,
+            to_incarnation: want.incarnation.0,
+            snapshot_id,
+            run_id,
+            offset,
+        };
+        tracing::info!(%key, peer = %want.peer, from = offset, run_id, "fetches a snapshot");
+        Ok(Box::pin(ReplicationClient::new(channel).fetch(request).await?.into_inner()))
+    }
+
+    fn is_wanted(&self) -> bool {
+        let exists = self.node.shard(self.key).partitions.contains_key(&self.key);
+        exists && self.node.transfers.jobs.lock().is_wanted(self.key, Millis::now())
+    }
+}
+
 /// Fetches and installs the leader's snapshot. The replica then rejoins at the snapshot's last offset.
 async fn rebuild(
     node: &Arc<Node>,
@@ -147,27 +202,10 @@ async fn rebuild(
     let address = address
         .filter(|a| a.incarnation == want.incarnation)
         .ok_or_else(|| RebuildError::Transient("the leader's address is not known yet".into()))?;
-    let source = Source { node, key, created, want, address };
-    let path = source.fetch(Wanted::Snapshot).await?;
-    let (disk, opened) = (node.files.disk().clone(), path.clone());
-    let checked = blocking(move || {
-        let header = SnapshotFile::open(&disk, &opened)?.header().clone();
-        check(&header, key, created, want).map(|()| header)
-    });
-    let header = match checked.await {
-        Ok(header) => header,
-        Err(e) => {
-            fs::remove(node.files.disk(), &path)?;
-            return Err(e.into());
-        }
-    };
-    if let Err(error) = source.fetch_runs(&header).await {
-        if matches!(error, RebuildError::Replaced(_)) {
-            // The complete runs stay, because the next snapshot probably shares most of them.
-            fs::remove(node.files.disk(), &path)?;
-        }
-        return Err(error);
-    }
+    let sender = Leader { node, key, created, want, address };
+    let source = Source { node, key, created, sender };
+    let (path, header) =
+        source.fetch_snapshot(move |header| check(header, key, created, want)).await?;
     let (id, offset) = (header.id, header.offset);
     let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
     let installed = node.install_snapshot(key, path.clone(), Some(want.common), awaits).await;

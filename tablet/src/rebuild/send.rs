@@ -13,6 +13,7 @@ use stela_types::ids::{Offset, PartitionKey, TabletId};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
+use super::fetch::FileRequest;
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::snapshot::{MappedFile, Snapshot};
@@ -35,29 +36,18 @@ pub async fn serve(
     })?;
     let key = PartitionKey::new(request.tid, request.pid);
     let peer = TabletId(request.tablet);
-    let known = node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
-    let (id, file, from) = match known {
-        known if request.run_id != 0 => {
-            let snapshot = known.map(|source| source.snapshot);
-            let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
-            let Some(run) = runs.find(|run| run.id() == request.run_id) else {
-                return Err(Status::not_found("the snapshot has been replaced"));
-            };
-            verify(&node, key, run.file()).await?;
-            (run.id(), run.file().clone(), request.offset)
+    let pb::FetchRequest { snapshot_id, run_id, offset, .. } = request;
+    let wanted = FileRequest { snapshot_id, run_id, offset };
+    let file = OutgoingFile::open(node, key, peer, wanted, Offset(0), permit).await?;
+    Ok(futures::stream::try_unfold(file, async |mut file| {
+        if file.is_finished() {
+            return Ok(None);
         }
-        known => {
-            let source = match known {
-                Some(source) => source,
-                None => start_transfer(&node, key, peer).await?,
-            };
-            let from = if source.id == request.snapshot_id { request.offset } else { 0 };
-            tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
-            (source.id, source.snapshot.file().clone(), from)
-        }
-    };
-    let sending = OutgoingTransfer { node, key, peer, id, file, next: from, _permit: permit };
-    Ok(futures::stream::try_unfold(sending, OutgoingTransfer::chunk))
+        let throttle = file.node.transfers.throttle(file.peer);
+        let chunk = file.read_chunk(throttle.next_chunk_size().await).await?;
+        throttle.on_sent(CopiedBytes { throttled: chunk.data.len(), exempt: 0 });
+        Ok(Some((chunk, file)))
+    }))
 }
 
 /// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
@@ -108,8 +98,9 @@ async fn start_transfer(
     node: &Arc<Node>,
     key: PartitionKey,
     peer: TabletId,
+    reaching: Offset,
 ) -> Result<SnapshotSource, Status> {
-    let (snapshot, pin) = newest_usable_snapshot(node, key).await?;
+    let (snapshot, pin) = newest_usable_snapshot(node, key, reaching).await?;
     verify(node, key, snapshot.file()).await?;
     let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
     let total = snapshot.total_bytes().max(row_bytes);
@@ -126,18 +117,21 @@ async fn start_transfer(
     Ok(source)
 }
 
-/// Returns the newest snapshot from which the log continues, and a pin that retains that log. Makes a snapshot if
-/// necessary.
+/// Returns the newest snapshot that includes `reaching` and from which the log continues, and a pin that retains that
+/// log. Makes a snapshot if necessary.
 async fn newest_usable_snapshot(
     node: &Arc<Node>,
     key: PartitionKey,
+    reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
     let usable = || {
         let (snapshot, log_from) = {
             let shard = node.shard(key);
             let p = shard.partitions.get(&key)?;
-            let snapshot =
-                p.store.snapshot().filter(|s| s.header().offset >= p.entries.last_trimmed())?;
+            let snapshot = p
+                .store
+                .snapshot()
+                .filter(|s| s.header().offset >= p.entries.last_trimmed().max(reaching))?;
             (snapshot.clone(), p.needs_log_from().unwrap_or_else(|| node.log.end()))
         };
         let pin = node.pin(log_from);
@@ -160,8 +154,8 @@ async fn newest_usable_snapshot(
     )))
 }
 
-/// The state of one outgoing transfer.
-struct OutgoingTransfer {
+/// A snapshot file or a run that is being sent.
+pub(crate) struct OutgoingFile {
     node: Arc<Node>,
     key: PartitionKey,
     peer: TabletId,
@@ -172,15 +166,51 @@ struct OutgoingTransfer {
     _permit: OwnedSemaphorePermit,
 }
 
-impl OutgoingTransfer {
-    async fn chunk(mut self) -> Result<Option<(pb::FetchChunk, Self)>, Status> {
+impl OutgoingFile {
+    /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot that
+    /// includes `reaching`.
+    pub(crate) async fn open(
+        node: Arc<Node>,
+        key: PartitionKey,
+        peer: TabletId,
+        request: FileRequest,
+        reaching: Offset,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, Status> {
+        let known =
+            node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
+        let (id, file, from) = match known {
+            known if request.run_id != 0 => {
+                let snapshot = known.map(|source| source.snapshot);
+                let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
+                let Some(run) = runs.find(|run| run.id() == request.run_id) else {
+                    return Err(Status::not_found("the snapshot has been replaced"));
+                };
+                verify(&node, key, run.file()).await?;
+                (run.id(), run.file().clone(), request.offset)
+            }
+            known => {
+                let source = match known {
+                    Some(source) => source,
+                    None => start_transfer(&node, key, peer, reaching).await?,
+                };
+                let from = if source.id == request.snapshot_id { request.offset } else { 0 };
+                tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
+                (source.id, source.snapshot.file().clone(), from)
+            }
+        };
+        Ok(Self { node, key, peer, id, file, next: from, _permit: permit })
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.next >= self.file.bytes()
+    }
+
+    /// Reads the next chunk, of at most `max_bytes`.
+    pub(crate) async fn read_chunk(&mut self, max_bytes: usize) -> Result<pb::FetchChunk, Status> {
         let (snapshot_id, total, offset) = (self.id, self.file.bytes(), self.next);
-        let left = total.saturating_sub(offset);
-        if left == 0 {
-            return Ok(None);
-        }
-        let throttle = self.node.transfers.throttle(self.peer);
-        let len = throttle.next_chunk_size().await.min(usize::try_from(left).unwrap_or(usize::MAX));
+        let len =
+            max_bytes.min(usize::try_from(total.saturating_sub(offset)).unwrap_or(usize::MAX));
         self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
         let file = self.file.clone();
         let read = blocking(move || {
@@ -188,15 +218,13 @@ impl OutgoingTransfer {
             Ok((crc32c::crc32c(&data), Bytes::from(data)))
         });
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
-        let chunk = pb::FetchChunk { snapshot_id, total, offset, data, crc32c };
-        throttle.on_sent(CopiedBytes { throttled: len, exempt: 0 });
         self.next += len as u64;
-        Ok(Some((chunk, self)))
+        Ok(pb::FetchChunk { snapshot_id, total, offset, data, crc32c })
     }
 }
 
 /// Runs disk I/O on a blocking thread, so that it does not stall the async runtime.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

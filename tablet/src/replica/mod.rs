@@ -40,6 +40,7 @@ use crate::batch_queue::BatchQueue;
 use crate::node::ReceivedRecord;
 use crate::partition_load::WorkCounter;
 use crate::snapshot::Snapshot;
+use crate::standby::RemoteState;
 use crate::store::Store;
 use crate::store::recover::RecoveredReplica;
 use crate::waiters::Waiter;
@@ -67,6 +68,8 @@ pub struct LocalReplica {
     pub rebuild_count: u64,
     /// The last entry that the leader wrote on its own initiative, to free memory.
     pub last_own_entry: Offset,
+    /// The state of replication between clusters.
+    pub(crate) remote: RemoteState,
     /// The work done for clients in the current load window.
     pub(crate) work: WorkCounter,
     loading: Option<Arc<LoadingProgress>>,
@@ -168,6 +171,7 @@ impl LocalReplica {
             watched: Arc::new(Notify::new()),
             rebuild_count: 0,
             last_own_entry: Offset(0),
+            remote: RemoteState::default(),
             work: WorkCounter::default(),
             loading: None,
         }

@@ -27,7 +27,7 @@ use stela_proto::replication::{
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::{Tablet, TabletServer};
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::Epoch;
+use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::schema::limits;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status, Streaming};
@@ -321,6 +321,14 @@ impl Tablet for Service {
         request: Request<pb::RestoreRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::RestoreReply>>, Status> {
         Ok(Response::new(backup::restore(self.node.clone(), request.into_inner())))
+    }
+
+    async fn verify_standby(
+        &self,
+        request: Request<pb::ReplicaRequest>,
+    ) -> Result<Response<pb::VerifyStandbyReply>, Status> {
+        let pb::ReplicaRequest { tid, pid, .. } = request.into_inner();
+        Ok(Response::new(crate::standby::verify(&self.node, PartitionKey::new(tid, pid)).await))
     }
 
     async fn table_schema(

@@ -8,6 +8,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use super::keys::Section;
 use super::manifest::Manifest;
 use crate::checksummed_file::PREAMBLE_BYTES;
+use crate::store::markers::Markers;
 use stela_shard::dedup::DedupSnapshot;
 
 /// The state of a replica at an offset, except its rows.
@@ -47,6 +48,9 @@ pub struct Header {
     /// The runs of a manifest, which has no `indexes`. Its body ends at `values_end`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Manifest>,
+    /// The markers up to `offset` (X3). There are none below format level 4.
+    #[serde(default, skip_serializing_if = "Markers::is_empty")]
+    pub markers: Markers,
 }
 
 impl Header {
@@ -78,6 +82,9 @@ impl Header {
             || self.epoch < self.last_epoch
         {
             return Err("the epoch history extends past the last entry");
+        }
+        if !self.markers.are_within(self.offset) {
+            return Err("the markers are not in order");
         }
         self.dedup.check(self.offset)
     }

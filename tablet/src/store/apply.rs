@@ -133,6 +133,10 @@ impl Store {
                 self.delete_rows(step, deletes, &mut progress).map(finished)
             }
             Content::Expiry(expiry) => self.expire_rows(step, expiry, &mut progress).map(finished),
+            Content::Marker(marker) => {
+                self.markers.push(marker);
+                Ok(Applied::Done)
+            }
         };
         let is_put = matches!(entry.content(), Content::Rows(_));
         progress.is_put_interrupted = is_put && outcome.is_err() && progress.items > 0;

@@ -26,6 +26,7 @@ use stela_common::log::{Log, Map, Position, Recovery};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
+use super::markers::Markers;
 use super::offset_index::OffsetIndex;
 use super::recover::{EntryLocation, RecoveredReplica};
 use crate::checksummed_file::{self, PREAMBLE_BYTES, VerifiedFile, Writer};
@@ -115,6 +116,9 @@ pub(crate) struct ReplicaCheckpoint {
     /// The size of the entries applied since the snapshot.
     pub(crate) grown: u64,
     pub(crate) indexes: Vec<Section>,
+    /// The markers up to `applied`. There are none below format level 4.
+    #[serde(default, skip_serializing_if = "Markers::is_empty")]
+    pub(crate) markers: Markers,
 }
 
 /// The indexes of one replica in a checkpoint.
@@ -138,6 +142,12 @@ impl SavedIndexes {
     #[must_use]
     pub fn applied(&self) -> Offset {
         self.replica().applied
+    }
+
+    /// Returns the markers among the entries in the indexes.
+    #[must_use]
+    pub fn markers(&self) -> &Markers {
+        &self.replica().markers
     }
 
     /// Returns the size of the entries that are in the indexes but not in the snapshot.
@@ -312,6 +322,9 @@ impl SavedIndexes {
     ) -> Result<RecoveredReplica, ReplicaError> {
         let r = self.replica();
         r.dedup.check(r.applied).map_err(ReplicaError::InvalidRequestIds)?;
+        if !r.markers.are_within(r.applied) {
+            return Err(ReplicaError::UnorderedEntries);
+        }
         if r.last.0 != r.applied.0 + r.tail.len() as u64 || r.commit > r.last {
             return Err(ReplicaError::MissingEntries);
         }
@@ -370,6 +383,7 @@ mod tests {
             key: PartitionKey::new(5, 7),
             snapshot: Some(u64::MAX - 1),
             replay_from: Position(70_000),
+            markers: Markers::default(),
             installed: true,
             epoch: Epoch(6),
             epochs: [(Epoch(2), Offset(1)), (Epoch(4), Offset(8))].into_iter().collect(),

@@ -11,6 +11,7 @@
 //! expiry (kind 6): now u64 | an item is: index u16, from u64, to u64, time to live as above
 //! put (kind 8): now u64 | as kind 3
 //! put of rows that replace earlier ones (kind 9): see `replacing`
+//! marker of replication between clusters (kind 10): see `markers`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -37,6 +38,7 @@ use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
 use stela_types::time_unit::Retention;
 
 pub use self::replacing::ReplaceTerms;
+use super::markers::MarkerEntry;
 
 const PLAIN_PUT: u8 = 1;
 const PLAIN_DELETE: u8 = 2;
@@ -47,6 +49,7 @@ const EXPIRY: u8 = 6;
 const PUT_IF_NEWEST: u8 = 7;
 const PUT_AT: u8 = 8;
 const REPLACING: u8 = 9;
+const MARKER: u8 = 10;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 /// The value of `everywhere` in a deletion from format level 4.
@@ -155,6 +158,15 @@ impl Writer {
     pub fn expiry(now: u64) -> Self {
         let mut writer = Self::new(EXPIRY, 0, 0, 0);
         writer.bytes.extend(now.to_le_bytes());
+        writer
+    }
+
+    /// Creates a marker at the wall-clock time `now` (ms). Requires format level 4.
+    #[must_use]
+    pub fn marker(now: u64, marker: &MarkerEntry) -> Self {
+        let mut writer = Self::new(MARKER, 0, 0, 0);
+        writer.bytes.extend(now.to_le_bytes());
+        marker.encode(&mut writer.bytes);
         writer
     }
 
@@ -278,7 +290,7 @@ pub fn admitted_at(body: &[u8]) -> u64 {
 }
 
 fn is_timed(kind: u8) -> bool {
-    matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT | REPLACING)
+    matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT | REPLACING | MARKER)
 }
 
 /// Returns a copy of the entry without its request ID.
@@ -310,6 +322,8 @@ pub enum Content<'a> {
     Deletes(Deletes<'a>),
     /// Removes expired rows.
     Expiry(Expiry<'a>),
+    /// Marks a change of the leader or of the primary cluster. It changes no rows.
+    Marker(MarkerEntry),
 }
 
 /// An iterator over the key ranges of an expiry entry.
@@ -516,6 +530,11 @@ impl<'a> Entry<'a> {
                 let now = cursor.u64().ok_or(truncated)?;
                 Content::Expiry(Expiry { cursor, now })
             }
+            MARKER => {
+                cursor.u64().ok_or(truncated)?;
+                let marker = MarkerEntry::decode(cursor.array().ok_or(truncated)?);
+                Content::Marker(marker.ok_or(Malformed("the marker is invalid"))?)
+            }
             _ => return Err(Malformed("of a kind that this version does not know")),
         };
         let (mut count, mut indexes) = (0, 0);
@@ -541,6 +560,7 @@ impl<'a> Entry<'a> {
                 }
                 expiry.cursor
             }
+            Content::Marker(_) => cursor,
         };
         if count != cursor.remaining {
             return Err(truncated);
@@ -822,31 +842,32 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn rows_round_trip(rows in rows()) {
-            prop_assert_eq!(read(&write(&rows)), rows);
-        }
+            #[test]
+            fn rows_round_trip(rows in rows()) {
+                prop_assert_eq!(read(&write(&rows)), rows);
+            }
 
-        #[test]
-        fn truncated_or_extended_body_is_rejected(rows in rows(), cut in any::<prop::sample::Index>()) {
-            let body = write(&rows);
-            prop_assert!(Entry::parse(&body[..cut.index(body.len())]).is_err());
-            prop_assert!(Entry::parse(&[&body[..], b"x"].concat()).is_err());
-        }
+            #[test]
+            fn truncated_or_extended_body_is_rejected(rows in rows(), cut in any::<prop::sample::Index>()) {
+                let body = write(&rows);
+                prop_assert!(Entry::parse(&body[..cut.index(body.len())]).is_err());
+                prop_assert!(Entry::parse(&[&body[..], b"x"].concat()).is_err());
+            }
 
-        #[test]
-        fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
-            let _ = Entry::parse(&bytes);
-            let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
-            if let Ok(entry) = Entry::parse(&shaped) {
-                match entry.content() {
-                    Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
-                    Content::Deletes(deletes) => deletes.for_each(drop),
-                    Content::Expiry(expiry) => expiry.for_each(drop),
+            #[test]
+            fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
+                let _ = Entry::parse(&bytes);
+                let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
+                if let Ok(entry) = Entry::parse(&shaped) {
+                    match entry.content() {
+                        Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
+                        Content::Deletes(deletes) => deletes.for_each(drop),
+                        Content::Expiry(expiry) => expiry.for_each(drop),
+    Content::Marker(marker) => prop_assert_ne!(marker.offset.0, 0),
+                    }
                 }
             }
         }
-    }
 
     #[test]
     fn deletions_round_trip() {

@@ -80,6 +80,7 @@ impl Store {
     ) -> io::Result<Self> {
         let mut store = Self { snapshot: Some(snapshot.clone()), ..Self::new(table) };
         let header = snapshot.header();
+        store.markers = header.markers.clone();
         let plain = snapshot.format() == crate::snapshot::PLAIN;
         let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
         let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
@@ -118,7 +119,8 @@ impl Store {
         saved: &SavedIndexes,
     ) -> Result<Self, InvalidIndex> {
         let bytes_since_snapshot = saved.bytes_since_snapshot();
-        let mut store = Self { bytes_since_snapshot, ..Self::new(table) };
+        let mut store =
+            Self { bytes_since_snapshot, markers: saved.markers().clone(), ..Self::new(table) };
         if let Some(snapshot) = snapshot {
             store.replace_manifest(snapshot);
         }

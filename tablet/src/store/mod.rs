@@ -21,6 +21,7 @@
 //! **Modules**
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
 //!   entries in the log. `apply` applies them, with `condition`, `replace`, `delete`, `twins` and `expire`.
+//!   [`markers`] tracks the entries that replication between clusters adds.
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
 //! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
@@ -46,6 +47,7 @@ pub mod index;
 mod key_count;
 pub mod key_rows;
 pub mod list;
+pub mod markers;
 pub mod offset_index;
 pub mod query;
 pub mod recover;
@@ -77,6 +79,7 @@ use self::error::PendingRead;
 pub use self::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use self::index::Index;
 use self::key_count::KeyOverlap;
+use self::markers::Markers;
 use self::size_estimate::SizeEstimate;
 use crate::config::Format;
 use crate::snapshot::{IndexRuns, Snapshot};
@@ -100,6 +103,8 @@ pub struct Store {
     snapshot: Option<Arc<Snapshot>>,
     /// The size of the entries applied since the snapshot.
     bytes_since_snapshot: u64,
+    /// The markers among the applied entries, including those in the snapshot.
+    markers: Markers,
     /// Whether rows expire.
     expires: bool,
     /// For each index, the number of rows per key that its TTL retains.
@@ -123,6 +128,7 @@ impl Store {
             sizes: Vec::new(),
             snapshot: None,
             bytes_since_snapshot: 0,
+            markers: Markers::default(),
             expires: true,
             row_limits: Vec::new(),
             overfull_keys: Vec::new(),
@@ -303,6 +309,12 @@ impl Store {
         self.snapshot.as_ref()
     }
 
+    /// Returns the markers among the applied entries.
+    #[must_use]
+    pub fn markers(&self) -> &Markers {
+        &self.markers
+    }
+
     /// Returns the offset of the last entry in the snapshot.
     #[must_use]
     pub fn base(&self) -> Offset {
@@ -332,10 +344,10 @@ impl Store {
     /// Returns the TTL of an index, or an error if it cannot be read.
     fn retention_of_readable(&self, index: u32) -> Result<Retention, Refusal> {
         let at = index as usize;
-        if self.table.filling().is_some_and(|(filling, _)| filling == at) {
+        let definition = self.table.indexes.get(at).filter(|definition| !definition.deleted);
+        if definition.is_some_and(|definition| definition.added.filling) {
             return Err(Code::IndexFilling.into());
         }
-        let definition = self.table.indexes.get(at).filter(|definition| !definition.deleted);
         definition
             .map(|definition| definition.retention())
             .ok_or_else(|| Code::IndexNotFound.into())

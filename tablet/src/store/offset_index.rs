@@ -68,6 +68,17 @@ impl OffsetIndex {
         }
     }
 
+    /// Returns the part of the index that finds at least the `bytes` of log from the entry `offset` on. Later entries are
+    /// not found reliably, so the second result is the last offset that may be looked up, unless all may.
+    #[must_use]
+    pub fn slice(&self, offset: Offset, bytes: u64) -> (Self, Option<Offset>) {
+        let first = self.0.partition_point(|(at, _)| *at <= offset).saturating_sub(1);
+        let marks =
+            usize::try_from(bytes / MARK_INTERVAL_BYTES).unwrap_or(usize::MAX).saturating_add(1);
+        let end = self.0.len().min(first.saturating_add(marks));
+        (Self(self.0[first..end].to_vec()), self.0.get(end).map(|(next, _)| Offset(next.0 - 1)))
+    }
+
     /// Returns a log position at or before the entries from `offset` on.
     #[must_use]
     pub fn before(&self, offset: Offset) -> Option<Position> {

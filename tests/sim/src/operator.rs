@@ -207,6 +207,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
     let index = Index::new("idx0", &[]);
     Table {
         tid: TableId(0),
+        stream: None,
         db: String::new(),
         name: format!("t{number}"),
         columns: Vec::new(),

@@ -122,5 +122,5 @@ pub fn table_row(table: common::Table, leaders: &[&str], replicas: &[&str]) -> p
         serving: true,
         ..Default::default()
     });
-    pb::TableRow { partitions: partitions.collect(), table: Some(table) }
+    pb::TableRow { complete_until: None, partitions: partitions.collect(), table: Some(table) }
 }

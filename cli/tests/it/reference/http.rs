@@ -56,6 +56,7 @@ fn required_role(route: Route) -> String {
         RequiredAccess::Nothing => "none".to_owned(),
         RequiredAccess::Login => "any user".to_owned(),
         RequiredAccess::Peer => "a server of the cluster".to_owned(),
+        RequiredAccess::OtherCluster => "a server of a primary or standby cluster".to_owned(),
         RequiredAccess::Table(role) | RequiredAccess::Database(role, _) => {
             format!("{} in the database", name(role))
         }

@@ -3,6 +3,8 @@
 //! Invariants: while authentication is enabled, at least one admin can log in. (Below level 3, an expired token also
 //! counts.) Passwords and tokens are stored as hashes.
 
+use std::collections::BTreeMap;
+
 use stela_types::access::{ALL, Access, Role, User};
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
@@ -102,13 +104,22 @@ impl Step<'_> {
                 }
             }
         }
+        self.store_access(&access)
+    }
+
+    /// Replaces the users of a standby with those of its primary.
+    pub(super) fn replace_users(&mut self, users: &BTreeMap<String, User>) -> Result<(), Refusal> {
+        self.store_access(&Access { users: users.clone(), ..self.state.access() }).map(drop)
+    }
+
+    fn store_access(&mut self, access: &Access) -> Outcome {
         let now = if self.state.level >= Level(3) { self.now } else { 0 };
         if access.on && !access.users.values().any(|user| user.is_admin(now)) {
             return invalid_parameter(
                 "no admin could log in any more: there must be one with a password, or with a token that has not ended",
             );
         }
-        let value = serde_json::to_string(&access).unwrap_or_default();
+        let value = serde_json::to_string(access).unwrap_or_default();
         if value.is_empty() || value.len() > MAX_POLICY_BYTES {
             return invalid_parameter("there are too many users and tokens");
         }

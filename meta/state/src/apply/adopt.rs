@@ -53,7 +53,8 @@ impl Step<'_> {
             self.create_database(&table.db)?;
         }
         self.state.counters.table = self.state.counters.table.max(tid.0);
-        self.state.tables.insert(tid, Table { hidden: None, ..table.clone() });
+        let stream = table.stream.filter(|_| self.state.replication().is_some());
+        self.state.tables.insert(tid, Table { hidden: None, stream, ..table.clone() });
         self.changed.insert(Key::Table(tid));
         for (pid, (epoch, leader, tablets)) in (0..).zip(placed) {
             let in_sync = tablets.into_iter().map(untrusted_member).collect();

@@ -60,6 +60,7 @@ impl Step<'_> {
         let mut table = table.clone();
         table.created = if self.state.level >= Level(3) { self.now } else { 0 };
         table.before.clear();
+        table.stream = None;
         if matches!(table.hidden, Some(Hidden::Dropped(_))) {
             return Err(Code::InvalidParameter.into());
         }
@@ -203,17 +204,22 @@ impl Step<'_> {
                 "start tablets with --zone in more zones, and run stela ops scaleout",
             )?;
         }
-        let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
+        self.note_sync_option(&table);
         self.state.tables.insert(tid, table);
         self.changed.insert(Key::Table(tid));
-        if may_lose_tail {
-            for (key, partition) in self.state.partitions.iter_mut().filter(|(k, _)| k.tid == tid) {
+        Ok(Reply::Done)
+    }
+
+    /// Records that the replicas of a table with `sync=interval` may lose their tails (R14).
+    pub(super) fn note_sync_option(&mut self, table: &Table) {
+        if matches!(table.options.sync, Sync::Interval(_)) {
+            for (key, partition) in self.state.partitions.range_mut(PartitionKey::all_of(table.tid))
+            {
                 if !std::mem::replace(&mut partition.may_lose_tail, true) {
                     self.changed.insert(Key::Partition(*key));
                 }
             }
         }
-        Ok(Reply::Done)
     }
 
     /// Replaces the definition of a table.

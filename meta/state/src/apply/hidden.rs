@@ -79,7 +79,7 @@ impl Step<'_> {
     }
 
     /// Fails if the table's database does not exist.
-    fn check_database_exists(&self, table: &Table) -> Result<(), Refusal> {
+    pub(super) fn check_database_exists(&self, table: &Table) -> Result<(), Refusal> {
         if table.db.is_empty() || self.state.databases.contains_key(&table.db) {
             return Ok(());
         }

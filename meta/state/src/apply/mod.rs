@@ -24,7 +24,9 @@ mod order;
 mod quota;
 mod register;
 mod replica;
+mod replication;
 mod session;
+mod standby;
 mod switch;
 mod tablet;
 
@@ -111,7 +113,17 @@ impl State {
 impl Step<'_> {
     fn command<R: Mutations>(&mut self, command: &Command) -> Outcome {
         self.require_level(command.level())?;
+        self.state.check_replicated_change(command)?;
+        let reply = self.dispatch::<R>(command)?;
+        if matches!(reply, Reply::Created(_)) || matches!(command, Command::EndRestore { .. }) {
+            self.link_tables();
+        }
+        Ok(reply)
+    }
+
+    fn dispatch<R: Mutations>(&mut self, command: &Command) -> Outcome {
         match command {
+            Command::Replication(change) => self.change_replication(change),
             Command::Bootstrap { cluster } => self.bootstrap(cluster),
             Command::TakeOver { node } => self.take_over(*node),
             Command::SetConfig { key, value, by } => self.set_config(key, value, by),

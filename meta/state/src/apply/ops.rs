@@ -319,18 +319,40 @@ impl Step<'_> {
         }
     }
 
-    /// Completes a new index once all partitions have backfilled it. If one of them fails, the index is deleted.
-    fn finish_backfill(&mut self, tid: TableId, status: OpStatus) {
+    /// Queues the backfill of a table's new index in each partition.
+    pub(super) fn start_backfill(&mut self, tid: TableId) {
+        let leaders: Vec<_> =
+            self.state.partitions_of(tid).map(|(pid, p)| (pid, p.leader)).collect();
+        for (pid, leader) in leaders {
+            self.enqueue(OpKind::AddIndex, PartitionKey { tid, pid }, OpParams::tablet(leader));
+        }
+    }
+
+    pub(super) fn is_backfill_running(&self, tid: TableId) -> bool {
         let is_open =
             |op: &Op| op.kind == OpKind::AddIndex && op.key.tid == tid && !op.status.is_final();
-        if status == OpStatus::Done && self.state.ops.values().any(is_open) {
+        self.state.ops.values().any(is_open)
+    }
+
+    /// Completes a new index once all partitions have backfilled it. If one of them fails, the index is deleted. On a
+    /// standby, the primary decides both.
+    fn finish_backfill(&mut self, tid: TableId, status: OpStatus) {
+        let is_replicated = self.state.tables.get(&tid).is_some_and(|table| table.stream.is_some());
+        if status == OpStatus::Done && self.is_backfill_running(tid)
+            || is_replicated && self.standby().is_ok()
+        {
             return;
         }
         let Some(mut table) = self.state.tables.get(&tid).cloned() else { return };
         let Some(at) = table.filling().map(|(at, _)| at) else { return };
         table.indexes[at].added.filling = false;
         table.indexes[at].deleted = status != OpStatus::Done;
+        // A promoted standby may have several unfinished indexes.
+        let has_next = status == OpStatus::Done && table.filling().is_some();
         self.redefine(table);
+        if has_next {
+            self.start_backfill(tid);
+        }
     }
 
     fn finish(&mut self, id: OpId, status: OpStatus, reason: &str) {

@@ -505,12 +505,7 @@ impl Step<'_> {
         let fills = matches!(change, Alter::AddIndex(_)) && table.filling().is_some();
         self.redefine(table);
         if fills {
-            let led: Vec<_> =
-                self.state.partitions_of(tid).map(|(pid, p)| (pid, p.leader)).collect();
-            for (pid, leader) in led {
-                let key = PartitionKey { tid, pid };
-                self.enqueue(OpKind::AddIndex, key, OpParams::tablet(leader));
-            }
+            self.start_backfill(tid);
         }
         Ok(Reply::Done)
     }

@@ -21,6 +21,7 @@ mod recovery;
 mod registration;
 mod released;
 mod replica_safety;
+mod replication;
 mod stale_replicas;
 
 use stela_types::code::Code;

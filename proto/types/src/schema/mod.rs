@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub use self::validate::{InvalidName, SchemaError, check_name};
 use crate::code::{Code, Refusal};
 use crate::history::Before;
-use crate::ids::TableId;
+use crate::ids::{StreamId, TableId};
 use crate::level::Level;
 pub use crate::options::{Ack, OptionChanges, Options, Read, Replace, Sync};
 use crate::row::Value;
@@ -209,6 +209,9 @@ pub struct Table {
     /// The earlier definitions of the table, oldest first. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<Before>,
+    /// The ID of the table in replication between clusters, if it is replicated. Set from format level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<StreamId>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -264,6 +267,7 @@ impl Table {
             hidden: None,
             created: 0,
             before: vec![],
+            stream: None,
         }
     }
 
@@ -373,7 +377,8 @@ impl Table {
         if self.db.is_empty() { self.name.clone() } else { format!("{}/{}", self.db, self.name) }
     }
 
-    /// Returns the index that is being backfilled, with its position. There is at most one.
+    /// Returns the index that is being backfilled, with its position. Only a lagging standby can have several, and then
+    /// this is the oldest.
     #[must_use]
     pub fn filling(&self) -> Option<(usize, &Index)> {
         self.live_indexes().find(|(_, i)| i.added.filling)

@@ -149,6 +149,7 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
     run.node.with_section(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         write::write_internal_entry(
+            &run.node,
             p,
             KEY,
             &mut section.work,

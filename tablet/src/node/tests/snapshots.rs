@@ -140,7 +140,7 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
         writer.expiry_range(&expired_ranges(&p.store, 0)[0]);
-        write_internal_entry(p, KEY, &mut section.work, writer.finish());
+        write_internal_entry(&running.node, p, KEY, &mut section.work, writer.finish());
     });
     until("expired rows are removed", || {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3

@@ -45,7 +45,10 @@ impl World {
     fn preview_failover(&self, cluster: usize) -> FailoverPreview {
         let generation = self.clusters[cluster].role.generation();
         let complete_until = |state: &Partition| {
-            state.completeness.complete_until_ms(generation, &state.leader.committed_history())
+            state
+                .completeness
+                .latest(generation, &state.leader.committed_history())
+                .map(|w| w.time_ms)
         };
         let complete_until_ms =
             self.clusters[cluster].partitions.iter().map(complete_until).collect();

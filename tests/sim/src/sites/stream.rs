@@ -50,7 +50,7 @@ impl World {
         let reports_early = self.makes(Mistake::ReportUncommittedSeal);
         let leader = &mut self.clusters[from].partitions[partition].leader;
         let history = leader.history();
-        leader.log.extend(leader.view.marker_to_append(&history).map(Entry::Marker));
+        leader.log.extend(leader.view.marker_to_append(history.last_marker()).map(Entry::Marker));
         if leader.view.role.mode() != Mode::Standby {
             return;
         }
@@ -118,7 +118,12 @@ impl World {
         let mut watermark = Watermark::new(&history, self.time_ms);
         if self.makes(Mistake::WatermarkAfterSeal) {
             let (time_ms, offset) = (self.time_ms, history.last());
-            watermark = history.last_marker().map(|marker| Watermark { marker, time_ms, offset });
+            watermark = history.last_marker().map(|marker| Watermark {
+                marker,
+                time_ms,
+                offset,
+                filled_version: 0,
+            });
         }
         // A deposed leader has no permits.
         let watermark =

@@ -178,7 +178,7 @@ impl World {
         let primary = &self.clusters[generation.primary.0 as usize];
         let has_primarys_log = |(copy, original): (&Partition, &Partition)| {
             let history = original.leader.history();
-            original.leader.view.is_writable(&history)
+            original.leader.view.is_writable(history.last_marker())
                 && original.leader.view.role == primary.role
                 && copy.leader.committed == copy.leader.log.len()
                 && copy.leader.history() == history
@@ -195,7 +195,9 @@ impl World {
         let history = leader.history();
         let ignores_seal =
             self.makes(Mistake::WriteAfterSeal) && leader.view.role.mode() != Mode::Standby;
-        if !(leader.view.is_writable(&history) || ignores_seal && history.seal().is_some()) {
+        if !(leader.view.is_writable(history.last_marker())
+            || ignores_seal && history.seal().is_some())
+        {
             return Ok(());
         }
         let age = if self.random.chance(300) { self.random.index(RETRIED_WRITES) } else { 0 };
@@ -207,7 +209,11 @@ impl World {
                 state.waiting.push(state.leader.log.len());
                 state.leader.log.push(Entry::Write(write));
             }
-            Some(_) if !state.leader.view.is_writable(&state.leader.committed_history()) => {}
+            Some(_)
+                if !state
+                    .leader
+                    .view
+                    .is_writable(state.leader.committed_history().last_marker()) => {}
             Some(position) if position >= state.leader.committed => state.waiting.push(position),
             Some(position) => {
                 let origin = history.marker_at(Offset(position as u64 + 1));

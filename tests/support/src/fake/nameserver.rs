@@ -192,7 +192,7 @@ impl Nameserver for Service {
                 ..Default::default()
             })
             .collect();
-        let row = ns::TableRow { table: Some(table), partitions };
+        let row = ns::TableRow { complete_until: None, table: Some(table), partitions };
         self.apply_write(error_unless(!exists, Code::TableExists), |m| m.tables.push(row))
     }
 

@@ -36,7 +36,7 @@ fn commands() -> Variants<Command> {
            UpdateOp;
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
-        4: SetLocality SetQuota;
+        4: SetLocality SetQuota Replication;
     })
 }
 

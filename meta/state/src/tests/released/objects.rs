@@ -39,6 +39,7 @@ pub(super) fn table(level: u32) -> Table {
     };
     Table {
         tid: TableId(70_000),
+        stream: (level >= 4).then_some(stela_types::ids::StreamId(u64::MAX - 2)),
         db: "db1".into(),
         name: "t1".into(),
         columns: vec![
@@ -89,6 +90,8 @@ pub(super) fn plain_table() -> Table {
 fn partition(all: bool, level: u32) -> Partition {
     let member = Member { tablet: tablet(1), incarnation: Incarnation(1 << 40), untrusted: all };
     Partition {
+        resets: if all && level >= 4 { 2 } else { 0 },
+        failovers: if all && level >= 4 { 3 } else { 0 },
         replicas: vec![Replica {
             tablet: tablet(1),
             was_leader: all,

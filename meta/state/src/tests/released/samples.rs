@@ -76,6 +76,12 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
             "",
             Command::SetQuota { db: db(), max_bytes: Some(1 << 40), write_bytes_per_second: None },
         ),
+        (
+            "",
+            Command::Replication(crate::replication::ReplicationChange::BeginSwitchover(
+                "west".into(),
+            )),
+        ),
         ("", Command::TakeOver { node: node() }),
         (
             "",

@@ -36,7 +36,11 @@ fn healthy() -> Facts {
     Facts {
         members: (1..=3).map(member).collect(),
         tablets: vec![TabletRow { endpoint: "t1:1".into(), healthy: true, ..Default::default() }],
-        tables: vec![TableRow { table: Some(table), partitions: vec![partition] }],
+        tables: vec![TableRow {
+            table: Some(table),
+            partitions: vec![partition],
+            complete_until: None,
+        }],
         servers: [("t1:1".to_owned(), metrics(HEALTHY))].into(),
         ..Facts::default()
     }

@@ -1,0 +1,104 @@
+//! Converts generations, roles and histories to and from messages, which are untrusted input.
+
+use stela_proto::{common, standby as pb};
+use stela_types::ids::{Epoch, Offset};
+use stela_types::wire::Malformed;
+
+use crate::generation::{ClusterId, Generation, Lineage};
+use crate::history::{History, Marker};
+use crate::role::Role;
+
+impl From<Generation> for common::Generation {
+    fn from(Generation { lineage, switchovers, primary }: Generation) -> Self {
+        let Lineage { failovers, first_primary } = lineage;
+        Self { failovers, first_primary: first_primary.0, switchovers, primary: primary.0 }
+    }
+}
+
+impl From<common::Generation> for Generation {
+    fn from(message: common::Generation) -> Self {
+        let common::Generation { failovers, first_primary, switchovers, primary } = message;
+        let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
+        Self { lineage, switchovers, primary: ClusterId(primary) }
+    }
+}
+
+/// Decodes the generation field of a message.
+///
+/// # Errors
+/// Fails if the field is absent.
+pub fn generation(field: Option<common::Generation>) -> Result<Generation, Malformed> {
+    field.map(Into::into).ok_or(Malformed("generation"))
+}
+
+impl TryFrom<&common::ReplicationRole> for Role {
+    type Error = Malformed;
+
+    fn try_from(message: &common::ReplicationRole) -> Result<Self, Malformed> {
+        let mut role = Self::new(ClusterId(message.cluster), generation(message.generation)?);
+        if let Some(successor) = message.successor {
+            role.begin_switchover(ClusterId(successor)).map_err(|_| Malformed("role.successor"))?;
+        }
+        Ok(role)
+    }
+}
+
+impl From<&History> for pb::History {
+    fn from(history: &History) -> Self {
+        let marker = |(offset, marker): &(Offset, Marker)| pb::Marker {
+            offset: offset.0,
+            generation: Some(marker.generation.into()),
+            epoch: marker.epoch.0,
+            is_seal: marker.is_seal,
+        };
+        Self { markers: history.markers().iter().map(marker).collect(), last: history.last().0 }
+    }
+}
+
+/// Decodes the history field of a message.
+///
+/// # Errors
+/// Fails if the field is absent, or if its markers are out of order or outside the log.
+pub fn history(field: Option<&pb::History>) -> Result<History, Malformed> {
+    let message = field.filter(|history| history.last < u64::MAX).ok_or(Malformed("history"))?;
+    let mut previous = 0;
+    let decode = |marker: &pb::Marker| {
+        if marker.offset <= std::mem::replace(&mut previous, marker.offset)
+            || previous > message.last
+        {
+            return Err(Malformed("history.markers"));
+        }
+        let (generation, epoch) = (generation(marker.generation)?, Epoch(marker.epoch));
+        Ok((Offset(marker.offset), Marker { generation, epoch, is_seal: marker.is_seal }))
+    };
+    let markers: Vec<_> = message.markers.iter().map(decode).collect::<Result<_, _>>()?;
+    Ok(History::new(markers, Offset(message.last)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::history::tests::history as build;
+
+    proptest! {
+        #[test]
+        fn histories_survive_a_round_trip(entries in "[.s0-2]{0,12}") {
+            let log = build(&entries);
+            prop_assert_eq!(history(Some(&(&log).into())), Ok(log));
+        }
+
+        #[test]
+        fn accepted_histories_can_be_compared(offsets in prop::collection::vec(0..6_u64, 0..4), last in 0..6_u64) {
+            let generation = Some(Generation::first(ClusterId(1)).into());
+            let marker = |offset: &u64| pb::Marker { offset: *offset, generation, ..Default::default() };
+            let is_valid = [0].iter().chain(&offsets).is_sorted_by(|a, b| a < b) && offsets.iter().all(|at| *at <= last);
+            let decoded = history(Some(&pb::History { markers: offsets.iter().map(marker).collect(), last }));
+            prop_assert_eq!(decoded.is_ok(), is_valid);
+            if let Ok(log) = decoded {
+                prop_assert!(log.common_offset(&build("0.0")) <= Offset(last));
+            }
+        }
+    }
+}

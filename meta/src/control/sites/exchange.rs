@@ -1,0 +1,280 @@
+//! Exchanges states with the controllers of the other clusters (X2). A request and its reply have the same content, so
+//! a change reaches the other side in half a round trip, whichever side has made it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_client::secure::Channel;
+use stela_common::clock::Millis;
+use stela_common::guard::{Guard, RemoteError};
+use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::state::State;
+use stela_proto::standby as pb;
+use stela_proto::standby::sites_client::SitesClient;
+use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::wire::generation;
+use stela_types::code::{Code, Refusal};
+use stela_types::wire::{self, Malformed};
+use tokio::time::{sleep, timeout};
+
+use super::wire::{decode_site, encode_site};
+use super::{Control, SitesState};
+
+const EXCHANGE_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay before the next nameserver is tried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Allows for a large catalog on a slow link. A dead connection fails sooner.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A cluster counts as disconnected after this long without an exchange.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The size limit of a state, which may have many tables.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
+
+/// What this controller knows of another cluster.
+pub(super) struct Peer {
+    /// The last state that it sent, without its catalog and routes.
+    pub(super) site: pb::Site,
+    last_contact: Option<Millis>,
+    /// The start of the current series of exchanges, or else the time when this controller first tried one.
+    since: Millis,
+    /// Why the last exchange failed.
+    pub(super) error: Option<String>,
+}
+
+impl Default for Peer {
+    fn default() -> Self {
+        Self { site: pb::Site::default(), last_contact: None, since: Millis::now(), error: None }
+    }
+}
+
+impl Peer {
+    pub(super) fn is_connected(&self, now: Millis) -> bool {
+        self.last_contact.is_some_and(|last| now.since(last) < CONTACT_TIMEOUT)
+    }
+
+    /// Returns for how long the cluster has been connected or disconnected.
+    pub(super) fn age(&self, now: Millis) -> Duration {
+        now.since(self.last_contact.filter(|_| !self.is_connected(now)).unwrap_or(self.since))
+    }
+
+    pub(super) fn generation(&self) -> Option<Generation> {
+        self.site.generation.map(Into::into)
+    }
+}
+
+/// Returns a client of another cluster's nameserver.
+pub(crate) fn connect(guard: &Guard, address: &str) -> Result<SitesClient<Channel>, RemoteError> {
+    Ok(SitesClient::new(guard.remote_channel(address)?)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+impl SitesState {
+    /// Returns this cluster's state for another one.
+    fn describe(&mut self, state: &State, replication: &Replication, to: ClusterId) -> pb::Site {
+        let generation = replication.role.generation();
+        let mut site = pb::Site {
+            group: replication.group,
+            cluster: replication.role.cluster().0,
+            to_cluster: to.0,
+            generation: Some(generation.into()),
+            primary: replication.primary().map(|primary| encode_site(generation.primary, primary)),
+            ..Default::default()
+        };
+        if replication.is_standby() {
+            self.describe_standby(state, replication, &mut site);
+        } else if let Some(peer) =
+            self.peers.get(&to).filter(|peer| peer.is_connected(Millis::now()))
+        {
+            let published = self.primary.publish(state, replication);
+            let is_known = |own, theirs| own == theirs && peer.generation() == Some(generation);
+            site.catalog = (!is_known(published.catalog.hash, peer.site.catalog_hash))
+                .then(|| published.catalog.clone());
+            site.routes = (!is_known(published.routes.hash, peer.site.routes_hash))
+                .then(|| published.routes.clone());
+        }
+        site
+    }
+
+    /// Stores another cluster's state.
+    fn receive(&mut self, replication: &Replication, mut site: pb::Site) -> Result<(), Malformed> {
+        let (from, own, now) =
+            (ClusterId(site.cluster), replication.role.generation(), Millis::now());
+        let (catalog, routes) = (site.catalog.take(), site.routes.take());
+        if from == own.primary && generation(site.generation)? == own {
+            self.standby.receive(replication, catalog, routes)?;
+        }
+        let peer = self.peers.entry(from).or_default();
+        if !peer.is_connected(now) {
+            tracing::info!(
+                cluster = replication.membership.alias_of(from),
+                "connected to another cluster"
+            );
+            peer.since = now;
+        }
+        (peer.site, peer.last_contact, peer.error) = (site, Some(now), None);
+        Ok(())
+    }
+}
+
+/// Checks that a state comes from another cluster of this group, and is meant for this cluster.
+fn check_sender(
+    replication: Option<&Replication>,
+    own: Option<ClusterId>,
+    site: &pb::Site,
+) -> Result<(), Refusal> {
+    let text = match replication {
+        _ if own != Some(ClusterId(site.to_cluster)) => {
+            "another cluster is at this address now, for example one that was restored from a backup: remove the standby, drop its tables, and add it again"
+        }
+        Some(r)
+            if r.group == site.group
+                && r.membership.sites.contains_key(&ClusterId(site.cluster)) =>
+        {
+            return Ok(());
+        }
+        _ => {
+            "the other cluster no longer replicates with this one: run stela replication remove on this cluster"
+        }
+    };
+    Err(Refusal::new(Code::WrongCluster, text))
+}
+
+impl Control {
+    /// Returns this cluster's state for another one, unless it has left the group.
+    fn describe_for(&self, to: ClusterId) -> Option<pb::Site> {
+        let site =
+            self.with_sites(|sites, state, replication| sites.describe(state, replication, to))?;
+        Some(pb::Site { nameservers: self.nameservers(), ..site })
+    }
+
+    /// Returns the addresses of this cluster's nameservers.
+    pub(crate) fn nameservers(&self) -> Vec<String> {
+        self.group.members().into_iter().map(|(_, endpoint)| endpoint).collect()
+    }
+
+    /// Adopts a higher generation from another cluster's state (X2), and stores the rest.
+    async fn receive(&self, site: pb::Site) -> Result<(), Refusal> {
+        let (replication, own) =
+            self.group.store().read(|state| (state.replication(), state.site_id().ok()));
+        check_sender(replication.as_ref(), own, &site)?;
+        let generation = generation(site.generation)?;
+        if replication.is_some_and(|known| known.role.generation() < generation) {
+            let (_, primary) = decode_site(site.primary.clone().ok_or(Malformed("primary"))?);
+            let alias = primary.alias.clone();
+            self.change_replication(vec![ReplicationChange::Observe {
+                group: site.group,
+                generation,
+                primary,
+            }])
+            .await?;
+            tracing::info!(
+                primary = alias,
+                generation.lineage.failovers,
+                generation.switchovers,
+                "adopted a new generation"
+            );
+        }
+        let is_news = site.drained || site.catalog.is_some() || site.routes.is_some();
+        self.with_sites(|sites, _, replication| sites.receive(replication, site)).transpose()?;
+        if is_news {
+            self.sites.pass_wakeup.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Answers another cluster's exchange.
+    pub(crate) async fn answer_exchange(&self, site: pb::Site) -> pb::ExchangeReply {
+        let from = ClusterId(site.cluster);
+        let is_active = self.active.borrow().is_some();
+        let outcome =
+            if is_active { self.receive(site).await } else { Err(Code::NotLeader.into()) };
+        match outcome {
+            Ok(()) => pb::ExchangeReply {
+                status: wire::ok(),
+                leader: String::new(),
+                site: self.describe_for(from),
+            },
+            Err(refusal) => {
+                let leader = self.group.leadership().borrow().leader.clone().unwrap_or_default();
+                pb::ExchangeReply { status: wire::refused(&refusal), leader, site: None }
+            }
+        }
+    }
+
+    /// Performs one exchange. An error has the other cluster's leading nameserver, if it is known.
+    async fn exchange(
+        &self,
+        client: &mut SitesClient<Channel>,
+        address: &str,
+        to: ClusterId,
+    ) -> Result<(), (Refusal, String)> {
+        let Some(site) = self.describe_for(to) else { return Ok(()) };
+        let reply = timeout(EXCHANGE_TIMEOUT, client.exchange(site)).await;
+        let reply = reply
+            .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")))
+            .map_err(|status| {
+                (
+                    Refusal::new(
+                        Code::RpcFailed,
+                        self.group.guard().remote_error(address, &status).to_string(),
+                    ),
+                    String::new(),
+                )
+            })?;
+        let pb::ExchangeReply { status, leader, site } = reply.into_inner();
+        wire::outcome(status.as_ref()).map_err(|refusal| (refusal, leader))?;
+        let site = site.ok_or(Malformed("site")).map_err(|error| (error.into(), String::new()))?;
+        self.receive(site).await.map_err(|refusal| (refusal, String::new()))
+    }
+
+    /// Records and logs the failure of an exchange. An explanation from the other cluster is not replaced by the error
+    /// of a nameserver that merely does not lead it.
+    fn record_failure(&self, to: ClusterId, refusal: Refusal) {
+        self.with_sites(|sites, _, replication| {
+            let peer = sites.peers.entry(to).or_default();
+            if peer.is_connected(Millis::now()) || (refusal.code == Code::NotLeader && peer.error.is_some()) {
+                return;
+            }
+            if peer.error.replace(refusal.text.clone()).is_none() {
+                tracing::warn!(cluster = replication.membership.alias_of(to), error = %refusal, "cannot reach another cluster; will retry");
+            }
+        });
+    }
+}
+
+/// Exchanges states with one cluster until the task is aborted.
+pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
+    let mut clients: BTreeMap<String, SitesClient<Channel>> = BTreeMap::new();
+    let (mut wakeup, mut position) = (control.sites.exchange_wakeup.subscribe(), 0_usize);
+    loop {
+        let addresses = control.with_sites(|sites, _, replication| {
+            sites.peers.entry(to).or_default();
+            replication.membership.sites.get(&to).map(|site| site.addresses())
+        });
+        let addresses = addresses.flatten().unwrap_or_default();
+        clients.retain(|address, _| addresses.contains(address));
+        let Some(address) = addresses.get(position % addresses.len().max(1)) else {
+            sleep(EXCHANGE_INTERVAL).await;
+            continue;
+        };
+        wakeup.mark_unchanged();
+        let known =
+            clients.remove(address).map_or_else(|| connect(control.group.guard(), address), Ok);
+        let outcome = match known {
+            Ok(client) => {
+                control
+                    .exchange(clients.entry(address.clone()).or_insert(client), address, to)
+                    .await
+            }
+            Err(error) => Err((Refusal::new(Code::RpcFailed, error.to_string()), String::new())),
+        };
+        let Err((refusal, leader)) = outcome else {
+            let _ = timeout(EXCHANGE_INTERVAL, wakeup.changed()).await;
+            continue;
+        };
+        control.record_failure(to, refusal);
+        position = addresses.iter().position(|address| *address == leader).unwrap_or(position + 1);
+        sleep(RETRY_DELAY).await;
+    }
+}

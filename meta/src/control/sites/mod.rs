@@ -1,0 +1,173 @@
+//! The controller's part in replication between clusters. `docs/internals/cluster-replication.md` states the rules.
+//!
+//! The controllers of a group exchange their states several times per second, and immediately after a change. Everything
+//! here is level-triggered and volatile, so a new controller continues any step from the metadata and the next exchange.
+//!
+//! * `exchange` sends and receives the states, which `wire` converts.
+//! * `primary` publishes the catalog, and ends switchovers.
+//! * `standby` applies the catalog, and `progress` collects the reports of its tablets.
+//! * `status` describes the group for operators.
+
+mod exchange;
+mod primary;
+mod progress;
+mod standby;
+mod status;
+pub(crate) mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use stela_meta_state::command::Command;
+use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::state::State;
+use stela_proto::heartbeat;
+use stela_standby::generation::ClusterId;
+use stela_standby::role::Role;
+use stela_types::code::Refusal;
+use stela_types::ids::{TableId, TabletId};
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinSet};
+
+use self::exchange::Peer;
+pub(crate) use self::exchange::{MAX_MESSAGE_BYTES, connect};
+use self::primary::PrimaryState;
+use self::progress::Progress;
+use self::standby::StandbyState;
+use super::Control;
+
+/// The longest time between two passes.
+const PASS_INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest time between two passes, which coalesces bursts of metadata changes.
+const MIN_PASS_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The controller's state of replication between clusters. Its lock is taken before the volatile and the replicated state.
+#[derive(Default)]
+pub(super) struct Sites {
+    state: Mutex<SitesState>,
+    /// Notified when a pass may have something to do.
+    pass_wakeup: Notify,
+    /// Changes when the other clusters should receive this one's state immediately.
+    exchange_wakeup: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct SitesState {
+    /// The group to which the other fields refer.
+    group: Option<u64>,
+    peers: BTreeMap<ClusterId, Peer>,
+    primary: PrimaryState,
+    standby: StandbyState,
+    progress: Progress,
+    /// The routes for the tablets, or `None` if they should keep those that they have.
+    sources: Option<Arc<heartbeat::Sources>>,
+}
+
+impl Sites {
+    pub(super) fn reset(&self) {
+        *self.state.lock() = SitesState::default();
+    }
+
+    /// Returns the routes for the tablets, and the time before which all standbys have every write.
+    pub(super) fn for_tablets(&self) -> (Option<Arc<heartbeat::Sources>>, u64) {
+        let state = self.state.lock();
+        (state.sources.clone(), state.primary.complete_until_ms)
+    }
+}
+
+impl Control {
+    /// Runs `work` on the state of replication, if this cluster belongs to a group.
+    fn with_sites<T>(
+        &self,
+        work: impl FnOnce(&mut SitesState, &State, &Replication) -> T,
+    ) -> Option<T> {
+        let mut sites = self.sites.state.lock();
+        self.group.store().read(|state| {
+            let replication = state.replication();
+            let group = replication.as_ref().map(|replication| replication.group);
+            if sites.group != group {
+                *sites =
+                    SitesState { group, sources: Some(Arc::default()), ..SitesState::default() };
+            }
+            Some(work(&mut sites, state, &replication?))
+        })
+    }
+
+    /// Stores the reports in a standby tablet's heartbeat.
+    pub(super) fn record_standby_reports(
+        &self,
+        tablet: TabletId,
+        reports: &heartbeat::StandbyReports,
+    ) {
+        let record = |sites: &mut SitesState, state: &State, replication: &Replication| {
+            sites.progress.record(state, replication.role.generation(), tablet, reports)
+        };
+        if self.with_sites(record) == Some(true) {
+            self.sites.pass_wakeup.notify_one();
+        }
+    }
+
+    /// On a standby, returns the time before which each replicated table has every write, or 0 if there is none.
+    pub(crate) fn complete_until(&self) -> BTreeMap<TableId, u64> {
+        let times = self.with_sites(|sites, state, replication| {
+            replication
+                .is_standby()
+                .then(|| sites.progress.complete_until(state, replication.role.generation()))
+        });
+        times.flatten().unwrap_or_default()
+    }
+
+    /// Proposes changes as one batch. Returns the first error.
+    async fn change_replication(&self, changes: Vec<ReplicationChange>) -> Result<(), Refusal> {
+        let replies = self
+            .group
+            .propose_batch(changes.into_iter().map(Command::Replication).collect())
+            .await?
+            .reply;
+        replies.iter().find_map(|reply| reply.refusal()).map_or(Ok(()), Err)
+    }
+}
+
+/// Runs the passes, and one exchange loop for each other cluster, while this nameserver is the active controller.
+pub(super) async fn run(control: Arc<Control>) {
+    let (mut tasks, mut applied) = (JoinSet::new(), control.group.store().watch());
+    let mut exchanges: BTreeMap<ClusterId, AbortHandle> = BTreeMap::new();
+    let mut announced: Option<(Role, [u64; 2], bool)> = None;
+    loop {
+        let replication = control.with_sites(|_, _, replication| replication.clone());
+        let others = replication
+            .iter()
+            .flat_map(|r| r.membership.sites.keys().filter(|id| **id != r.role.cluster()));
+        let others: Vec<ClusterId> = others.copied().collect();
+        exchanges.iter().filter(|(id, _)| !others.contains(id)).for_each(|(_, task)| task.abort());
+        exchanges.retain(|id, _| others.contains(id));
+        while tasks.try_join_next().is_some() {}
+        for id in others {
+            exchanges.entry(id).or_insert_with(|| tasks.spawn(exchange::run(control.clone(), id)));
+        }
+        match replication {
+            Some(replication) if replication.is_standby() => standby::pass(&control).await,
+            Some(_) => primary::pass(&control).await,
+            None => {}
+        }
+        // The other clusters are waiting for these parts of the state.
+        let awaited =
+            control.with_sites(|sites, state, replication| match replication.is_standby() {
+                true => (replication.role, [0; 2], sites.is_drained(state, replication)),
+                false => {
+                    (replication.role, sites.primary.publish(state, replication).hashes(), false)
+                }
+            });
+        if std::mem::replace(&mut announced, awaited) != awaited {
+            control.sites.exchange_wakeup.send_replace(());
+        }
+        tokio::time::sleep(MIN_PASS_INTERVAL).await;
+        tokio::select! {
+            () = tokio::time::sleep(PASS_INTERVAL) => {}
+            () = control.sites.pass_wakeup.notified() => {}
+            _ = applied.changed() => {}
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The primary's controller: publishes the catalog, tracks the log that its standbys need, and ends switchovers (X9, X10).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_meta_state::mirror::Catalog;
+use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::state::State;
+use stela_proto::standby as pb;
+use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::role::Mode;
+use stela_types::ids::StreamId;
+
+use super::wire::{encode_catalog, encode_routes};
+use super::{Control, SitesState};
+
+/// A switchover is aborted, and writes resume, if the successor has not caught up within this time.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The catalog and the routes as of one Raft index.
+pub(super) struct Published {
+    pub(super) catalog: pb::Catalog,
+    pub(super) routes: pb::Routes,
+}
+
+impl Published {
+    pub(super) fn hashes(&self) -> [u64; 2] {
+        [self.catalog.hash, self.routes.hash]
+    }
+}
+
+/// The volatile state of a primary's controller.
+#[derive(Default)]
+pub(super) struct PrimaryState {
+    published: Option<Published>,
+    /// The generation that is being drained, and when this controller first saw that.
+    draining: Option<(Generation, Millis)>,
+    /// The time before which all standbys have every write, or 0 if it is unknown.
+    pub(super) complete_until_ms: u64,
+}
+
+impl PrimaryState {
+    /// Returns the current catalog and routes.
+    pub(super) fn publish(&mut self, state: &State, replication: &Replication) -> &Published {
+        self.published.take_if(|published| published.catalog.index != state.applied);
+        self.published.get_or_insert_with(|| Published {
+            catalog: encode_catalog(&Catalog::of(state, replication)),
+            routes: encode_routes(state),
+        })
+    }
+}
+
+impl SitesState {
+    /// Returns the last progress that a standby has reported in the current lineage.
+    pub(super) fn reported_progress(
+        &self,
+        replication: &Replication,
+        standby: ClusterId,
+    ) -> BTreeMap<StreamId, &pb::TableProgress> {
+        let lineage = replication.role.generation().lineage;
+        let peer = self
+            .peers
+            .get(&standby)
+            .filter(|peer| peer.generation().is_some_and(|g| g.lineage == lineage));
+        peer.iter()
+            .flat_map(|peer| &peer.site.tables)
+            .map(|table| (StreamId(table.stream), table))
+            .collect()
+    }
+
+    /// Returns the time before which all standbys have every write.
+    fn oldest_watermark(&self, state: &State, replication: &Replication) -> u64 {
+        let standbys =
+            replication.membership.sites.keys().filter(|id| **id != replication.role.cluster());
+        let oldest = |standby: &ClusterId| {
+            let reported = self.reported_progress(replication, *standby);
+            let times = state.replicated_tables().filter_map(|(stream, table)| {
+                match reported.get(&stream) {
+                    Some(progress) => Some(progress.complete_until),
+                    // A standby does not create a table that has been dropped.
+                    None => table.hidden.is_none().then_some(0),
+                }
+            });
+            times.min().unwrap_or(u64::MAX)
+        };
+        standbys.map(oldest).min().unwrap_or(0)
+    }
+
+    /// Returns the change that ends the running switchover, once the successor has caught up or the time is over.
+    fn end_switchover(
+        &mut self,
+        state: &State,
+        replication: &Replication,
+        successor: ClusterId,
+    ) -> Option<ReplicationChange> {
+        let (generation, now) = (replication.role.generation(), Millis::now());
+        let catalog_hash = self.primary.publish(state, replication).catalog.hash;
+        let is_drained = self.peers.get(&successor).is_some_and(|peer| {
+            peer.site.drained
+                && peer.generation() == Some(generation)
+                && peer.site.catalog_hash == catalog_hash
+        });
+        self.primary.draining.take_if(|(draining, _)| *draining != generation);
+        let (_, since) = *self.primary.draining.get_or_insert((generation, now));
+        if is_drained {
+            Some(ReplicationChange::CompleteSwitchover(generation))
+        } else {
+            (now.since(since) >= DRAIN_TIMEOUT)
+                .then_some(ReplicationChange::AbortSwitchover(Some(generation)))
+        }
+    }
+
+    /// Returns the changes that record new nameservers of any cluster. `own` lists those of this one.
+    fn address_changes(
+        &self,
+        replication: &Replication,
+        own: &Vec<String>,
+    ) -> Vec<ReplicationChange> {
+        let changes = replication.membership.sites.iter().filter_map(|(id, site)| {
+            let current = if *id == replication.role.cluster() {
+                own
+            } else {
+                &self.peers.get(id)?.site.nameservers
+            };
+            (!current.is_empty() && *current != site.nameservers)
+                .then(|| ReplicationChange::SetNameservers(*id, current.clone()))
+        });
+        changes.collect()
+    }
+}
+
+/// Runs one pass on a primary.
+pub(super) async fn pass(control: &Control) {
+    let nameservers = control.nameservers();
+    let changes = control.with_sites(|sites, state, replication| {
+        sites.sources = sites
+            .sources
+            .take()
+            .filter(|sources| sources.routes.is_none())
+            .or_else(|| Some(Arc::default()));
+        sites.primary.complete_until_ms = sites.oldest_watermark(state, replication);
+        match replication.role.mode() {
+            Mode::Draining { successor } => {
+                sites.end_switchover(state, replication, successor).into_iter().collect()
+            }
+            Mode::Primary => sites.address_changes(replication, &nameservers),
+            Mode::Standby => Vec::new(),
+        }
+    });
+    for change in changes.unwrap_or_default() {
+        match (control.change_replication(vec![change.clone()]).await, change) {
+            (Err(error), change) => {
+                tracing::warn!(%error, ?change, "cannot change the replication; will retry")
+            }
+            (Ok(()), ReplicationChange::CompleteSwitchover(_)) => {
+                tracing::info!("the switchover is complete; this cluster is now a standby")
+            }
+            (Ok(()), ReplicationChange::AbortSwitchover(_)) => {
+                tracing::warn!("the switchover timed out; accepting writes again")
+            }
+            (Ok(()), _) => {}
+        }
+    }
+}

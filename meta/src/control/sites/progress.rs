@@ -1,0 +1,177 @@
+//! The progress of a standby's partitions, as their leaders report it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_meta_state::mirror::TableReadiness;
+use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::state::State;
+use stela_proto::heartbeat::{StandbyReport, StandbyReports};
+use stela_proto::standby::TableProgress;
+use stela_standby::generation::Generation;
+use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId};
+
+/// A leader that has not reported for this long is not serving.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The last report of a partition.
+struct Entry {
+    report: StandbyReport,
+    /// The generation that the leader followed.
+    generation: Generation,
+    /// The partition's count of unclean elections and resets. The report is void once that has changed.
+    rollbacks: u64,
+    received_at: Millis,
+}
+
+/// The reports of all partitions.
+#[derive(Default)]
+pub(super) struct Progress(BTreeMap<PartitionKey, Entry>);
+
+impl Progress {
+    /// Stores the reports of the current leaders. Returns whether a pass is waiting for one of them.
+    pub(super) fn record(
+        &mut self,
+        state: &State,
+        current: Generation,
+        tablet: TabletId,
+        reports: &StandbyReports,
+    ) -> bool {
+        let Some(generation) =
+            reports.generation.map(Generation::from).filter(|g| g.lineage == current.lineage)
+        else {
+            return false;
+        };
+        let mut is_awaited = false;
+        for report in &reports.partitions {
+            let key = PartitionKey::new(report.tid, report.pid);
+            let led = state
+                .partitions
+                .get(&key)
+                .filter(|p| (p.leader, p.epoch.0) == (tablet, report.epoch));
+            let Some(rollbacks) = led.map(|partition| partition.uncleans_known()) else { continue };
+            let mut report = report.clone();
+            let previous = self.get(state, current, key).map(|entry| &entry.report);
+            is_awaited |= report.wants_reset
+                || report.sealed && !previous.is_some_and(|previous| previous.sealed);
+            // A new leader starts without a watermark, although it has all committed entries (X8).
+            if let Some(previous) = previous {
+                report.complete_until = report.complete_until.max(previous.complete_until);
+                report.filled_version = report.filled_version.max(previous.filled_version);
+            }
+            self.0.insert(key, Entry { report, generation, rollbacks, received_at: Millis::now() });
+        }
+        is_awaited
+    }
+
+    /// Forgets the partitions that no longer exist.
+    pub(super) fn prune(&mut self, state: &State) {
+        self.0.retain(|key, _| state.partitions.contains_key(key));
+    }
+
+    /// Returns a partition's report, unless it is void.
+    fn get(&self, state: &State, current: Generation, key: PartitionKey) -> Option<&Entry> {
+        let rollbacks = state.partitions.get(&key)?.uncleans_known();
+        self.0.get(&key).filter(|entry| {
+            entry.rollbacks == rollbacks && entry.generation.lineage == current.lineage
+        })
+    }
+
+    fn of_table<'a>(
+        &'a self,
+        state: &'a State,
+        current: Generation,
+        tid: TableId,
+    ) -> impl Iterator<Item = Option<&'a Entry>> {
+        state
+            .partitions_of(tid)
+            .map(move |(pid, _)| self.get(state, current, PartitionKey { tid, pid }))
+    }
+
+    /// Returns for each replicated table the time before which it has every write, or 0 if there is none.
+    pub(super) fn complete_until(
+        &self,
+        state: &State,
+        current: Generation,
+    ) -> BTreeMap<TableId, u64> {
+        let stored = state.watermarks(current.lineage);
+        let time_of = |tid| {
+            let reported = self
+                .of_table(state, current, tid)
+                .map(|entry| entry.map_or(0, |e| e.report.complete_until));
+            (tid, reported.min().max(stored.get(&tid).copied()).unwrap_or(0))
+        };
+        state.replicated_tables().map(|(_, table)| time_of(table.tid)).collect()
+    }
+
+    /// Returns whether all partitions of a table have committed the seal of the current generation (X9).
+    pub(super) fn is_sealed(&self, state: &State, current: Generation, tid: TableId) -> bool {
+        self.of_table(state, current, tid)
+            .all(|entry| entry.is_some_and(|e| e.report.sealed && e.generation == current))
+    }
+
+    pub(super) fn readiness(
+        &self,
+        state: &State,
+        current: Generation,
+        tid: TableId,
+    ) -> TableReadiness {
+        let filled = |entry: &Entry| match entry.report.sealed && entry.generation == current {
+            true => u32::MAX,
+            false => entry.report.filled_version,
+        };
+        TableReadiness {
+            filled_version: self
+                .of_table(state, current, tid)
+                .map(|entry| entry.map_or(0, filled))
+                .min()
+                .unwrap_or(0),
+            is_saved: self
+                .of_table(state, current, tid)
+                .all(|entry| entry.is_some_and(|e| e.report.saved)),
+        }
+    }
+
+    /// Returns the resets that leaders are waiting for (X7).
+    pub(super) fn requested_resets<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = ReplicationChange> + 'a {
+        self.0.iter().filter_map(|(key, entry)| {
+            let (partition, epoch) = (state.partitions.get(key)?, Epoch(entry.report.epoch));
+            let is_possible = partition.epoch == epoch
+                && partition.switch.is_none()
+                && state.is_leader_running(partition);
+            (entry.report.wants_reset && is_possible)
+                .then_some(ReplicationChange::ResetPartition(*key, epoch))
+        })
+    }
+
+    /// Sums up the progress of each replicated table.
+    pub(super) fn tables(&self, state: &State, current: Generation) -> Vec<TableProgress> {
+        let (times, now) = (self.complete_until(state, current), Millis::now());
+        let summaries = state.replicated_tables().map(|(stream, table)| {
+            let complete_until = times.get(&table.tid).copied().unwrap_or(0);
+            let mut sum = TableProgress { stream: stream.0, complete_until, ..Default::default() };
+            for (pid, entry) in self.of_table(state, current, table.tid).enumerate() {
+                let problem = match entry {
+                    Some(entry) if now.since(entry.received_at) >= REPORT_TIMEOUT => {
+                        "it has no serving leader on the standby"
+                    }
+                    Some(entry) => &entry.report.problem,
+                    None => "",
+                };
+                if sum.problem.is_empty() && !problem.is_empty() {
+                    sum.problem = format!("partition {pid}: {problem}");
+                }
+                let Some(Entry { report, .. }) = entry else { continue };
+                sum.entries = sum.entries.saturating_add(report.commit);
+                sum.lag_bytes = sum.lag_bytes.saturating_add(report.lag_bytes);
+                sum.entry_bytes = sum.entry_bytes.max(report.entry_bytes);
+            }
+            sum
+        });
+        summaries.collect()
+    }
+}

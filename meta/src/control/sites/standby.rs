@@ -1,0 +1,198 @@
+//! The standby's controller: applies the primary's catalog (X12, X13), gives its tablets the primary's routes, and stores
+//! its watermarks (X8).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_common::clock::{Millis, wall_ms};
+use stela_meta_state::mirror::{self, Catalog, MirrorPlan};
+use stela_meta_state::replication::{Replication, ReplicationChange, Watermarks};
+use stela_meta_state::state::State;
+use stela_proto::{heartbeat, standby as pb};
+use stela_standby::generation::Generation;
+use stela_types::code::Code;
+use stela_types::ids::{StreamId, TableId};
+use stela_types::schema::Table;
+use stela_types::wire::Malformed;
+
+use super::wire::decode_catalog;
+use super::{Control, SitesState};
+
+/// The interval at which the watermarks are stored. Only a standby that also loses its leaders depends on them.
+const WATERMARK_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of changes in one Raft entry.
+const MAX_BATCH_CHANGES: usize = 100;
+
+/// The volatile state of a standby's controller.
+#[derive(Default)]
+pub(super) struct StandbyState {
+    /// The newest catalog, and its hash.
+    catalog: Option<(Catalog, u64)>,
+    routes: Option<(Generation, pb::Routes)>,
+    /// The hash of the catalog that the metadata matched in the last pass.
+    applied_hash: Option<u64>,
+    /// The reason why each of these tables cannot be created.
+    missing_tables: BTreeMap<StreamId, String>,
+    /// Why the last change from the catalog was rejected.
+    error: Option<String>,
+    next_watermarks_at: Millis,
+}
+
+impl StandbyState {
+    /// Stores a catalog and routes from the primary of the current generation, unless they are outdated.
+    pub(super) fn receive(
+        &mut self,
+        replication: &Replication,
+        catalog: Option<pb::Catalog>,
+        routes: Option<pb::Routes>,
+    ) -> Result<(), Malformed> {
+        let generation = replication.role.generation();
+        if let Some(message) = catalog {
+            let (hash, catalog) = (message.hash, decode_catalog(message, generation)?);
+            if !catalog.membership.sites.contains_key(&replication.role.cluster()) {
+                return Err(Malformed("catalog.membership"));
+            }
+            if Some(catalog.version)
+                >= self.catalog.as_ref().map(|(known, _)| known.version).max(replication.mirrored)
+            {
+                self.catalog = Some((catalog, hash));
+            }
+        }
+        let known = self.routes.as_ref().map(|(generation, routes)| (*generation, routes.index));
+        if let Some(routes) = routes.filter(|routes| Some((generation, routes.index)) >= known) {
+            self.routes = Some((generation, routes));
+        }
+        Ok(())
+    }
+
+    /// Returns the catalog of a generation, and its hash.
+    pub(super) fn catalog(&self, generation: Generation) -> Option<&(Catalog, u64)> {
+        self.catalog.as_ref().filter(|(catalog, _)| catalog.version.generation == generation)
+    }
+
+    fn routes(&self, generation: Generation) -> Option<&pb::Routes> {
+        self.routes.as_ref().filter(|(of, _)| *of == generation).map(|(_, routes)| routes)
+    }
+}
+
+impl SitesState {
+    /// Returns whether the standby has the primary's catalog, and all entries up to the seals (X9).
+    pub(super) fn is_drained(&self, state: &State, replication: &Replication) -> bool {
+        let generation = replication.role.generation();
+        self.standby
+            .catalog(generation)
+            .is_some_and(|(_, hash)| Some(*hash) == self.standby.applied_hash)
+            && state
+                .replicated_tables()
+                .all(|(_, table)| self.progress.is_sealed(state, generation, table.tid))
+    }
+
+    /// Adds a standby's part to its state for another cluster.
+    pub(super) fn describe_standby(
+        &self,
+        state: &State,
+        replication: &Replication,
+        site: &mut pb::Site,
+    ) {
+        let generation = replication.role.generation();
+        site.catalog_hash = self.standby.catalog(generation).map_or(0, |(_, hash)| *hash);
+        site.routes_hash = self.standby.routes(generation).map_or(0, |routes| routes.hash);
+        site.drained = self.is_drained(state, replication);
+        site.problem = self.standby.error.clone().unwrap_or_default();
+        site.tables = self.progress.tables(state, generation);
+        site.tables.extend(self.standby.missing_tables.iter().map(|(stream, problem)| {
+            pb::TableProgress { stream: stream.0, problem: problem.clone(), ..Default::default() }
+        }));
+    }
+
+    /// Records the outcome of planning with the catalog that has this hash, and updates the routes for the tablets.
+    fn adopt_plan(&mut self, generation: Generation, hash: u64, plan: &MirrorPlan) {
+        self.standby.applied_hash = plan.is_current.then_some(hash);
+        self.standby.missing_tables.clone_from(&plan.problems);
+        let Some(mut routes) =
+            self.standby.routes(generation).and_then(|routes| routes.routes.clone())
+        else {
+            return;
+        };
+        routes.tables.retain(|route| plan.followed.contains(&StreamId(route.stream)));
+        let sources = heartbeat::Sources {
+            routes: Some(routes),
+            abandoned: plan.abandoned.iter().map(|stream| stream.0).collect(),
+        };
+        if self.sources.as_deref() != Some(&sources) {
+            self.sources = Some(Arc::new(sources));
+        }
+    }
+
+    /// Returns the change that stores the watermarks, if it is due and they have advanced.
+    fn watermark_change(
+        &mut self,
+        state: &State,
+        generation: Generation,
+    ) -> Option<ReplicationChange> {
+        let now = Millis::now();
+        if now < self.standby.next_watermarks_at {
+            return None;
+        }
+        self.standby.next_watermarks_at = now.plus(WATERMARK_INTERVAL);
+        self.progress.prune(state);
+        let mut times = self.progress.complete_until(state, generation);
+        times.retain(|_, time| *time != 0);
+        let tables =
+            times.iter().map(|(tid, time)| (*tid, (*time, state.rollbacks(*tid)))).collect();
+        let has_advanced = times != state.watermarks(generation.lineage);
+        has_advanced.then_some(ReplicationChange::RecordWatermarks(Watermarks {
+            lineage: generation.lineage,
+            tables,
+        }))
+    }
+}
+
+/// Returns the next changes from the catalog.
+fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
+    let mut sites = control.sites.state.lock();
+    control.read_state(|volatile, state| {
+        let generation = state.replication()?.role.generation();
+        let (catalog, hash) = sites.standby.catalog(generation)?;
+        let readiness = |tid: TableId| sites.progress.readiness(state, generation, tid);
+        let place = |table: &Table| volatile.place_table(state, table);
+        let (plan, version, hash) =
+            (mirror::plan(state, catalog, readiness, place, wall_ms()), catalog.version, *hash);
+        sites.adopt_plan(generation, hash, &plan);
+        Some(
+            plan.changes
+                .into_iter()
+                .map(|change| ReplicationChange::Mirror(version, Box::new(change)))
+                .collect(),
+        )
+    })
+}
+
+/// Runs one pass on a standby.
+pub(super) async fn pass(control: &Control) {
+    let own_changes = control.with_sites(|sites, state, replication| {
+        let watermarks = sites.watermark_change(state, replication.role.generation());
+        sites.progress.requested_resets(state).chain(watermarks).collect::<Vec<_>>()
+    });
+    for batch in own_changes.unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
+        if let Err(error) = control.change_replication(batch.to_vec()).await {
+            tracing::debug!(%error, "a reset or the watermarks were not recorded");
+        }
+    }
+    let mut error = None;
+    for batch in plan_mirror(control).unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
+        let outcome = control.change_replication(batch.to_vec()).await;
+        error = error.or(outcome.err().filter(|refusal| refusal.code != Code::StaleEpoch));
+    }
+    let error =
+        error.map(|refusal| format!("the standby cannot apply a change of the primary: {refusal}"));
+    let previous = std::mem::replace(&mut control.sites.state.lock().standby.error, error.clone());
+    if let Some(error) = error {
+        if previous.as_ref() != Some(&error) {
+            tracing::warn!(error, "cannot follow the primary's catalog; will retry");
+        }
+        // Even a rejected change is a Raft entry, which would start the next pass immediately.
+        tokio::time::sleep(super::PASS_INTERVAL).await;
+    }
+}

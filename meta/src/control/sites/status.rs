@@ -1,0 +1,174 @@
+//! Describes a group of clusters for operators, as this cluster's controller sees it.
+
+use std::collections::BTreeMap;
+
+use stela_common::clock::{Millis, wall_ms};
+use stela_meta_state::replication::Replication;
+use stela_meta_state::state::State;
+use stela_proto::common::ReplicationMode;
+use stela_proto::nameserver as pb;
+use stela_proto::standby::{Site, TableProgress};
+use stela_standby::generation::ClusterId;
+use stela_standby::role::Mode;
+use stela_types::ids::{PartitionKey, StreamId, TableId};
+use stela_types::schema::Table;
+use stela_types::wire;
+
+use super::{Control, SitesState};
+
+/// The amount of data in one of the primary's tables.
+#[derive(Clone, Copy, Default)]
+struct TableSize {
+    /// The sum of the commit offsets of its partitions.
+    entries: u64,
+    bytes: u64,
+}
+
+impl Control {
+    /// Returns the state of replication between clusters, with the tables of all databases.
+    pub(crate) fn replication_status(&self) -> pb::ShowReplicationReply {
+        let (time, leader_mode, sizes) = self.read_state(|volatile, state| {
+            let size_of = |tid| {
+                let reports = state.partitions_of(tid).filter_map(|(pid, p)| {
+                    volatile.report_of(state, PartitionKey { tid, pid }, p.leader)
+                });
+                reports.fold(TableSize::default(), |sum, report| TableSize {
+                    entries: sum.entries.saturating_add(report.commit.0),
+                    bytes: sum.bytes.saturating_add(report.disk),
+                })
+            };
+            let sizes = state.replicated_tables().map(|(_, table)| (table.tid, size_of(table.tid)));
+            (
+                volatile.clocks.time(wall_ms(), Millis::now()),
+                state.is_leader_mode(),
+                sizes.collect(),
+            )
+        });
+        let status = self.with_sites(|sites, state, replication| {
+            let (role, membership) = (replication.role, &replication.membership);
+            let mut clusters: Vec<_> = membership
+                .sites
+                .keys()
+                .map(|id| sites.row(state, replication, *id, &sizes, time))
+                .collect();
+            clusters.sort_by(|a, b| a.alias.cmp(&b.alias));
+            let (mode, successor) = match role.mode() {
+                Mode::Primary => (ReplicationMode::Primary, String::new()),
+                Mode::Draining { successor } => {
+                    (ReplicationMode::Draining, membership.alias_of(successor))
+                }
+                Mode::Standby => (ReplicationMode::Standby, String::new()),
+            };
+            pb::ShowReplicationReply {
+                mode: mode.into(),
+                generation: Some(role.generation().into()),
+                databases: membership.databases.iter().cloned().collect(),
+                users: membership.users,
+                clusters,
+                successor,
+                ..Default::default()
+            }
+        });
+        pb::ShowReplicationReply {
+            status: wire::ok(),
+            leader_mode,
+            time,
+            ..status.unwrap_or_default()
+        }
+    }
+}
+
+impl SitesState {
+    /// Describes one cluster. `time` is the cluster time in milliseconds.
+    fn row(
+        &self,
+        state: &State,
+        replication: &Replication,
+        id: ClusterId,
+        sizes: &BTreeMap<TableId, TableSize>,
+        time: u64,
+    ) -> pb::SiteRow {
+        let (generation, now) = (replication.role.generation(), Millis::now());
+        let site = replication.membership.sites.get(&id).cloned().unwrap_or_default();
+        let (is_self, is_primary) = (id == replication.role.cluster(), id == generation.primary);
+        let mut row = pb::SiteRow {
+            nameservers: site.addresses(),
+            alias: site.alias,
+            cluster: site.name,
+            is_self,
+            is_primary,
+            ..Default::default()
+        };
+        if let Some(peer) = self.peers.get(&id) {
+            (row.connected, row.follows) =
+                (peer.is_connected(now), peer.generation() == Some(generation));
+            row.age_ms = u64::try_from(peer.age(now).as_millis()).unwrap_or(u64::MAX);
+            let unreachable = || peer.error.clone().unwrap_or_else(|| "no answer".to_owned());
+            row.problem = if row.connected { peer.site.problem.clone() } else { unreachable() };
+        }
+        if is_self {
+            (row.connected, row.follows) = (true, true);
+        }
+        if is_self && !is_primary {
+            let mut own = Site::default();
+            self.describe_standby(state, replication, &mut own);
+            let progress = own.tables.iter().map(|table| (StreamId(table.stream), table)).collect();
+            // The catalog also has the tables that this standby has not created yet.
+            let mut tables: BTreeMap<_, _> = state.replicated_tables().collect();
+            tables.extend(
+                self.standby
+                    .catalog(generation)
+                    .iter()
+                    .flat_map(|(catalog, _)| &catalog.tables)
+                    .map(|(id, table)| (*id, table)),
+            );
+            add_tables(
+                &mut row,
+                tables.into_iter().map(|(id, table)| (id, table, TableSize::default())),
+                &progress,
+                time,
+            );
+            row.problem = own.problem;
+        } else if !is_primary && !replication.is_standby() {
+            let size = |table: &Table| sizes.get(&table.tid).copied().unwrap_or_default();
+            let tables = state.replicated_tables().map(|(id, table)| (id, table, size(table)));
+            add_tables(&mut row, tables, &self.reported_progress(replication, id), time);
+        }
+        row
+    }
+}
+
+/// Adds the visible tables and their total lag to a standby's row.
+fn add_tables<'a>(
+    row: &mut pb::SiteRow,
+    tables: impl Iterator<Item = (StreamId, &'a Table, TableSize)>,
+    progress: &BTreeMap<StreamId, &TableProgress>,
+    time: u64,
+) {
+    let unknown = TableProgress::default();
+    for (stream, table, size) in tables.filter(|(_, table, _)| table.hidden.is_none()) {
+        let progress = progress.get(&stream).copied().unwrap_or(&unknown);
+        // The standby's own estimate stops growing while it cannot reach the primary.
+        let missing_bytes = match (progress.complete_until, u64::from(progress.entry_bytes)) {
+            (0, _) => size.bytes,
+            (_, 0) => size
+                .entries
+                .saturating_sub(progress.entries)
+                .saturating_mul(size.bytes / size.entries.max(1)),
+            (_, entry_bytes) => {
+                size.entries.saturating_sub(progress.entries).saturating_mul(entry_bytes)
+            }
+        };
+        row.tables.push(pb::SiteTableRow {
+            db: table.db.clone(),
+            name: table.name.clone(),
+            complete_until: progress.complete_until,
+            lag_bytes: progress.lag_bytes.max(missing_bytes),
+            problem: progress.problem.clone(),
+        });
+    }
+    row.tables.sort_by(|a, b| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
+    row.lag_bytes = row.tables.iter().map(|table| table.lag_bytes).fold(0, u64::saturating_add);
+    let oldest = row.tables.iter().map(|table| table.complete_until).min().unwrap_or(time);
+    row.lag_ms = (oldest != 0).then(|| time.saturating_sub(oldest));
+}

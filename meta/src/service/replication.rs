@@ -1,0 +1,230 @@
+//! An operator's changes to the replication between clusters. They run on the active controller, which knows the
+//! progress of the standbys.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::select_ok;
+use stela_client::secure::Channel;
+use stela_meta_state::command::Command;
+use stela_meta_state::replication::{Membership, Replication, ReplicationChange, Site};
+use stela_meta_state::state::State;
+use stela_proto::common::{ReplicationMode, Status};
+use stela_proto::nameserver::change_replication_request::Change;
+use stela_proto::standby::sites_client::SitesClient;
+use stela_proto::{nameserver as pb, standby};
+use stela_standby::generation::{ClusterId, Generation};
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::check_name;
+use stela_types::wire::{self, Malformed};
+
+use super::nameserver::NameserverService;
+use crate::control::sites::{
+    self,
+    wire::{decode_site, encode_membership, encode_site},
+};
+
+/// How long the nameservers of another cluster have to answer. A client's attempt lasts at most 8 s.
+const REMOTE_TIMEOUT: Duration = Duration::from_millis(3500);
+/// A switchover starts only if the standby lags less than this, because writes are paused while it catches up.
+const MAX_SWITCHOVER_LAG: Duration = Duration::from_secs(10);
+/// The maximum number of addresses for a new standby.
+const MAX_SEEDS: usize = 16;
+
+fn invalid(text: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidParameter, text)
+}
+
+impl NameserverService {
+    /// Applies a change. Returns a warning for the operator, or an empty string.
+    pub(super) async fn apply_replication_change(
+        &self,
+        request: pb::ChangeReplicationRequest,
+    ) -> Result<String, Refusal> {
+        let before = self.read(State::replication).await?;
+        let change = match request.change.ok_or(Malformed("change"))? {
+            Change::Add(add) => self.join_standby(before.as_ref(), add).await?,
+            Change::Remove(alias) => ReplicationChange::RemoveStandby(alias),
+            Change::Switchover(alias) => {
+                check_switchover(&self.control().replication_status(), &alias)?;
+                ReplicationChange::BeginSwitchover(alias)
+            }
+            Change::AbortSwitchover(_) => ReplicationChange::AbortSwitchover(None),
+            Change::Failover(shown) => ReplicationChange::FailOver(shown.into()),
+            Change::Detach(_) => ReplicationChange::Leave(None),
+            Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
+        };
+        let reply = self.write(Command::Replication(change.clone()), request.request).await;
+        wire::outcome(reply.status.as_ref())?;
+        Ok(match (change, before) {
+            (ReplicationChange::RemoveStandby(alias), Some(before)) => {
+                self.release_standby(&before, &alias).await
+            }
+            _ => String::new(),
+        })
+    }
+
+    /// Makes another cluster a standby, and returns the change that records it.
+    async fn join_standby(
+        &self,
+        before: Option<&Replication>,
+        add: pb::AddStandby,
+    ) -> Result<ReplicationChange, Refusal> {
+        let (own, name, check) = self
+            .read(|state| {
+                (state.site_id(), state.cluster.clone(), state.check_new_standby(&add.alias))
+            })
+            .await?;
+        let own = own?;
+        let (group, generation, membership) = match before {
+            Some(known) => (known.group, known.role.generation(), known.membership.clone()),
+            None => (
+                rand::random(),
+                Generation::first(own),
+                first_membership(own, name, self.control().nameservers(), &add)?,
+            ),
+        };
+        let site = Site {
+            alias: add.alias.clone(),
+            name: add.cluster.clone(),
+            seeds: add.nameservers.clone(),
+            nameservers: Vec::new(),
+        };
+        if check.is_err() {
+            // The state machine rejects this too, unless it is the retry of the request that added the standby.
+            return Ok(ReplicationChange::AddStandby { group, membership, cluster: own, site });
+        }
+        check_addition(&membership, &add)?;
+        let request = standby::JoinRequest {
+            group,
+            generation: Some(generation.into()),
+            membership: Some(encode_membership(&membership)),
+            standby: Some(encode_site(ClusterId(0), &site)),
+        };
+        let join = async |mut client: SitesClient<Channel>| {
+            let reply = client.join(request.clone()).await?.into_inner();
+            Ok((reply.status, reply.standby))
+        };
+        let (cluster, site) =
+            decode_site(self.call_any(&add.nameservers, join).await?.ok_or(Malformed("standby"))?);
+        Ok(ReplicationChange::AddStandby { group, membership, cluster, site })
+    }
+
+    /// Tells a removed standby that it is independent. Returns a warning if that fails.
+    async fn release_standby(&self, before: &Replication, alias: &str) -> String {
+        let Some((cluster, site)) = before.membership.find(alias) else { return String::new() };
+        let request = standby::LeaveRequest {
+            group: before.group,
+            generation: Some(before.role.generation().into()),
+            cluster: cluster.0,
+        };
+        let leave = async |mut client: SitesClient<Channel>| {
+            Ok((client.leave(request).await?.into_inner().status, ()))
+        };
+        match self.call_any(&site.addresses(), leave).await {
+            Ok(()) => String::new(),
+            Err(error) => format!(
+                "standby {alias} has not been told, and may stay read-only until you run stela replication remove --detach there: {error}"
+            ),
+        }
+    }
+
+    /// Calls the nameservers of another cluster concurrently, and returns the first definite answer.
+    async fn call_any<T, F>(
+        &self,
+        addresses: &[String],
+        call: impl Fn(SitesClient<Channel>) -> F,
+    ) -> Result<T, Refusal>
+    where
+        F: Future<Output = Result<(Option<Status>, T), tonic::Status>>,
+    {
+        let (guard, call) = (self.group().guard(), &call);
+        let attempt = async |address: &String| {
+            let client = sites::connect(guard, address).map_err(|error| error.to_string())?;
+            let reply = tokio::time::timeout(REMOTE_TIMEOUT, call(client)).await;
+            let reply =
+                reply.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")));
+            let (status, value) =
+                reply.map_err(|status| guard.remote_error(address, &status).to_string())?;
+            match wire::outcome(status.as_ref()) {
+                Err(refusal)
+                    if matches!(refusal.code, Code::NotLeader | Code::SetFailed | Code::Busy) =>
+                {
+                    Err(format!("{address}: {refusal}"))
+                }
+                outcome => Ok(outcome.map(|()| value)),
+            }
+        };
+        if addresses.is_empty() {
+            return Err(invalid("the other cluster has no known nameserver"));
+        }
+        let answered = select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
+        answered.map_err(|error| invalid(format!("connect ns failed: {error}")))?.0
+    }
+}
+
+/// Returns the membership of a cluster that adds its first standby.
+fn first_membership(
+    own: ClusterId,
+    name: String,
+    nameservers: Vec<String>,
+    add: &pb::AddStandby,
+) -> Result<Membership, Refusal> {
+    let alias = match add.primary_alias.as_str() {
+        "" if name == add.alias => format!("{name}-1"),
+        "" => name.clone(),
+        given => check_name("primary", given)
+            .map(|()| given.to_owned())
+            .map_err(|error| invalid(error.to_string()))?,
+    };
+    let site = Site { alias, name, seeds: Vec::new(), nameservers };
+    Ok(Membership {
+        sites: [(own, site)].into(),
+        databases: add.databases.iter().cloned().collect(),
+        users: add.users,
+    })
+}
+
+/// Checks the addresses of a new standby, and that it replicates the same as the others.
+fn check_addition(membership: &Membership, add: &pb::AddStandby) -> Result<(), Refusal> {
+    if !(1..=MAX_SEEDS).contains(&add.nameservers.len()) {
+        return Err(invalid(format!("give between 1 and {MAX_SEEDS} nameservers of the standby")));
+    }
+    for address in &add.nameservers {
+        stela_types::endpoint::check_listen(address).map_err(|error| invalid(error.to_string()))?;
+    }
+    for db in &add.databases {
+        check_name("database", db).map_err(|error| invalid(error.to_string()))?;
+    }
+    if membership.find(&add.alias).is_some() {
+        return Err(invalid(format!(
+            "replica cluster alias duplicate: {} is the alias of this cluster",
+            add.alias
+        )));
+    }
+    let databases: BTreeSet<String> = add.databases.iter().cloned().collect();
+    if !databases.is_empty() && databases != membership.databases || add.users && !membership.users
+    {
+        return Err(invalid(
+            "all standbys replicate the same databases and users: omit these options, or remove the other standbys first",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that a standby can take over without a long pause. The state machine checks the rest.
+fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<(), Refusal> {
+    let standby = status.clusters.iter().find(|row| row.alias == alias && !row.is_primary);
+    let Some(standby) = standby.filter(|_| status.mode() == ReplicationMode::Primary) else {
+        return Ok(());
+    };
+    let oldest = status.time.saturating_sub(MAX_SWITCHOVER_LAG.as_millis() as u64);
+    let reason = match standby.tables.iter().find(|table| table.complete_until < oldest) {
+        _ if !standby.connected => format!("is unreachable ({})", standby.problem),
+        Some(table) => format!("has not caught up with table {}", table.name),
+        None => return Ok(()),
+    };
+    Err(invalid(format!(
+        "standby {alias} {reason}, so the switchover was not started: see stela replication status"
+    )))
+}

@@ -1,0 +1,90 @@
+//! The gRPC service for the nameservers of other clusters.
+
+use std::sync::Arc;
+
+use stela_meta_state::command::Command;
+use stela_meta_state::replication::ReplicationChange;
+use stela_proto::standby as pb;
+use stela_proto::standby::sites_server::Sites;
+use stela_standby::generation::ClusterId;
+use stela_standby::wire::generation;
+use stela_types::code::{Code, Refusal};
+use stela_types::wire::{self, Malformed};
+use tonic::{Request, Response, Status};
+
+use super::nameserver::NameserverService;
+use crate::control::sites::wire::{decode_membership, decode_site, encode_site};
+
+/// The service for other clusters.
+pub struct SitesService(pub(super) Arc<NameserverService>);
+
+impl SitesService {
+    async fn propose(&self, change: ReplicationChange) -> Result<(), Refusal> {
+        wire::outcome(self.0.write(Command::Replication(change), None).await.status.as_ref())
+    }
+
+    /// Makes this cluster a standby, and returns its entry for the primary.
+    async fn try_join(&self, request: pb::JoinRequest) -> Result<pb::Member, Refusal> {
+        let (own, name) = self.0.read(|state| (state.site_id(), state.cluster.clone())).await?;
+        let (own, (_, mut site)) =
+            (own?, decode_site(request.standby.ok_or(Malformed("standby"))?));
+        if !site.name.is_empty() && site.name != name {
+            let text = format!(
+                "the other cluster is named '{name}', not '{}': correct the name or the addresses",
+                site.name
+            );
+            return Err(Refusal::new(Code::WrongCluster, text));
+        }
+        (site.name, site.nameservers) = (name, self.0.control().nameservers());
+        let mut membership = decode_membership(request.membership)?;
+        membership.sites.insert(own, site.clone());
+        let (group, generation) = (request.group, generation(request.generation)?);
+        self.propose(ReplicationChange::Join { group, generation, membership }).await?;
+        Ok(encode_site(own, &site))
+    }
+
+    async fn try_leave(&self, request: pb::LeaveRequest) -> Result<(), Refusal> {
+        let (own, replication) =
+            self.0.read(|state| (state.site_id().ok(), state.replication())).await?;
+        if own != Some(ClusterId(request.cluster)) {
+            return Err(Refusal::new(Code::WrongCluster, "another cluster is at this address now"));
+        }
+        if replication.is_none_or(|replication| replication.group != request.group) {
+            return Ok(());
+        }
+        // The primary asks all nameservers, and another one may have been faster.
+        let outcome =
+            self.propose(ReplicationChange::Leave(Some(generation(request.generation)?))).await;
+        if self.0.read(|state| state.replication().is_none()).await? { Ok(()) } else { outcome }
+    }
+}
+
+#[tonic::async_trait]
+impl Sites for SitesService {
+    async fn join(
+        &self,
+        request: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::JoinReply>, Status> {
+        Ok(Response::new(match self.try_join(request.into_inner()).await {
+            Ok(standby) => pb::JoinReply { status: wire::ok(), standby: Some(standby) },
+            Err(refusal) => pb::JoinReply { status: wire::refused(&refusal), standby: None },
+        }))
+    }
+
+    async fn leave(
+        &self,
+        request: Request<pb::LeaveRequest>,
+    ) -> Result<Response<pb::LeaveReply>, Status> {
+        let outcome = self.try_leave(request.into_inner()).await;
+        Ok(Response::new(pb::LeaveReply {
+            status: outcome.map_or_else(|refusal| wire::refused(&refusal), |()| wire::ok()),
+        }))
+    }
+
+    async fn exchange(
+        &self,
+        request: Request<pb::Site>,
+    ) -> Result<Response<pb::ExchangeReply>, Status> {
+        Ok(Response::new(self.0.control().answer_exchange(request.into_inner()).await))
+    }
+}

@@ -1,0 +1,403 @@
+//! Changes the membership and the role of a cluster in replication between clusters.
+//!
+//! Invariants: a table has a stream ID only while the cluster belongs to a group. On a primary, every visible table of
+//! a replicated database has one. Only the primary's users can change such tables, and only while it is not draining.
+
+use serde::Serialize;
+use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::role::{Mode, Role, RoleError};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{StreamId, TableId};
+use stela_types::route::murmur64;
+use stela_types::schema::{OptionChanges, check_name};
+
+use super::{Outcome, Step};
+use crate::command::{AccessChange, Command, Reply};
+use crate::object::Key;
+use crate::op::{OpKind, OpStatus};
+use crate::order::{Order, TableRef};
+use crate::replication::{
+    LEADER_MODE, Membership, REPLICATION, Replication, ReplicationChange, Site, WATERMARKS,
+};
+use crate::state::{Setting, State};
+
+/// The maximum number of clusters in a group.
+const MAX_SITES: usize = 16;
+
+fn invalid(text: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidParameter, text)
+}
+
+fn not_replicating() -> Refusal {
+    invalid(
+        "this cluster is neither a primary nor a standby: add a standby with stela replication add",
+    )
+}
+
+/// Describes a rejected change of the role, with aliases instead of cluster IDs.
+fn role_error(replication: &Replication, error: RoleError) -> Refusal {
+    let ids = replication.membership.sites.iter();
+    invalid(
+        ids.fold(error.to_string(), |text, (id, site)| text.replace(&id.to_string(), &site.alias)),
+    )
+}
+
+impl State {
+    /// Checks that this cluster can add a standby with this alias.
+    ///
+    /// # Errors
+    /// Fails below format level 4, on a standby, during a switchover, or if the alias is invalid or in use.
+    pub fn check_new_standby(&self, alias: &str) -> Result<(), Refusal> {
+        self.site_id()?;
+        check_name("standby", alias).map_err(|error| invalid(error.to_string()))?;
+        let Some(replication) = self.replication() else { return Ok(()) };
+        replication.check_writable()?;
+        if replication.membership.find(alias).is_some() {
+            return Err(invalid(format!(
+                "replica cluster alias duplicate: choose another alias than {alias}"
+            )));
+        }
+        if replication.membership.sites.len() >= MAX_SITES {
+            return Err(invalid(format!("a primary can have at most {} standbys", MAX_SITES - 1)));
+        }
+        Ok(())
+    }
+
+    /// Returns the databases whose tables a command changes.
+    fn changed_databases<'a>(&'a self, command: &'a Command) -> Vec<&'a str> {
+        let database_of = |tid: &TableId| self.tables.get(tid).map(|table| table.db.as_str());
+        match command {
+            Command::CreateDatabase { name: db }
+            | Command::DropDatabase { name: db }
+            | Command::DropTable { db, .. } => vec![db],
+            // A test restore creates a table that never becomes visible.
+            Command::CreateTable { table, .. } if table.hidden.is_none() => vec![&table.db],
+            // Each cluster has its own zones.
+            Command::SetTable { db, changes, .. } => {
+                let others =
+                    OptionChanges { min_insync_zones: None, leader_zone: None, ..*changes };
+                if others == OptionChanges::default() { vec![] } else { vec![db] }
+            }
+            Command::Order(Order::Alter { table, .. } | Order::Undrop { table, .. }) => match table
+            {
+                TableRef::Name { db, .. } => vec![db],
+                TableRef::Id(tid) => database_of(tid).into_iter().collect(),
+            },
+            Command::EndRestore { restored } => restored.keys().filter_map(database_of).collect(),
+            _ => vec![],
+        }
+    }
+
+    /// Rejects a change to replicated databases, tables or users, unless this cluster accepts writes.
+    pub(super) fn check_replicated_change(&self, command: &Command) -> Result<(), Refusal> {
+        let databases = self.changed_databases(command);
+        let changes_users = matches!(
+            command,
+            Command::ChangeAccess(change) if !matches!(change, AccessChange::Switch { .. } | AccessChange::ServersTls(_))
+        );
+        if databases.is_empty() && !changes_users {
+            return Ok(());
+        }
+        let Some(replication) = self.replication() else { return Ok(()) };
+        let membership = &replication.membership;
+        let is_replicated =
+            changes_users && membership.users || databases.iter().any(|db| membership.covers(db));
+        if is_replicated { replication.check_writable() } else { Ok(()) }
+    }
+}
+
+impl Step<'_> {
+    pub(super) fn change_replication(&mut self, change: &ReplicationChange) -> Outcome {
+        match change {
+            ReplicationChange::SetLeaderMode(is_leader) => self.set_leader_mode(*is_leader)?,
+            ReplicationChange::AddStandby { group, membership, cluster, site } => {
+                self.add_standby(*group, membership, *cluster, site)?;
+            }
+            ReplicationChange::RemoveStandby(alias) => self.remove_standby(alias)?,
+            ReplicationChange::Join { group, generation, membership } => {
+                self.join(*group, *generation, membership)?;
+            }
+            ReplicationChange::Leave(ordered_in) => self.leave(*ordered_in)?,
+            ReplicationChange::Observe { group, generation, primary } => {
+                self.update_replication(|r| {
+                    if r.group == *group && *generation > r.role.generation() {
+                        r.role.observe(*generation);
+                        r.membership
+                            .sites
+                            .entry(generation.primary)
+                            .or_insert_with(|| primary.clone());
+                    }
+                    Ok(())
+                })?
+            }
+            ReplicationChange::SetNameservers(cluster, nameservers) => {
+                self.update_replication(|r| {
+                    r.check_writable()?;
+                    let site = r.membership.sites.get_mut(cluster).ok_or(Code::InvalidParameter)?;
+                    site.nameservers.clone_from(nameservers);
+                    Ok(())
+                })?
+            }
+            ReplicationChange::BeginSwitchover(alias) => self.update_replication(|r| {
+                let (successor, _) =
+                    r.membership.find(alias).ok_or_else(|| unknown_alias(alias))?;
+                r.role.begin_switchover(successor).map_err(|error| role_error(r, error))
+            })?,
+            ReplicationChange::CompleteSwitchover(sealed) => self.update_replication(|r| {
+                r.role.complete_switchover([Some(*sealed)]).map_err(|error| role_error(r, error))
+            })?,
+            ReplicationChange::AbortSwitchover(expected) => self.update_replication(|r| {
+                if expected.is_some_and(|expected| expected != r.role.generation()) {
+                    return Err(role_error(r, RoleError::NoSwitchover));
+                }
+                r.role.abort_switchover().map_err(|error| role_error(r, error))
+            })?,
+            ReplicationChange::FailOver(shown) => self.update_replication(|r| {
+                r.role.fail_over(*shown).map_err(|error| role_error(r, error))
+            })?,
+            ReplicationChange::Mirror(version, change) => self.mirror(*version, change)?,
+            ReplicationChange::RecordWatermarks(watermarks) => {
+                self.standby()?;
+                self.store_setting(WATERMARKS, watermarks);
+            }
+            ReplicationChange::ResetPartition(key, epoch) => self.reset_partition(*key, *epoch)?,
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns the replication metadata of a standby.
+    pub(super) fn standby(&self) -> Result<Replication, Refusal> {
+        let replication = self.state.replication().filter(Replication::is_standby);
+        replication.ok_or_else(|| invalid("this is not follower: the cluster is not a standby"))
+    }
+
+    pub(super) fn store_setting(&mut self, key: &str, value: &impl Serialize) {
+        let value = serde_json::to_string(value).unwrap_or_default();
+        self.state
+            .config
+            .insert(key.to_owned(), Setting { value, by: String::new(), at: self.now });
+        self.changed.insert(Key::Config(key.to_owned()));
+    }
+
+    fn remove_setting(&mut self, key: &str) {
+        if self.state.config.remove(key).is_some() {
+            self.changed.insert(Key::Config(key.to_owned()));
+        }
+    }
+
+    /// Changes the replication metadata, and adapts the tables if the cluster is promoted or demoted.
+    fn update_replication(
+        &mut self,
+        change: impl FnOnce(&mut Replication) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let mut replication = self.state.replication().ok_or_else(not_replicating)?;
+        let was_standby = replication.is_standby();
+        change(&mut replication)?;
+        if !replication.is_standby() {
+            replication.reconciled = replication.role.generation().lineage;
+        }
+        self.store_setting(REPLICATION, &replication);
+        self.count_failovers(replication.role.generation());
+        match (was_standby, replication.is_standby()) {
+            (true, false) => {
+                self.remove_setting(WATERMARKS);
+                self.link_tables();
+            }
+            (false, true) => self.cancel_backfills(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the replicated partitions the failover count of a generation, so that a watch or a read token from before a
+    /// failover is not applied to other entries at the same offsets (R35).
+    pub(super) fn count_failovers(&mut self, generation: Generation) {
+        let (failovers, version) = (generation.lineage.failovers, self.version());
+        for (key, partition) in &mut self.state.partitions {
+            let is_replicated =
+                self.state.tables.get(&key.tid).is_some_and(|table| table.stream.is_some());
+            if is_replicated && partition.failovers < failovers {
+                (partition.failovers, partition.version) = (failovers, version);
+                self.changed.insert(Key::Partition(*key));
+            }
+        }
+    }
+
+    fn set_leader_mode(&mut self, is_leader: bool) -> Result<(), Refusal> {
+        match self.state.replication() {
+            Some(replication) if replication.is_standby() => return replication.check_writable(),
+            Some(_) if !is_leader => {
+                return Err(invalid("zone not empty: remove the standbys first"));
+            }
+            _ if is_leader => self.store_setting(LEADER_MODE, &true),
+            _ => self.remove_setting(LEADER_MODE),
+        }
+        Ok(())
+    }
+
+    fn add_standby(
+        &mut self,
+        group: u64,
+        membership: &Membership,
+        cluster: ClusterId,
+        site: &Site,
+    ) -> Result<(), Refusal> {
+        self.state.check_new_standby(&site.alias)?;
+        let own = self.state.site_id()?;
+        let generation = Generation::first(own);
+        let mut replication = self.state.replication().unwrap_or_else(|| Replication {
+            group,
+            role: Role::new(own, generation),
+            membership: membership.clone(),
+            mirrored: None,
+            reconciled: generation.lineage,
+        });
+        if replication.group != group || cluster == own {
+            return Err(invalid("the standbys have changed in the meantime: repeat the command"));
+        }
+        replication.membership.sites.insert(cluster, site.clone());
+        self.store_setting(REPLICATION, &replication);
+        self.link_tables();
+        Ok(())
+    }
+
+    fn remove_standby(&mut self, alias: &str) -> Result<(), Refusal> {
+        let mut replication = self.state.replication().ok_or_else(|| unknown_alias(alias))?;
+        replication.check_writable()?;
+        let found =
+            replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
+        let (cluster, _) = found.ok_or_else(|| unknown_alias(alias))?;
+        replication.membership.sites.remove(&cluster);
+        if replication.membership.sites.len() > 1 {
+            self.store_setting(REPLICATION, &replication);
+        } else {
+            self.store_setting(LEADER_MODE, &true);
+            self.end_replication();
+        }
+        Ok(())
+    }
+
+    fn join(
+        &mut self,
+        group: u64,
+        generation: Generation,
+        membership: &Membership,
+    ) -> Result<(), Refusal> {
+        let own = self.state.site_id()?;
+        if own == generation.primary {
+            return Err(invalid(
+                "cur nameserver is leader cluster: a cluster cannot be its own standby; give the nameservers of another cluster",
+            ));
+        }
+        match self.state.replication() {
+            Some(r) if !r.is_standby() => {
+                return Err(invalid(
+                    "cur nameserver is leader cluster: the other cluster is a primary, and loops and chains are not allowed; remove its standbys first",
+                ));
+            }
+            Some(r) if r.group == group && r.role.generation() <= generation => return Ok(()),
+            // The primary may have failed to record an earlier attempt, in which case nothing has been copied.
+            Some(r)
+                if r.role.generation().primary == generation.primary && r.mirrored.is_none() => {}
+            Some(r) => {
+                return Err(invalid(format!(
+                    "already join zone: the other cluster is a standby of {}; run stela replication remove --detach there first",
+                    r.membership.alias_of(r.role.generation().primary)
+                )));
+            }
+            None => {}
+        }
+        let mut tables = self.state.tables.values();
+        if let Some(table) =
+            tables.find(|table| table.hidden.is_none() && membership.covers(&table.db))
+        {
+            return Err(Refusal::new(
+                Code::TableExists,
+                format!(
+                    "compare table info error: table {} exists in the other cluster and would be overwritten; drop it there, or replicate only other databases",
+                    table.full_name()
+                ),
+            ));
+        }
+        let replication = Replication {
+            group,
+            role: Role::new(own, generation),
+            membership: membership.clone(),
+            mirrored: None,
+            reconciled: generation.lineage,
+        };
+        self.store_setting(REPLICATION, &replication);
+        self.remove_setting(LEADER_MODE);
+        Ok(())
+    }
+
+    fn leave(&mut self, ordered_in: Option<Generation>) -> Result<(), Refusal> {
+        let replication = self.standby()?;
+        if ordered_in.is_some_and(|generation| generation < replication.role.generation()) {
+            return Err(invalid("the standby follows a newer primary"));
+        }
+        self.end_replication();
+        Ok(())
+    }
+
+    /// Makes the cluster independent. It keeps all of its tables.
+    fn end_replication(&mut self) {
+        self.remove_setting(REPLICATION);
+        self.remove_setting(WATERMARKS);
+        self.resume_backfills();
+        for table in self.state.tables.values_mut() {
+            if table.stream.take().is_some() {
+                self.changed.insert(Key::Table(table.tid));
+            }
+        }
+    }
+
+    /// On a primary, starts replicating the tables that have become visible in a replicated database.
+    pub(super) fn link_tables(&mut self) {
+        let Some(replication) = self.state.replication().filter(|r| r.role.mode() != Mode::Standby)
+        else {
+            return;
+        };
+        let unlinked =
+            self.state.tables.values_mut().filter(|t| t.stream.is_none() && t.hidden.is_none());
+        for table in unlinked.filter(|table| replication.membership.covers(&table.db)) {
+            let origin = [replication.role.cluster().0, self.index, table.tid.0.into()];
+            let hash = murmur64(origin.map(u64::to_le_bytes).as_flattened(), replication.group);
+            table.stream = Some(StreamId(hash.max(1)));
+            self.changed.insert(Key::Table(table.tid));
+        }
+        self.count_failovers(replication.role.generation());
+        self.resume_backfills();
+    }
+
+    /// Starts the backfills that a former primary has not finished.
+    fn resume_backfills(&mut self) {
+        let unfinished = self
+            .state
+            .replicated_tables()
+            .filter(|(_, t)| t.hidden.is_none() && t.filling().is_some());
+        for tid in unfinished.map(|(_, table)| table.tid).collect::<Vec<_>>() {
+            if !self.is_backfill_running(tid) {
+                self.start_backfill(tid);
+            }
+        }
+    }
+
+    /// Cancels the backfills of replicated tables, which the new primary continues.
+    fn cancel_backfills(&mut self) {
+        let is_replicated =
+            |tid| self.state.tables.get(&tid).is_some_and(|table| table.stream.is_some());
+        let open = self.state.ops.iter().filter(|(_, op)| {
+            op.kind == OpKind::AddIndex && !op.status.is_final() && is_replicated(op.key.tid)
+        });
+        for op in open.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end_op(op, OpStatus::Canceled, "the cluster has become a standby");
+        }
+    }
+}
+
+fn unknown_alias(alias: &str) -> Refusal {
+    invalid(format!(
+        "replica name not found: there is no standby {alias}; see stela replication status"
+    ))
+}

@@ -1,0 +1,138 @@
+//! Applies the changes by which a standby follows its primary.
+//!
+//! Invariants: the version of the copied catalog never decreases. Columns and indexes are only appended, as on the
+//! primary.
+
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionKey, StreamId, TabletId};
+use stela_types::schema::Table;
+
+use super::{Step, stale};
+use crate::command::Reply;
+use crate::object::Key;
+use crate::op::OpKind;
+use crate::replication::{CatalogVersion, MirrorChange, REPLICATION};
+use crate::state::{Leadership, MAX_HISTORY_EPOCHS};
+
+impl Step<'_> {
+    pub(super) fn mirror(
+        &mut self,
+        version: CatalogVersion,
+        change: &MirrorChange,
+    ) -> Result<(), Refusal> {
+        let mut replication = self.standby()?;
+        if version.generation != replication.role.generation()
+            || Some(version) < replication.mirrored
+        {
+            return Err(stale("the standby has a newer catalog"));
+        }
+        match change {
+            MirrorChange::Membership(membership) => replication.membership = membership.clone(),
+            MirrorChange::Users(users) => self.replace_users(users)?,
+            MirrorChange::CreateDatabase(name) => drop(self.create_database(name)?),
+            MirrorChange::DropDatabase(name) => drop(self.drop_database(name)?),
+            MirrorChange::CreateTable(table, placement) => {
+                self.create_mirror(table, placement)?;
+                self.count_failovers(version.generation);
+            }
+            MirrorChange::Redefine(table) => self.redefine_mirror(table)?,
+            MirrorChange::Unlink(stream) => self.unlink(*stream)?,
+            MirrorChange::Reconciled => replication.reconciled = version.generation.lineage,
+        }
+        replication.mirrored = Some(version);
+        self.store_setting(REPLICATION, &replication);
+        Ok(())
+    }
+
+    fn replicated_table(&self, stream: Option<StreamId>) -> Result<&Table, Refusal> {
+        let found = self.state.replicated_tables().find(|(id, _)| Some(*id) == stream);
+        found.map(|(_, table)| table).ok_or_else(|| Code::TableNotFound.into())
+    }
+
+    fn create_mirror(
+        &mut self,
+        source: &Table,
+        placement: &[Vec<TabletId>],
+    ) -> Result<(), Refusal> {
+        if self.replicated_table(source.stream).is_ok() {
+            return Err(Code::TableExists.into());
+        }
+        // The rows keep the key encoding and the index numbers that they have on the primary.
+        if let Reply::Created(tid) = self.create_table(source, placement)?
+            && let Some(table) = self.state.tables.get_mut(&tid)
+        {
+            (table.stream, table.indexes) = (source.stream, source.indexes.clone());
+        }
+        Ok(())
+    }
+
+    fn redefine_mirror(&mut self, table: &Table) -> Result<(), Refusal> {
+        let local = self.replicated_table(table.stream)?;
+        if table.columns.len() < local.columns.len()
+            || table.indexes.len() < local.indexes.len()
+            || table.tid != local.tid
+        {
+            return Err(stale("the standby has a newer definition"));
+        }
+        if table.hidden.is_none() {
+            self.check_database_exists(table)?;
+            if self.state.table(&table.db, &table.name).is_some_and(|other| other.tid != table.tid)
+            {
+                return Err(Code::TableExists.into());
+            }
+        }
+        table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
+        let table = Table { before: local.before.clone(), ..table.clone() };
+        self.note_sync_option(&table);
+        self.redefine(table);
+        Ok(())
+    }
+
+    fn unlink(&mut self, stream: StreamId) -> Result<(), Refusal> {
+        let table = self.replicated_table(Some(stream))?;
+        let tid = table.tid;
+        if table.hidden.is_none() {
+            self.hide(tid)?;
+        }
+        self.state.tables.entry(tid).and_modify(|table| table.stream = None);
+        self.changed.insert(Key::Table(tid));
+        Ok(())
+    }
+
+    /// Lets the leader of `epoch` remove committed entries (X7). As after an unclean election, it is then the only member
+    /// of the in-sync set, and its followers may truncate such entries. One epoch is skipped, so that the leader can
+    /// assign it to the entries of the primary's snapshot.
+    pub(super) fn reset_partition(
+        &mut self,
+        key: PartitionKey,
+        epoch: Epoch,
+    ) -> Result<(), Refusal> {
+        self.standby()?;
+        let (partition, version) = (self.partition(key)?, self.version());
+        let leader = partition.leader;
+        if partition.epoch != epoch
+            || partition.switch.is_some()
+            || !self.state.is_leader_running(partition)
+            || !self.state.is_electable(partition, leader)
+        {
+            return Err(stale("the leader has changed, or is about to change"));
+        }
+        let Some(partition) = self.state.partitions.get_mut(&key) else { return Ok(()) };
+        partition.epoch = epoch.next().next();
+        partition.set_in_sync(partition.member(leader).copied().into_iter().collect());
+        (partition.version, partition.last_unclean) = (version, partition.epoch);
+        partition.resets += 1;
+        partition.history.push(Leadership {
+            epoch: partition.epoch,
+            leader,
+            surrendered: Some(leader),
+            spread: true,
+            ..Leadership::default()
+        });
+        partition.history.drain(..partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS));
+        self.changed.insert(Key::Partition(key));
+        let remark = "the partition is aligned with the primary's";
+        self.record_with_remark(OpKind::ChangeLeader, key, leader, true, remark);
+        Ok(())
+    }
+}

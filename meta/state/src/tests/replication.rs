@@ -1,0 +1,229 @@
+//! A standby's metadata follows its primary's, also across switchovers and failovers (X12, X13).
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use stela_standby::generation::{ClusterId, Generation};
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Column, ColumnType, Index, Table, Ttl};
+
+use super::{World, set, table};
+use crate::command::Command;
+use crate::mirror::{self, Catalog, MirrorPlan, TableReadiness};
+use crate::op::OpStatus;
+use crate::order::{Alter, Order, TableRef};
+use crate::replication::{Membership, ReplicationChange, Site};
+use crate::state::CLUSTER_ID;
+
+const GROUP: u64 = 7;
+const ALIASES: [&str; 2] = ["east", "west"];
+/// The reports of partitions that have received everything.
+const READY: TableReadiness = TableReadiness { filled_version: u32::MAX, is_saved: true };
+
+/// Returns a cluster at level 4 with one tablet.
+fn cluster(id: u64) -> World {
+    let mut world = World::new();
+    (2..=4).for_each(|level| drop(world.done(Command::SetLevel { level: Level(level) })));
+    world.done(set(CLUSTER_ID, &format!("{id:016x}").repeat(2)));
+    world.register("a:1");
+    world
+}
+
+fn site(position: usize) -> (ClusterId, Site) {
+    (ClusterId(position as u64 + 1), Site { alias: ALIASES[position].into(), ..Site::default() })
+}
+
+fn membership(sites: usize) -> Membership {
+    Membership { sites: (0..sites).map(site).collect(), ..Membership::default() }
+}
+
+fn join() -> Command {
+    let generation = Generation::first(site(0).0);
+    Command::Replication(ReplicationChange::Join {
+        group: GROUP,
+        generation,
+        membership: membership(2),
+    })
+}
+
+/// Returns a primary and its standby.
+fn pair() -> [World; 2] {
+    let ([mut primary, mut standby], (cluster, site)) = ([1, 2].map(cluster), site(1));
+    standby.done(join());
+    primary.done(Command::Replication(ReplicationChange::AddStandby {
+        group: GROUP,
+        membership: membership(1),
+        cluster,
+        site,
+    }));
+    [primary, standby]
+}
+
+fn generation(world: &World) -> Generation {
+    world.state.replication().unwrap().role.generation()
+}
+
+fn observe(world: &mut World, other: &World) {
+    let (generation, primary) = (generation(other), Site::default());
+    world.done(Command::Replication(ReplicationChange::Observe {
+        group: GROUP,
+        generation,
+        primary,
+    }));
+}
+
+/// Applies the primary's catalog until the plan is empty, and returns that plan.
+fn follow(standby: &mut World, primary: &World, readiness: TableReadiness) -> MirrorPlan {
+    let catalog = Catalog::of(&primary.state, &primary.state.replication().unwrap());
+    let place = |table: &Table| Some(vec![vec![TabletId(1)]; table.partition_num as usize]);
+    for _ in 0..20 {
+        let plan = mirror::plan(&standby.state, &catalog, |_| readiness, place, standby.now);
+        if plan.changes.is_empty() {
+            return plan;
+        }
+        for change in plan.changes {
+            standby.done(Command::Replication(ReplicationChange::Mirror(
+                catalog.version,
+                Box::new(change),
+            )));
+        }
+    }
+    panic!("the standby does not converge");
+}
+
+fn column(name: &str) -> Column {
+    Column { name: name.into(), kind: ColumnType::Varchar, not_null: false }
+}
+
+fn create(db: &str, name: &str) -> Command {
+    let (columns, indexes) = (vec![column("a"), column("b")], vec![Index::new("by_a", &["a"])]);
+    Command::CreateTable {
+        table: Table { db: db.into(), columns, indexes, ..table(name, 1, 1) },
+        placement: vec![vec![TabletId(1)]],
+    }
+}
+
+fn alter(name: &str, change: Alter) -> Command {
+    Command::Order(Order::Alter {
+        table: TableRef::Name { db: "db".into(), name: name.into() },
+        change,
+    })
+}
+
+fn end_backfills(world: &mut World) {
+    let open: Vec<_> =
+        world.state.ops.iter().filter(|(_, op)| !op.status.is_final()).map(|(id, _)| *id).collect();
+    open.into_iter().for_each(|op| {
+        drop(world.done(Command::EndOp { op, status: OpStatus::Done, why: String::new() }))
+    });
+}
+
+/// Returns the databases, and the definitions of the visible tables.
+fn visible(world: &World) -> (Vec<&String>, BTreeMap<String, String>) {
+    let tables = world.state.tables.values().filter(|table| table.hidden.is_none());
+    let definitions =
+        tables.map(|t| (t.full_name(), format!("{:?} {:?} {:?}", t.stream, t.columns, t.indexes)));
+    (world.state.databases.keys().collect(), definitions.collect())
+}
+
+/// Returns a change of the primary's catalog, which may be invalid.
+fn any_command() -> impl Strategy<Value = Command> {
+    (0..10, "[tu]", "[tu]", "[cd]").prop_map(|(kind, name, other, field)| match kind {
+        0 => create("db", &name),
+        1 => create("second", &name),
+        2 => Command::DropTable { db: if field == "c" { "db" } else { "second" }.into(), name },
+        3 => Command::Order(Order::Undrop {
+            table: TableRef::Name { db: "db".into(), name },
+            name: other,
+        }),
+        4 => alter(&name, Alter::AddColumn(column(&field))),
+        5 => alter(&name, Alter::AddIndex(Index::new(&field, &["b"]))),
+        6 => alter(&name, Alter::DeleteIndex(field)),
+        7 => alter(
+            &name,
+            Alter::Ttl { ttl: Ttl::either(u64::from(other == "t") * 60, 0), index: String::new() },
+        ),
+        8 => Command::CreateDatabase { name: "second".into() },
+        _ => Command::DropDatabase { name: "second".into() },
+    })
+}
+
+proptest! {
+    /// The standby sees only some versions of the catalog. A failover abandons the changes since the last of them.
+    #[test]
+    fn standby_converges_to_the_primarys_catalog(steps in prop::collection::vec((prop::collection::vec(any_command(), 0..8), 0..4), 1..12)) {
+        let [mut primary, mut standby] = pair();
+        for (commands, event) in steps {
+            primary.propose(commands);
+            match event {
+                0 => end_backfills(&mut primary),
+                1 => {
+                    standby.done(Command::Replication(ReplicationChange::FailOver(generation(&standby))));
+                    observe(&mut primary, &standby);
+                    std::mem::swap(&mut primary, &mut standby);
+                }
+                _ => {}
+            }
+            prop_assert!(follow(&mut standby, &primary, READY).is_current);
+            prop_assert_eq!(visible(&standby), visible(&primary));
+            if event == 2 {
+                let (successor, sealed) = (ALIASES[standby.state.site_id().unwrap().0 as usize - 1], generation(&primary));
+                primary.done(Command::Replication(ReplicationChange::BeginSwitchover(successor.into())));
+                primary.refused(create("db", "v"), Code::Standby);
+                primary.done(Command::Replication(ReplicationChange::CompleteSwitchover(sealed)));
+                observe(&mut standby, &primary);
+                std::mem::swap(&mut primary, &mut standby);
+            }
+            standby.refused(create("db", "v"), Code::Standby);
+        }
+    }
+}
+
+#[test]
+fn cluster_cannot_join_below_level_4_or_with_a_table() {
+    World::new().refused(join(), Code::LevelTooLow);
+    let mut used = cluster(2);
+    used.done(create("db", "t"));
+    used.refused(join(), Code::TableExists);
+    cluster(1).refused(join(), Code::InvalidParameter);
+}
+
+#[test]
+fn added_index_is_unreadable_until_its_backfill_has_arrived() {
+    let [mut primary, mut standby] = pair();
+    primary.done(create("db", "t"));
+    primary.done(alter("t", Alter::AddIndex(Index::new("by_b", &["b"]))));
+    end_backfills(&mut primary);
+    let is_filling = |world: &World| world.state.table("db", "t").unwrap().filling().is_some();
+    assert!(!follow(&mut standby, &primary, TableReadiness::default()).is_current);
+    assert!(is_filling(&standby) && !is_filling(&primary));
+    assert!(follow(&mut standby, &primary, READY).is_current && !is_filling(&standby));
+}
+
+#[test]
+fn table_that_the_new_primary_lacks_is_dropped_only_after_it_was_saved() {
+    let [mut old, mut new] = pair();
+    old.done(create("db", "t"));
+    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    observe(&mut old, &new);
+    assert_eq!(follow(&mut old, &new, TableReadiness::default()).abandoned.len(), 1);
+    assert!(old.state.table("db", "t").is_some());
+    follow(&mut old, &new, READY);
+    assert!(old.state.table("db", "t").is_none());
+}
+
+#[test]
+fn only_a_standby_resets_a_partition_and_only_once_per_request() {
+    let [mut primary, mut standby] = pair();
+    primary.done(create("db", "t"));
+    follow(&mut standby, &primary, READY);
+    let key = PartitionKey::new(1, 0);
+    let epoch = standby.of(key).epoch;
+    let reset = || Command::Replication(ReplicationChange::ResetPartition(key, epoch));
+    primary.refused(reset(), Code::InvalidParameter);
+    standby.done(reset());
+    assert_eq!(standby.of(key).epoch, epoch.next().next());
+    standby.refused(reset(), Code::StaleEpoch);
+}

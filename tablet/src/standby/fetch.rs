@@ -1,0 +1,116 @@
+//! The standby's side: polls one of the primary's tablets for the partitions that it leads.
+//!
+//! One request covers all such partitions that this tablet leads too. Idle partitions are included less often, only to
+//! renew their watermarks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use stela_client::secure::Channel;
+use stela_common::clock::Millis;
+use stela_common::guard::RemoteError;
+use stela_proto::standby as pb;
+use stela_proto::standby::source_client::SourceClient;
+use stela_types::ids::PartitionKey;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::append::{self, RETRY_DELAY};
+use super::compression::{MAX_MESSAGE_BYTES, decompress};
+use super::leader::Leader;
+use crate::node::Node;
+
+/// The minimum time between two requests while the standby keeps up. Batching saves CPU time on both sides.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A partition fetches nothing while this many of its entries are not committed yet.
+const MAX_UNCOMMITTED_ENTRIES: usize = 16_384;
+
+/// Returns a client of one of the primary's tablets.
+pub(super) fn connect(node: &Node, endpoint: &str) -> Result<SourceClient<Channel>, RemoteError> {
+    let channel = node.config.guard.remote_channel(endpoint)?;
+    Ok(SourceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// Fetches from the tablet at `endpoint` until the task is aborted.
+pub(super) async fn run(node: Arc<Node>, endpoint: String) {
+    let (mut client, mut last_error) = (connect(&node, &endpoint), None);
+    loop {
+        node.backpressure.wait(&node.stop).await;
+        let next_poll = Instant::now() + POLL_INTERVAL;
+        let (keys, partitions): (Vec<_>, Vec<_>) =
+            due_requests(&node, &endpoint).into_iter().unzip();
+        if keys.is_empty() {
+            sleep_until(next_poll).await;
+            continue;
+        }
+        let request = pb::FetchRequest { caller: node.sites.caller(), partitions };
+        let fetched = match &mut client {
+            Ok(client) => fetch(client, request)
+                .await
+                .map_err(|status| node.config.guard.remote_error(&endpoint, &status)),
+            Err(error) => Err(error.clone()),
+        };
+        match fetched {
+            Ok(fetched) => {
+                last_error = None;
+                let mut is_behind = false;
+                for (key, data) in keys.into_iter().zip(fetched.partitions) {
+                    is_behind |= append::accept(&node, key, &endpoint, data).await;
+                }
+                if !is_behind {
+                    sleep_until(next_poll).await;
+                }
+            }
+            Err(error) => {
+                keys.into_iter()
+                    .for_each(|key| append::record_problem(&node, key, error.to_string()));
+                if last_error.replace(error.clone()).as_ref() != Some(&error) {
+                    tracing::warn!(%error, "cannot fetch from the primary; will retry");
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn fetch(
+    client: &mut SourceClient<Channel>,
+    request: pb::FetchRequest,
+) -> Result<pb::Fetched, tonic::Status> {
+    let compressed = client.fetch(request).await?.into_inner().compressed;
+    let decoded = tokio::task::spawn_blocking(move || decompress(&compressed)).await;
+    decoded.map_err(|_| tonic::Status::unavailable("the tablet stops"))?
+}
+
+/// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the first
+/// ones may use up the reply.
+fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
+    let Some(role) = node.sites.standby_role() else { return Vec::new() };
+    let (sources, now, mut requests) = (node.sites.sources(), Millis::now(), Vec::new());
+    for mut shard in node.shards() {
+        for (key, replica) in &mut shard.partitions {
+            let Some(leader) = Leader::new(replica, *key, role) else { continue };
+            let state = &leader.replica.remote;
+            if state.reset.is_some()
+                || now < state.fetch.next_request_at
+                || leader.replica.waiting.len() >= MAX_UNCOMMITTED_ENTRIES
+                || sources.leader(leader.stream, key.pid) != Some(endpoint)
+            {
+                continue;
+            }
+            let log = leader.log();
+            let has_all_markers = state.fetch.sends_all_markers || log.markers().len() <= 1;
+            let history = if has_all_markers { log } else { log.since(log.last()) };
+            let request = pb::PartitionFetch {
+                stream: leader.stream.0,
+                pid: key.pid.0,
+                history: Some((&history).into()),
+                has_all_markers,
+                rewind_limit: leader.replica.store.base().0,
+            };
+            requests.push((*key, request));
+        }
+    }
+    requests.shuffle(&mut rand::rng());
+    requests
+}

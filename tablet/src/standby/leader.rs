@@ -1,0 +1,172 @@
+//! The state of a partition's leader in replication between clusters, and the admission of its writes (X3, X4).
+//!
+//! **Invariant**: every entry of a replicated table is appended through a [`Leader`], so the markers in the log are
+//! those in the store plus those that this leader has appended itself.
+
+use bytes::Bytes;
+use stela_common::clock::Millis;
+use stela_shard::batch::PendingWork;
+use stela_shard::replica::RequestId;
+use stela_standby::history::{History, Marker};
+use stela_standby::leader::LeaderView;
+use stela_standby::role::Role;
+use stela_standby::watermark::Completeness;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
+
+use super::reset::Reset;
+use crate::node::Node;
+use crate::replica::LocalReplica;
+use crate::store::entry::Writer;
+use crate::store::markers::{MarkerEntry, Markers};
+use crate::write::append_without_caller;
+
+/// The state of one replica in replication between clusters. None of it is stored.
+#[derive(Default)]
+pub(crate) struct RemoteState {
+    /// The epoch in which this replica last led, and the markers that it appended in it.
+    appended: (Epoch, Markers),
+    /// The state of a standby's leader in that epoch.
+    pub(super) fetch: FetchState,
+    /// The running rewind or copy, which continues into the next epoch.
+    pub(super) reset: Option<Reset>,
+}
+
+/// What a standby's leader has learned from the primary.
+#[derive(Default)]
+pub(super) struct FetchState {
+    pub(super) completeness: Completeness,
+    /// Whether the primary needs the entire history to find the common offset.
+    pub(super) sends_all_markers: bool,
+    /// The earliest time of the next request.
+    pub(super) next_request_at: Millis,
+    /// When entries last arrived.
+    pub(super) last_entries_at: Millis,
+    /// The primary's last known commit offset.
+    pub(super) source_last: Offset,
+    /// The average size of the last entries that arrived.
+    pub(super) entry_bytes: u32,
+    /// Why the last attempt failed, if it did.
+    pub(super) problem: Option<String>,
+    /// Whether the partition of an abandoned table has been saved to `lost+found`.
+    pub(super) is_saved: bool,
+}
+
+/// A serving leader of a replicated table, which has applied all entries of its predecessors.
+pub(super) struct Leader<'a> {
+    pub(super) replica: &'a mut LocalReplica,
+    pub(super) key: PartitionKey,
+    pub(super) stream: StreamId,
+    pub(super) view: LeaderView,
+}
+
+impl<'a> Leader<'a> {
+    /// Returns the replica as a leader, if it is one.
+    pub(super) fn new(
+        replica: &'a mut LocalReplica,
+        key: PartitionKey,
+        role: Role,
+    ) -> Option<Self> {
+        let (stream, epoch) = (replica.store.table().stream?, replica.core.epoch());
+        // `served` is set at the end of the critical section in which the core starts serving.
+        let is_serving =
+            replica.core.serving() && replica.served.is_some_and(|(served, _)| served == epoch);
+        if !is_serving || replica.health.is_suspended() || !replica.has_applied_inherited_entries()
+        {
+            return None;
+        }
+        let last = replica.core.last();
+        let state = &mut replica.remote;
+        if state.appended.0 != epoch {
+            (state.appended, state.fetch) = ((epoch, Markers::default()), FetchState::default());
+        }
+        // The log may have rejected the last entries.
+        state.appended.1.truncate(last);
+        Some(Self { replica, key, stream, view: LeaderView { role, epoch } })
+    }
+
+    fn applied_markers(&self) -> &[(Offset, Marker)] {
+        self.replica.store.markers().of(self.stream)
+    }
+
+    fn appended_markers(&self) -> &[(Offset, Marker)] {
+        self.replica.remote.appended.1.of(self.stream)
+    }
+
+    fn last_marker(&self) -> Option<Marker> {
+        self.appended_markers().last().or(self.applied_markers().last()).map(|(_, marker)| *marker)
+    }
+
+    /// Returns the history of the entire log.
+    pub(super) fn log(&self) -> History {
+        let applied = self.applied_markers();
+        let is_later =
+            |(at, _): &&(Offset, Marker)| applied.last().is_none_or(|(last, _)| at > last);
+        let later = self.appended_markers().iter().filter(is_later);
+        History::new(applied.iter().chain(later).copied(), self.replica.core.last())
+    }
+
+    /// Returns the history of the entries that are committed and applied.
+    pub(super) fn committed(&self) -> History {
+        self.replica.store.markers().history(self.stream, self.replica.visible_position().offset)
+    }
+
+    /// Appends an entry. `marker` must be set if the entry is one.
+    pub(super) fn append(
+        &mut self,
+        work: &mut PendingWork<LocalReplica>,
+        request: RequestId,
+        body: Bytes,
+        marker: Option<MarkerEntry>,
+    ) -> Result<(), Code> {
+        append_without_caller(self.replica, self.key, work, request, body)?;
+        marker.into_iter().for_each(|marker| self.replica.remote.appended.1.push(marker));
+        Ok(())
+    }
+
+    /// Appends the opening marker or the seal that the cluster's role requires, unless the log has it (X3, X9).
+    pub(super) fn append_own_marker(
+        &mut self,
+        node: &Node,
+        work: &mut PendingWork<LocalReplica>,
+    ) -> Result<(), Code> {
+        let Some(marker) = self.view.marker_to_append(self.last_marker()) else { return Ok(()) };
+        let entry =
+            MarkerEntry { stream: self.stream, offset: self.replica.core.last().next(), marker };
+        let body = Writer::marker(node.time.now(), &entry).finish();
+        self.append(work, RequestId { session: 0, seq: 0 }, body, Some(entry))
+    }
+}
+
+/// Checks that a leader may append a client's write or an entry of its own, and first appends its marker if needed (X4).
+///
+/// # Errors
+/// Fails on a standby, during a switchover, or if the leader cannot append yet.
+pub(crate) fn admit_write(
+    node: &Node,
+    replica: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+) -> Result<(), Refusal> {
+    if replica.store.table().stream.is_none() {
+        return Ok(());
+    }
+    let mut leader =
+        Leader::new(replica, key, node.sites.writable_role()?).ok_or(Code::NotServing)?;
+    leader.append_own_marker(node, work)?;
+    if leader.view.is_writable(leader.last_marker()) {
+        Ok(())
+    } else {
+        Err(Code::NotServing.into())
+    }
+}
+
+/// Returns whether a leader may answer a retry from an entry in its log, which needs its marker to be committed (X4).
+pub(crate) fn may_answer_retry(node: &Node, replica: &LocalReplica) -> bool {
+    let Some(stream) = replica.store.table().stream else { return true };
+    let committed = replica.store.markers().history(stream, replica.visible_position().offset);
+    let is_writable = |role| {
+        LeaderView { role, epoch: replica.core.epoch() }.is_writable(committed.last_marker())
+    };
+    node.sites.role().is_some_and(is_writable)
+}

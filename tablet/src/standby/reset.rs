@@ -1,0 +1,334 @@
+//! Rewinds a standby's partition, or replaces it with the primary's snapshot (X7).
+//!
+//! Both remove committed entries, which needs the nameserver's consent:
+//! 1. The leader fetches the snapshot, if it needs one, while it keeps serving reads.
+//! 2. It requests a reset. The nameserver starts a new epoch in which the leader is the only in-sync replica.
+//! 3. Before it leads in that epoch, the replica is suspended. It saves the entries that the primary lacks to
+//!    `lost+found`, and truncates its log or installs the snapshot.
+//! 4. Its followers rejoin as after an unclean election, and truncate their logs or are rebuilt.
+//!
+//! After a crash or an error at any step, the partition has either its old or its new log, and starts over.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use stela_common::fs;
+use stela_proto::standby as pb;
+use stela_replica::epochs::Epochs;
+use stela_replica::message::Write;
+use stela_shard::batch::{Record, flush};
+use stela_shard::restart::suspend;
+use stela_standby::history::History;
+use stela_standby::leader::Action;
+use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
+use stela_types::wire::View;
+use tokio::time::{sleep, timeout};
+
+use super::append::{record_problem, with_leader};
+use super::compression::decompress;
+use super::fetch::connect;
+use super::leader::Leader;
+use crate::node::{Node, PeerLog, Section, SnapshotError};
+use crate::rebuild::{self, Chunks, FileRequest, RebuildError, Sender, Source, blocking};
+use crate::replica::LocalReplica;
+use crate::snapshot::write::copy;
+use crate::snapshot::{Header, SnapshotFile};
+
+/// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
+const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay after a failure that a prompt retry would probably repeat.
+const FAILURE_DELAY: Duration = Duration::from_secs(2);
+
+/// The purpose of a reset.
+pub(super) enum Goal {
+    /// Truncates the entries that the primary, with this history, lacks.
+    Rewind { source: History },
+    /// Installs a snapshot from the tablet at `endpoint`, which includes `reaching`.
+    Copy { endpoint: String, reaching: Offset, source: History },
+    /// Saves all entries of an abandoned table, without removing them (X13).
+    Save,
+}
+
+/// The stage of a partition's reset. The partition fetches no entries meanwhile.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Reset {
+    /// The leader is fetching a snapshot or saving entries.
+    Preparing,
+    /// The leader of this epoch, whose log ends at this offset, is waiting for the nameserver.
+    Requested(Epoch, Offset),
+    /// The new epoch has started, and the replica is suspended.
+    Granted,
+    /// The partition has changed in another way.
+    Canceled,
+}
+
+/// What a leader knew when it requested a reset.
+struct Grant {
+    /// The last entry that the primary has too.
+    common: Offset,
+    /// The epoch that was skipped, in which no replica has written.
+    unused_epoch: Epoch,
+    epochs: Epochs,
+    created_index: u64,
+}
+
+/// Starts a reset in the background, unless one is running.
+pub(super) fn start(node: &Arc<Node>, key: PartitionKey, goal: Goal) {
+    let begin = |leader: &mut Leader<'_>, _: &mut _| {
+        let reset = &mut leader.replica.remote.reset;
+        reset.is_none().then(|| *reset = Some(Reset::Preparing)).map(|()| leader.stream)
+    };
+    let Some(stream) = with_leader(node, key, begin).flatten() else { return };
+    let node = node.clone();
+    tokio::spawn(async move {
+        let outcome = tokio::select! {
+            () = node.stop.cancelled() => return,
+            outcome = run(&node, key, stream, goal) => outcome,
+        };
+        if set_stage(&node, key, Some(Reset::Canceled)) == Some(Reset::Granted) {
+            // A replica that is being reloaded resumes when it has loaded.
+            let mut shard = node.shard(key);
+            let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
+            loaded.into_iter().for_each(|p| p.health.end_suspension());
+        }
+        match outcome {
+            Ok(()) | Err(RebuildError::Unwanted) => {}
+            Err(error) => {
+                tracing::warn!(%key, %error, "cannot align the partition with the primary's; will retry");
+                record_problem(&node, key, error.to_string());
+                sleep(FAILURE_DELAY).await;
+            }
+        }
+        set_stage(&node, key, None);
+    });
+}
+
+/// Replaces the stage of a partition's reset, and returns the previous one.
+fn set_stage(node: &Node, key: PartitionKey, stage: Option<Reset>) -> Option<Reset> {
+    std::mem::replace(&mut node.shard(key).partitions.get_mut(&key)?.remote.reset, stage)
+}
+
+/// Suspends a replica before it receives the view with the epoch that it has requested.
+pub(crate) fn on_view(section: &mut Section<'_>, view: &View) {
+    let Some(replica) = section.shard.partitions.get_mut(&view.key) else { return };
+    let Some(Reset::Requested(epoch, last)) = replica.remote.reset else { return };
+    if view.epoch <= epoch {
+        return;
+    }
+    let me = section.node.tablet();
+    let is_granted = (view.epoch, view.last_unclean) == (epoch.next().next(), view.epoch)
+        && (view.leader, view.leader_incarnation, view.surrendered) == (me, section.node.incarnation, Some(me))
+        // After a failover, the leader may have accepted writes.
+        && (replica.core.epoch(), replica.core.last()) == (epoch, last)
+        && !replica.health.is_suspended();
+    replica.remote.reset = Some(if is_granted { Reset::Granted } else { Reset::Canceled });
+    if is_granted {
+        suspend(section, view.key, Duration::MAX);
+    }
+}
+
+async fn run(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    stream: StreamId,
+    goal: Goal,
+) -> Result<(), RebuildError> {
+    let failed = |error: SnapshotError| RebuildError::Refused(error.to_string());
+    match goal {
+        Goal::Save => {
+            let save = move |node: &Node| Ok(node.save_divergent_data(key, &PeerLog::default())?);
+            node.with_snapshot_lock(save).await.map_err(failed)?;
+            with_leader(node, key, |leader, _| leader.replica.remote.fetch.is_saved = true);
+            Ok(())
+        }
+        Goal::Rewind { source } => {
+            let decide = |leader: &Leader<'_>| {
+                leader.view.on_entries(&leader.log(), leader.replica.store.base(), &source)
+            };
+            let Grant { common, .. } = request_epoch(node, key, decide).await?;
+            node.with_snapshot_lock(move |node| rewind(node, key, common)).await.map_err(failed)
+        }
+        Goal::Copy { endpoint, reaching, source } => {
+            let sender = Primary { node, key, stream, endpoint, reaching };
+            let copied = replace(sender, &source).await;
+            // The files are kept for the next attempt, unless this tablet will not make one.
+            if with_leader(node, key, |_, _| ()).is_none() && node.transfers.progress(key).is_none()
+            {
+                rebuild::remove_incoming_files(node, key)?;
+            }
+            copied
+        }
+    }
+}
+
+/// Requests the new epoch, if `decide` still removes entries or installs a snapshot, and waits until it has started.
+async fn request_epoch(
+    node: &Node,
+    key: PartitionKey,
+    decide: impl FnOnce(&Leader<'_>) -> Action,
+) -> Result<Grant, RebuildError> {
+    let request = |leader: &mut Leader<'_>, _: &mut _| {
+        let (Action::Rewind(common) | Action::Install(common)) = decide(leader) else {
+            return None;
+        };
+        let (epoch, replica) = (leader.view.epoch, &mut *leader.replica);
+        replica.remote.reset = Some(Reset::Requested(epoch, replica.core.last()));
+        let (epochs, created_index) =
+            (replica.entries.epochs.clone(), replica.store.table().created_index);
+        Some(Grant { common, unused_epoch: epoch.next(), epochs, created_index })
+    };
+    let grant = with_leader(node, key, request).flatten().ok_or(RebuildError::Unwanted)?;
+    let decided = async {
+        loop {
+            let stage = node.shard(key).partitions.get(&key).and_then(|p| p.remote.reset);
+            match stage {
+                Some(Reset::Requested(..)) => sleep(GRANT_POLL_INTERVAL).await,
+                Some(Reset::Granted) => return Ok(grant),
+                _ => return Err(RebuildError::Unwanted),
+            }
+        }
+    };
+    let timed_out =
+        |_| RebuildError::Transient("the nameserver has not started a new epoch".into());
+    timeout(GRANT_TIMEOUT, decided).await.map_err(timed_out)?
+}
+
+/// Saves and truncates the entries after `common`. The caller holds the snapshot lock.
+fn rewind(node: &Node, key: PartitionKey, common: Offset) -> Result<(), SnapshotError> {
+    let can_truncate =
+        |p: &LocalReplica| p.store.base() <= common && !p.snapshots.forbids_truncation(common);
+    if !node.shard(key).partitions.get(&key).is_some_and(can_truncate) {
+        return Err(SnapshotError::Aborted("a snapshot has been made of the entries to remove"));
+    }
+    let last = node.save_divergent_data(key, &PeerLog { common, ..PeerLog::default() })?;
+    node.with_section(key, |section| {
+        // The next core continues the write numbers of the suspended one.
+        let unsynced = section.shard.unsynced.iter().rfind(|unsynced| unsynced.key == key);
+        let write = unsynced.map_or(Write(0), |unsynced| unsynced.write);
+        section.work.write(key, Record::Truncate { to: common, write });
+        flush(section);
+        if section.shard.last(key) != Some(common) {
+            return Err(SnapshotError::Aborted("the log has rejected the truncation"));
+        }
+        tracing::warn!(%key, from = %common.next(), to = %last, "removed entries that the primary lacks; they are in lost+found");
+        Ok(())
+    })
+}
+
+/// Fetches and installs the primary's snapshot. `source` is the history from the reply that offered it.
+async fn replace(primary: Primary<'_>, source: &History) -> Result<(), RebuildError> {
+    let Primary { node, key, stream, reaching, .. } = primary;
+    let _permit = node.sites.incoming_copies.acquire().await;
+    let transfer = Source { node, key, created: stream.0, sender: primary };
+    let offered = source.clone();
+    let check = move |header: &Header| {
+        let history = header.markers.history(stream, header.offset);
+        let is_offered = header.offset >= reaching
+            && history.common_offset(&offered) == history.last().min(offered.last())
+            && history.last_marker() <= offered.last_marker();
+        if is_offered && header.key.pid == key.pid && header.corruption.is_none() {
+            return Ok(());
+        }
+        Err(io::Error::other("the primary's snapshot is not the one that it has offered"))
+    };
+    let (path, header) = transfer.fetch_snapshot(check).await?;
+    let installed = install(node, key, &path, header, source).await;
+    // The runs stay after a failure, and the next snapshot probably shares most of them.
+    fs::remove(node.files.disk(), &path)?;
+    installed
+}
+
+async fn install(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    path: &Path,
+    header: Header,
+    source: &History,
+) -> Result<(), RebuildError> {
+    let offset = header.offset;
+    let decide = |leader: &Leader<'_>| match header.index_count()
+        <= leader.replica.store.table().indexes.len()
+    {
+        true => leader.view.on_snapshot(&leader.log(), offset, source),
+        false => Action::Ignore,
+    };
+    let grant = request_epoch(node, key, decide).await?;
+    let (common, owner, fetched) = (grant.common, node.clone(), path.to_owned());
+    let local = blocking(move || localize(&owner, key, &fetched, grant)).await?;
+    let is_granted = |p: &LocalReplica| p.remote.reset == Some(Reset::Granted);
+    let installed = node.install_snapshot(key, local.clone(), Some(common), is_granted).await;
+    if fs::exists(&local) {
+        fs::remove(node.files.disk(), &local)?;
+    }
+    installed.map_err(|refusal| RebuildError::Refused(refusal.text))?;
+    tracing::info!(%key, %offset, "installed the primary's snapshot");
+    Ok(())
+}
+
+/// Copies a snapshot file with this cluster's IDs and epochs in its header, and returns the copy's path. The entries
+/// after the common offset get the unused epoch, so that followers keep exactly the entries that the primary has.
+fn localize(node: &Node, key: PartitionKey, fetched: &Path, grant: Grant) -> io::Result<PathBuf> {
+    let Grant { common, unused_epoch, mut epochs, created_index } = grant;
+    let (disk, id) = (node.files.disk(), rand::random());
+    let (file, path) =
+        (SnapshotFile::open(disk, fetched)?, crate::backup::download_path(node, key, id));
+    let offset = file.header().offset;
+    epochs.truncate(common);
+    if offset > common {
+        epochs.push(unused_epoch, common.next());
+    }
+    let header = |old: Header| Header {
+        id,
+        key,
+        created_index,
+        last_epoch: epochs.epoch_at(offset),
+        epoch: unused_epoch,
+        epochs,
+        replay_from: Default::default(),
+        uncleans: 0,
+        ..old
+    };
+    let copied = copy(
+        disk,
+        &path,
+        file.body_end(),
+        &mut file.map().get(0..file.bytes() as usize).unwrap_or_default(),
+        header,
+    );
+    copied.inspect_err(|_| _ = disk.remove_file(&path)).map(|()| path)
+}
+
+/// The primary's leader of a partition, from which a standby's leader fetches a snapshot.
+struct Primary<'a> {
+    node: &'a Arc<Node>,
+    key: PartitionKey,
+    stream: StreamId,
+    endpoint: String,
+    reaching: Offset,
+}
+
+impl Sender for Primary<'_> {
+    async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
+        let Self { node, key, stream, ref endpoint, reaching } = *self;
+        let FileRequest { snapshot_id, run_id, offset } = file;
+        let (caller, stream, pid, reaching) =
+            (node.sites.caller(), stream.0, key.pid.0, reaching.0);
+        let request =
+            pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id };
+        let mut client =
+            connect(node, endpoint).map_err(|error| RebuildError::Refused(error.to_string()))?;
+        let chunks = client.copy(request).await?.into_inner();
+        Ok(Box::pin(chunks.map(|chunk| decompress(&chunk?.compressed))))
+    }
+
+    fn is_wanted(&self) -> bool {
+        let is_source =
+            self.node.sites.sources().leader(self.stream, self.key.pid) == Some(&self.endpoint);
+        is_source
+            && with_leader(self.node, self.key, |leader, _| leader.stream) == Some(self.stream)
+    }
+}

@@ -1,0 +1,154 @@
+//! What a tablet knows of replication between clusters. Its nameserver resends all of it on every heartbeat stream.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+use stela_common::log::Position;
+use stela_proto::{common, heartbeat, standby as pb};
+use stela_standby::role::{Mode, Role};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionId, StreamId};
+use stela_types::wire::Malformed;
+use tokio::sync::Semaphore;
+
+use super::retention::LogRetention;
+use crate::replica::LocalReplica;
+use crate::transfer::{ByteRateLimiter, MAX_CONCURRENT_TRANSFERS};
+
+/// The primary's partitions that a standby fetches.
+#[derive(Default)]
+pub(super) struct Sources {
+    /// The primary's tablets.
+    pub(super) endpoints: Vec<String>,
+    /// For each table and partition, a position in `endpoints`.
+    leaders: BTreeMap<StreamId, Vec<u32>>,
+    /// The tables that the primary lacks after a failover (X13).
+    pub(super) abandoned: BTreeSet<StreamId>,
+}
+
+impl Sources {
+    /// Returns the address of a partition's leader in the primary.
+    pub(super) fn leader(&self, stream: StreamId, pid: PartitionId) -> Option<&str> {
+        let position = *self.leaders.get(&stream)?.get(pid.0 as usize)?;
+        self.endpoints.get(position as usize).map(String::as_str)
+    }
+}
+
+/// The tablet-wide state of replication between clusters. Its locks may be taken while a shard is locked.
+pub(crate) struct Sites {
+    /// The cluster's role, and the message from which it was decoded.
+    role: RwLock<Option<(Role, common::ReplicationRole)>>,
+    sources: RwLock<Arc<Sources>>,
+    retention: Mutex<LogRetention>,
+    /// The reports for the next heartbeat.
+    pub(super) reports: Mutex<Option<heartbeat::StandbyReports>>,
+    /// Limits the compressed bytes that are sent to standbys.
+    pub(super) limiter: ByteRateLimiter,
+    /// Limits the snapshots that are sent to standbys, separately from those for this cluster's own followers.
+    pub(super) outgoing_copies: Arc<Semaphore>,
+    /// Limits the snapshots that are fetched from the primary.
+    pub(super) incoming_copies: Semaphore,
+    /// Limits the verifications, each of which holds a copy of a memtable.
+    pub(super) verifications: Arc<Semaphore>,
+}
+
+impl Sites {
+    /// Creates the state with a limit of `bytes_s` outgoing bytes per second; 0 disables the limit.
+    pub(crate) fn new(bytes_s: u64) -> Self {
+        Self {
+            role: RwLock::default(),
+            sources: RwLock::default(),
+            retention: Mutex::default(),
+            reports: Mutex::default(),
+            limiter: ByteRateLimiter::new(bytes_s),
+            outgoing_copies: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
+            incoming_copies: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
+            verifications: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// Applies a nameserver's message.
+    pub(crate) fn update(&self, down: &heartbeat::HeartbeatDown) -> Result<(), Malformed> {
+        let role = down.role.as_ref().map(Role::try_from).transpose()?;
+        let previous = std::mem::replace(&mut *self.role.write(), role.zip(down.role.clone()));
+        if previous.map(|(role, _)| role) != role {
+            tracing::info!(mode = ?role.map(|role| role.mode()), "the cluster's role in replication has changed");
+        }
+        if let Some(heartbeat::Sources { routes, abandoned }) = down.sources.clone() {
+            let common::SourceRoutes { endpoints, tables } = routes.unwrap_or_default();
+            let leaders =
+                tables.into_iter().map(|route| (StreamId(route.stream), route.leaders)).collect();
+            let abandoned = abandoned.into_iter().map(StreamId).collect();
+            *self.sources.write() = Arc::new(Sources { endpoints, leaders, abandoned });
+        }
+        let is_primary = role.is_some_and(|role| role.mode() != Mode::Standby);
+        self.retention
+            .lock()
+            .set_complete_until(is_primary.then_some(down.standbys_complete_until));
+        Ok(())
+    }
+
+    pub(super) fn role(&self) -> Option<Role> {
+        self.role.read().as_ref().map(|(role, _)| *role)
+    }
+
+    /// Returns the role, if the cluster is a standby.
+    pub(super) fn standby_role(&self) -> Option<Role> {
+        self.role().filter(|role| role.mode() == Mode::Standby)
+    }
+
+    pub(super) fn sources(&self) -> Arc<Sources> {
+        self.sources.read().clone()
+    }
+
+    /// Returns the role if the cluster accepts writes to replicated tables.
+    pub(super) fn writable_role(&self) -> Result<Role, Refusal> {
+        // Without a role, the tablet is about to learn that the table is no longer replicated.
+        let known = self.role.read();
+        let (role, message) = known.as_ref().ok_or(Code::NotServing)?;
+        role.check_writable(&message.primary_alias, &message.primary_nameservers).map(|()| *role)
+    }
+
+    /// Returns how this tablet identifies its cluster to the primary.
+    pub(super) fn caller(&self) -> Option<pb::Caller> {
+        self.role
+            .read()
+            .as_ref()
+            .map(|(_, role)| pb::Caller { group: role.group, cluster: role.cluster })
+    }
+
+    /// Returns whether a caller belongs to another cluster of this group.
+    pub(super) fn is_member(&self, caller: &pb::Caller) -> bool {
+        let is_listed = |(_, role): &(Role, common::ReplicationRole)| {
+            role.group == caller.group && role.members.contains(&caller.cluster)
+        };
+        self.role.read().as_ref().is_some_and(is_listed)
+    }
+
+    /// Returns whether a replica copies its entries from another cluster.
+    pub(crate) fn is_standby_of(&self, replica: &LocalReplica) -> bool {
+        replica.store.table().stream.is_some() && self.standby_role().is_some()
+    }
+
+    /// Returns whether a standby's replica has nothing from the primary yet, and must not be served as empty.
+    pub(crate) fn awaits_first_copy(&self, replica: &LocalReplica) -> bool {
+        let has_no_marker = |stream| replica.store.markers().of(stream).is_empty();
+        replica.store.table().stream.is_some_and(has_no_marker) && self.standby_role().is_some()
+    }
+
+    /// Takes the reports that no heartbeat has carried yet.
+    pub(crate) fn take_reports(&self) -> Option<heartbeat::StandbyReports> {
+        self.reports.lock().take()
+    }
+
+    /// Records where the log starts and ends at the cluster time `now`.
+    pub(super) fn sample_log(&self, now: u64, start: Position, end: Position) {
+        self.retention.lock().sample(now, start, end);
+    }
+
+    /// Returns the position from which standbys may need the log, or `None` if the cluster has no standbys.
+    pub(crate) fn needed_log_position(&self) -> Option<Position> {
+        self.retention.lock().needed()
+    }
+}

@@ -1,0 +1,282 @@
+//! The primary's side: serves committed entries, snapshots and checksums to the tablets of its standbys (X5, X8).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::stream;
+use stela_common::clock::Millis;
+use stela_common::log::{Log, Position, RecordRef};
+use stela_proto::standby as pb;
+use stela_proto::standby::partition_data::Offer as OfferMessage;
+use stela_proto::standby::source_server::{Source, SourceServer};
+use stela_standby::leader::{FetchRequest, Offer};
+use stela_standby::role::{Mode, Role};
+use stela_standby::watermark::Watermark;
+use stela_standby::wire::history;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionId, PartitionKey, StreamId, TableId, TabletId};
+use stela_types::schema::Table;
+use stela_types::wire;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status};
+
+use super::compression::{MAX_MESSAGE_BYTES, compress};
+use super::leader::Leader;
+use super::verify;
+use crate::node::{Node, Section};
+use crate::rebuild::{FileRequest, OutgoingFile};
+use crate::store::offset_index::{OffsetIndex, read_entries};
+
+/// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
+const MAX_PARTITION_BYTES: usize = 1 << 20;
+const MAX_REPLY_BYTES: usize = 4 << 20;
+/// The length of the shared log that is searched for one partition's entries per request.
+const MAX_SEARCHED_BYTES: u64 = 16 << 20;
+const COPY_CHUNK_BYTES: usize = 256 << 10;
+/// The size limit of a request, which has about 100 bytes per partition.
+const MAX_REQUEST_BYTES: usize = 16 << 20;
+
+/// Returns the gRPC service for the tablets of standby clusters.
+pub(crate) fn source_service(node: Arc<Node>) -> SourceServer<impl Source> {
+    SourceServer::new(SourceService(node))
+        .max_decoding_message_size(MAX_REQUEST_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+struct SourceService(Arc<Node>);
+
+impl SourceService {
+    /// Checks that this cluster is the caller's primary. Returns its role, and the local ID of each replicated table.
+    fn accept(
+        &self,
+        caller: Option<&pb::Caller>,
+    ) -> Result<(Role, BTreeMap<u64, TableId>), Status> {
+        if !caller.is_some_and(|caller| self.0.sites.is_member(caller)) {
+            return Err(Status::failed_precondition(
+                "this tablet's cluster does not have that standby",
+            ));
+        }
+        let role = self.0.sites.role().filter(|role| role.mode() != Mode::Standby);
+        let role =
+            role.ok_or_else(|| Status::unavailable("this tablet's cluster is not the primary"))?;
+        let control = self.0.control();
+        let tables =
+            control.tables.values().filter_map(|held| Some((held.table.stream?.0, held.table.tid)));
+        Ok((role, tables.collect()))
+    }
+
+    /// Like [`accept`](Self::accept), for one partition that this tablet must lead.
+    fn accept_partition(
+        &self,
+        caller: Option<&pb::Caller>,
+        stream: u64,
+        pid: u32,
+    ) -> Result<PartitionKey, Status> {
+        let (role, tables) = self.accept(caller)?;
+        let key = tables.get(&stream).map(|tid| PartitionKey { tid: *tid, pid: PartitionId(pid) });
+        let is_led = |key: &PartitionKey| {
+            self.0
+                .shard(*key)
+                .partitions
+                .get_mut(key)
+                .is_some_and(|p| Leader::new(p, *key, role).is_some())
+        };
+        key.filter(is_led)
+            .ok_or_else(|| Status::unavailable("this tablet does not lead the partition"))
+    }
+}
+
+#[tonic::async_trait]
+impl Source for SourceService {
+    async fn fetch(
+        &self,
+        request: Request<pb::FetchRequest>,
+    ) -> Result<Response<pb::FetchReply>, Status> {
+        let pb::FetchRequest { caller, partitions } = request.into_inner();
+        let ((role, tables), node) = (self.accept(caller.as_ref())?, self.0.clone());
+        let collect = move || {
+            let mut budget = MAX_REPLY_BYTES;
+            let answer = |request: &pb::PartitionFetch| {
+                let key = tables
+                    .get(&request.stream)
+                    .map(|tid| PartitionKey { tid: *tid, pid: PartitionId(request.pid) });
+                let data = key
+                    .ok_or(Code::TableNotFound.into())
+                    .and_then(|key| read_partition(&node, role, key, request, budget));
+                let data = data.unwrap_or_else(|refusal| pb::PartitionData {
+                    offer: wire::refused(&refusal).map(OfferMessage::Error),
+                    ..Default::default()
+                });
+                budget = budget.saturating_sub(data.records.len());
+                data
+            };
+            compress(&pb::Fetched { partitions: partitions.iter().map(answer).collect() })
+        };
+        let compressed = tokio::task::spawn_blocking(collect)
+            .await
+            .map_err(|_| Status::unavailable("the tablet stops"))??;
+        self.0.sites.limiter.take(compressed.len()).await;
+        Ok(Response::new(pb::FetchReply { compressed }))
+    }
+
+    async fn copy(
+        &self,
+        request: Request<pb::CopyRequest>,
+    ) -> Result<Response<BoxStream<pb::CopyChunk>>, Status> {
+        let pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id } =
+            request.into_inner();
+        let (key, node) = (self.accept_partition(caller.as_ref(), stream, pid)?, self.0.clone());
+        let permit = node.sites.outgoing_copies.clone().acquire_owned().await;
+        let permit = permit.map_err(|_| Status::unavailable("the tablet stops"))?;
+        // The snapshot is retained for the standby as for a follower, under an ID that no tablet has.
+        let peer = TabletId(caller.unwrap_or_default().cluster as u32 | 1 << 31);
+        let wanted = FileRequest { snapshot_id, run_id, offset };
+        let file =
+            OutgoingFile::open(node.clone(), key, peer, wanted, Offset(reaching), permit).await?;
+        let chunks = stream::try_unfold((file, node), async |(mut file, node)| {
+            if file.is_finished() {
+                return Ok(None);
+            }
+            let compressed = compress(&file.read_chunk(COPY_CHUNK_BYTES).await?)?;
+            node.sites.limiter.take(compressed.len()).await;
+            Ok(Some((pb::CopyChunk { compressed }, (file, node))))
+        });
+        Ok(Response::new(Box::pin(chunks)))
+    }
+
+    async fn checksum(
+        &self,
+        request: Request<pb::ChecksumRequest>,
+    ) -> Result<Response<pb::ChecksumReply>, Status> {
+        let request = request.into_inner();
+        let key = self.accept_partition(request.caller.as_ref(), request.stream, request.pid)?;
+        let indexes = verify::checksums(&self.0, key, &history(request.history.as_ref())?).await;
+        Ok(Response::new(match indexes {
+            Ok(indexes) => pb::ChecksumReply { status: wire::ok(), indexes },
+            Err(refusal) => {
+                pb::ChecksumReply { status: wire::refused(&refusal), indexes: Vec::new() }
+            }
+        }))
+    }
+}
+
+/// The location of committed entries, which are read without the shard lock.
+enum Located {
+    Recent(Vec<Position>),
+    Indexed(OffsetIndex, Offset, Offset),
+}
+
+impl Located {
+    /// Reads at least one entry, and about `budget` bytes.
+    fn read(self, log: &Log, key: PartitionKey, budget: usize) -> Result<Vec<u8>, String> {
+        let mut raw = Vec::new();
+        match self {
+            Self::Recent(positions) => {
+                for at in positions {
+                    raw.extend_from_slice(log.read(at).map_err(|error| error.to_string())?.raw());
+                    if raw.len() >= budget {
+                        break;
+                    }
+                }
+            }
+            Self::Indexed(index, from, to) => {
+                let records = read_entries(log, &index, key, from, to, budget)
+                    .map_err(|error| error.to_string())?;
+                records.iter().map(RecordRef::raw).for_each(|record| raw.extend_from_slice(record));
+            }
+        }
+        Ok(raw)
+    }
+}
+
+/// Answers the request for one partition, with up to `budget` bytes of entries. This may wait for the disk.
+fn read_partition(
+    node: &Node,
+    role: Role,
+    key: PartitionKey,
+    request: &pb::PartitionFetch,
+    budget: usize,
+) -> Result<pb::PartitionData, Refusal> {
+    let (mut data, located) =
+        node.with_section(key, |section| offer(section, role, key, request))?;
+    if let Some(located) = located.filter(|_| budget > 0) {
+        let raw = located.read(&node.log, key, budget.min(MAX_PARTITION_BYTES));
+        data.records = raw.map_err(|error| Refusal::new(Code::NotServing, error))?.into();
+    }
+    Ok(data)
+}
+
+/// Decides what a standby gets, and locates the entries.
+fn offer(
+    section: &mut Section<'_>,
+    role: Role,
+    key: PartitionKey,
+    request: &pb::PartitionFetch,
+) -> Result<(pb::PartitionData, Option<Located>), Refusal> {
+    let Section { node, shard, work } = section;
+    // The time is taken first: if the leader still has its permits afterwards, it has every earlier write (X8).
+    let (time_ms, now) = (node.time.now(), Millis::now());
+    let since = Millis(now.0.saturating_sub(node.config.timing.read_lease.as_millis() as u64));
+    let has_permits = shard
+        .partitions
+        .get(&key)
+        .is_some_and(|p| p.core.may_read(since, now, &shard.env()).is_ok());
+    let replica = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
+    let leader =
+        Leader::new(replica, key, role).filter(|leader| leader.stream == StreamId(request.stream));
+    let mut leader = leader.ok_or(Code::NotServing)?;
+    leader.append_own_marker(node, work)?;
+
+    let (committed, entries) = (leader.committed(), &leader.replica.entries);
+    let wanted = FetchRequest {
+        history: history(request.history.as_ref())?,
+        rewind_limit: Offset(request.rewind_limit),
+    };
+    let offer =
+        leader.view.offer(&committed, entries.last_trimmed(), &wanted).ok_or(Code::NotServing)?;
+    let common = committed.common_offset(&wanted.history);
+    let (offer, next) = match offer {
+        _ if common == Offset(0) && !request.has_all_markers => {
+            (OfferMessage::NeedsAllMarkers(true), None)
+        }
+        Offer::SnapshotReaching(offset) => (OfferMessage::SnapshotReaching(offset.0), None),
+        // A standby that has to rewind discards the entries.
+        Offer::EntriesAfter(offset) => {
+            let is_wanted = offset == wanted.history.last() && offset < committed.last();
+            (OfferMessage::EntriesAfter(offset.0), is_wanted.then(|| offset.next()))
+        }
+    };
+    let located = next.map(|next| match entries.recent(next) {
+        Some(_) => {
+            let recent =
+                (next.0..=committed.last().0).map_while(|offset| entries.recent(Offset(offset)));
+            Located::Recent(recent.map(|entry| entry.at).collect())
+        }
+        None => {
+            let (index, limit) = entries.offset_index.slice(next, MAX_SEARCHED_BYTES);
+            Located::Indexed(
+                index,
+                next,
+                limit.map_or(committed.last(), |limit| limit.min(committed.last())),
+            )
+        }
+    });
+    let table = leader.replica.store.table();
+    let data = pb::PartitionData {
+        offer: Some(offer),
+        history: Some((&committed.since(common)).into()),
+        watermark_time: Watermark::new(&committed, time_ms)
+            .filter(|_| has_permits)
+            .map_or(0, |w| w.time_ms),
+        filled_version: filled_version(table),
+        columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
+        indexes: u32::try_from(table.indexes.len()).unwrap_or(u32::MAX),
+        ..Default::default()
+    };
+    Ok((data, located))
+}
+
+/// Returns the table version up to which all added indexes have been backfilled.
+fn filled_version(table: &Table) -> u32 {
+    table.filling().map_or(table.version(), |(_, index)| index.added.version.saturating_sub(1))
+}

@@ -1,0 +1,177 @@
+//! Compares the rows of a standby's partition with the primary's, while writes continue.
+//!
+//! Each side builds a separate store from its snapshot and its log up to the standby's commit offset, and reads all of
+//! its rows. Only log entries remove rows, so the result depends neither on clocks nor on flushes and merges.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use stela_proto::standby as pb;
+use stela_proto::tablet::{IndexComparison, VerifyStandbyReply};
+use stela_standby::history::History;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::route::murmur64;
+use stela_types::schema::{Table, Ttl};
+use stela_types::wire;
+
+use super::append::with_leader;
+use super::fetch::connect;
+use crate::node::Node;
+use crate::pins::Pin;
+use crate::replica::loading::StoreRebuild;
+use crate::store::Store;
+use crate::store::traverse::PageRequest;
+
+/// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
+const MAX_ATTEMPTS: u32 = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Compares a partition that this standby's tablet leads with the primary's.
+pub(crate) async fn verify(node: &Arc<Node>, key: PartitionKey) -> VerifyStandbyReply {
+    let mut outcome = compare(node, key).await;
+    for _ in 1..MAX_ATTEMPTS {
+        if !outcome.as_ref().is_err_and(|refusal| refusal.code == Code::Behind) {
+            break;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+        outcome = compare(node, key).await;
+    }
+    outcome.unwrap_or_else(|refusal| VerifyStandbyReply {
+        status: wire::refused(&refusal),
+        ..Default::default()
+    })
+}
+
+async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyReply, Refusal> {
+    let found = with_leader(node, key, |leader, _| {
+        (leader.stream, leader.committed(), leader.replica.store.table().clone())
+    });
+    let not_led = || {
+        Refusal::new(Code::TableIsFollower, "this tablet does not lead the partition on a standby")
+    };
+    let (stream, history, table) = found.ok_or_else(not_led)?;
+    let sources = node.sites.sources();
+    let unknown = || {
+        Refusal::new(
+            Code::Behind,
+            "the standby does not know the primary's leader of the partition",
+        )
+    };
+    let endpoint = sources.leader(stream, key.pid).ok_or_else(unknown)?;
+    let unreachable =
+        |error: &dyn std::fmt::Display| Refusal::new(Code::RpcFailed, error.to_string());
+    let remote = async {
+        let history = Some((&history).into());
+        let request = pb::ChecksumRequest {
+            caller: node.sites.caller(),
+            stream: stream.0,
+            pid: key.pid.0,
+            history,
+        };
+        let reply =
+            connect(node, endpoint).map_err(|error| unreachable(&error))?.checksum(request).await;
+        let reply = reply
+            .map_err(|status| unreachable(&node.config.guard.remote_error(endpoint, &status)))?
+            .into_inner();
+        wire::outcome(reply.status.as_ref()).map(|()| reply.indexes)
+    };
+    let (own, primary) = tokio::try_join!(checksums(node, key, &history), remote)?;
+    // An index that only one side knows is about to be added or deleted on the other.
+    let compare_index = |own: &pb::IndexChecksum| {
+        let primary = primary.iter().find(|other| other.index == own.index)?;
+        let name = table.indexes.get(own.index as usize)?.name.clone();
+        Some(IndexComparison {
+            name,
+            primary_rows: primary.rows,
+            standby_rows: own.rows,
+            equal: primary == own,
+        })
+    };
+    let indexes = own.iter().filter_map(compare_index).collect();
+    Ok(VerifyStandbyReply { status: wire::ok(), offset: history.last().0, indexes })
+}
+
+/// Returns the checksum of each index as of the end of `history`.
+///
+/// # Errors
+/// Returns [`Code::Behind`] if this replica cannot reconstruct that state.
+pub(super) async fn checksums(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    history: &History,
+) -> Result<Vec<pb::IndexChecksum>, Refusal> {
+    let (plan, pin) = capture(node, key, history)?;
+    let permit =
+        node.sites.verifications.clone().acquire_owned().await.map_err(|_| Code::NotServing)?;
+    let node = node.clone();
+    let computed = tokio::task::spawn_blocking(move || {
+        let _held = (permit, pin);
+        let loaded = plan.fill(&node.log, key, &|| !node.stop.is_cancelled());
+        if let Some(reason) = loaded.corruption {
+            return Err(Refusal::new(Code::Quarantined, reason));
+        }
+        let indexes = loaded.store.table().live_indexes();
+        indexes
+            .map(|(index, _)| {
+                checksum(&node, &loaded.store, u32::try_from(index).unwrap_or(u32::MAX))
+            })
+            .collect()
+    });
+    computed.await.map_err(|_| Code::NotServing)?
+}
+
+/// Captures the snapshot and the log from which the state at the end of `history` can be built.
+fn capture(
+    node: &Node,
+    key: PartitionKey,
+    history: &History,
+) -> Result<(StoreRebuild, Pin), Refusal> {
+    let (pin, to) = (node.pin(node.log.start()), history.last());
+    let shard = node.shard(key);
+    let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+    let mut table = Table::clone(replica.store.table());
+    let own = replica
+        .store
+        .markers()
+        .history(table.stream.unwrap_or_default(), replica.visible_position().offset);
+    if to == Offset(0) || own.common_offset(history) != to || to < replica.store.base() {
+        let text =
+            "the standby lags too far for a comparison: repeat it when the standby has caught up";
+        return Err(Refusal::new(Code::Behind, text));
+    }
+    // Reads would skip expired rows, and reject an index that is being backfilled.
+    table
+        .indexes
+        .iter_mut()
+        .for_each(|index| (index.ttl, index.added.filling) = (Ttl::default(), false));
+    Ok((
+        StoreRebuild { table: Arc::new(table), to, tail: Vec::new(), ..replica.rebuild_plan() },
+        pin,
+    ))
+}
+
+/// Reads an index in its order, which is the same on every replica.
+fn checksum(node: &Node, store: &Store, index: u32) -> Result<pb::IndexChecksum, Refusal> {
+    let unreadable =
+        |error: &dyn std::fmt::Display| Refusal::new(Code::Quarantined, error.to_string());
+    let (mut sum, mut cursor) =
+        (pb::IndexChecksum { index, rows: 0, checksum: 0 }, Some(Bytes::new()));
+    while let Some(at) = cursor {
+        if node.stop.is_cancelled() {
+            return Err(Code::NotServing.into());
+        }
+        let view =
+            store.view_page(index, PageRequest { cursor: &at, ..PageRequest::default() }, 0)?;
+        let found = view.find(&node.log).map_err(|error| unreadable(&error))?;
+        let page = found.read().map_err(|error| unreadable(&error))?;
+        for row in &page.rows {
+            let parts = [&row.key[..], &row.ts.to_le_bytes(), &row.value];
+            sum.checksum = parts.iter().fold(sum.checksum, |seed, part| murmur64(part, seed));
+            sum.rows += 1;
+        }
+        cursor = page.next;
+    }
+    Ok(sum)
+}
