@@ -160,6 +160,12 @@ pub(crate) const COMMANDS: &[Command] = &[
         |m| Ok(admin::backup::restore(read(m)?)),
     ),
     clap_command(
+        "replication",
+        "replicate to standby clusters, and switch or fail over to one of them",
+        group::<admin::replication::Command>,
+        |m| Ok(admin::replication::run(read(m)?)),
+    ),
+    clap_command(
         "lost",
         "list, show, reinsert or remove log tails that replicas saved to lost+found",
         group::<admin::lost::Command>,

@@ -136,7 +136,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
+/// Returns a client of a tablet, which connects on its first request.
+pub(super) fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .with_context(|| format!("'{endpoint}' is not host:port"))?;
     let address = address.connect_timeout(std::time::Duration::from_secs(2));

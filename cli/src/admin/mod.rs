@@ -21,6 +21,7 @@ pub(crate) mod ops;
 mod placement;
 pub(crate) mod quota;
 mod recover;
+pub(crate) mod replication;
 mod size;
 pub(crate) mod table;
 pub(crate) mod user;

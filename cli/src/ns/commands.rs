@@ -2,7 +2,7 @@
 //! handler.
 
 use super::{
-    Session, alter, conf, create, data, database, manual, partition, servers, table, unsupported,
+    Session, alter, conf, create, data, database, manual, partition, replication, servers, table,
     view,
 };
 use crate::print::Answer;
@@ -369,7 +369,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addrepcluster zk_endpoints zk_path cluster_alias"],
         &["addrepcluster 10.1.1.1:2181,10.1.1.2:2181 /openmldb_cluster prod_dc01"],
         &[],
-        |_, args, _| ready_answer(unsupported::addrepcluster(args)),
+        |s, args, _| Box::pin(replication::addrepcluster(s, args)),
     ),
     Command::new(
         "showrepcluster",
@@ -377,7 +377,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showrepcluster"],
         &["showrepcluster"],
         &[],
-        |_, _, _| ready_answer(unsupported::showrepcluster()),
+        |s, _, _| Box::pin(replication::showrepcluster(s)),
     ),
     Command::new(
         "removerepcluster",
@@ -385,7 +385,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["removerepcluster cluster_alias"],
         &["removerepcluster prod_dc01"],
         &[],
-        |_, args, ask| ready_answer(unsupported::removerepcluster(args, ask)),
+        |s, args, ask| Box::pin(replication::removerepcluster(s, args, ask)),
     ),
     Command::new(
         "switchmode",
@@ -393,7 +393,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |_, args, _| ready_answer(unsupported::switchmode(args)),
+        |s, args, _| Box::pin(replication::switchmode(s, args)),
     ),
     Command::new(
         "synctable",
@@ -401,7 +401,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["synctable table_name cluster_alias [pid]"],
         &["synctable test bj", "synctable test bj 0"],
         &[Table],
-        |_, args, _| ready_answer(unsupported::synctable(args)),
+        |s, args, _| Box::pin(replication::synctable(s, args)),
     ),
     Command::new(
         "deleteindex",
@@ -451,13 +451,16 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[Database],
         |s, args, _| Box::pin(database::use_db(s, args)),
     ),
-    Command::unlisted("connectzk", |_, _, _| {
-        ready_answer(unsupported::no_zookeeper("Fail to connect zk"))
-    }),
+    Command::unlisted("connectzk", |_, _, _| ready_answer(no_zookeeper("Fail to connect zk"))),
     Command::unlisted("disconnectzk", |_, _, _| {
-        ready_answer(unsupported::no_zookeeper("Fail to disconnect zk"))
+        ready_answer(no_zookeeper("Fail to disconnect zk"))
     }),
 ];
+
+/// Rejects one of OpenMLDB's commands for testing ZooKeeper.
+fn no_zookeeper(failure: &str) -> Answer {
+    Answer::failed(failure).because("Stela has no ZooKeeper")
+}
 
 /// Implements `help` and `man`.
 fn help(args: &[&str]) -> Answer {

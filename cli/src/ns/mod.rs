@@ -14,12 +14,12 @@ pub(crate) mod fuzz;
 mod manual;
 mod names;
 mod partition;
+mod replication;
 mod servers;
 mod table;
 #[cfg(test)]
 mod tests;
 mod text;
-mod unsupported;
 mod view;
 
 use std::collections::HashMap;

@@ -40,6 +40,8 @@ pub(super) struct Facts {
     /// The error of the request for `placement`, unless the nameserver is too old for it.
     pub(super) placement_error: Option<String>,
     pub(super) quotas: Vec<pb::QuotaRow>,
+    /// The state of replication between clusters, which is empty if the nameserver did not report it.
+    pub(super) replication: pb::ShowReplicationReply,
     /// The time of the snapshot, in seconds since 1970.
     pub(super) now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
@@ -68,7 +70,7 @@ impl Facts {
     ) -> anyhow::Result<Self> {
         let admin = client.admin();
         let mut facts = Self { now_secs: wall_ms() / 1000, ..Self::default() };
-        let (members, tablets, tables, ops, levels, cluster, placement, quotas) = tokio::join!(
+        let (members, tablets, tables, ops, levels, cluster, placement, quotas, replication) = tokio::join!(
             admin.members(),
             admin.show_tablet(),
             Box::pin(admin.show_table("", "", true)),
@@ -77,6 +79,7 @@ impl Facts {
             admin.cluster(),
             Box::pin(admin.show_placement()),
             Box::pin(admin.show_quotas()),
+            Box::pin(admin.show_replication()),
         );
         if let Err(e) = &tablets
             && e.code == stela_client::Code::NotAllowed
@@ -103,6 +106,7 @@ impl Facts {
             Err(e) => facts.placement_error = Some(e.text),
         }
         facts.quotas = quotas.map(|reply| reply.quotas).unwrap_or_default();
+        facts.replication = replication.unwrap_or_default();
         let voters = facts.members.iter().filter(|m| m.voter).map(|m| m.endpoint.clone());
         facts.nameservers = voters.collect();
         let known = cluster.map(|cluster| cluster.nameservers).unwrap_or_default();

@@ -1,7 +1,8 @@
 //! Derives findings from the collected state of a cluster.
 //!
 //! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, `placement` checks
-//! failure domains, `capacity` checks space, moves and quotas, and `cluster` checks other cluster-wide state.
+//! failure domains, `capacity` checks space, moves and quotas, `replication` checks the standby clusters, and
+//! `cluster` checks other cluster-wide state.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
@@ -9,6 +10,7 @@
 mod capacity;
 mod cluster;
 mod placement;
+mod replication;
 mod servers;
 mod tables;
 #[cfg(test)]
@@ -67,7 +69,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 42] = [
+const ROWS: [&str; 45] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -104,7 +106,10 @@ const ROWS: [&str; 42] = [
     "quota-nearly-full",
     "replica-behind",
     "replicas-missing",
+    "site-unreachable",
     "slow-disk",
+    "standby-lag",
+    "switchover-running",
     "tablet-offline",
     "tablet-unreachable",
     "versions",
@@ -150,6 +155,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         capacity::check_moves(facts, &reply.moves, &mut found);
     }
     capacity::check_quotas(facts, &mut found);
+    replication::check(facts, &mut found);
     cluster::cluster(facts, &mut found);
     found.0.sort_by_key(|finding| finding.level);
     found.0

@@ -66,10 +66,7 @@ async fn auto_failover_setting_and_manual_commands() {
             ("recovertable t x e", PID),
             ("changeleader t", "Bad format"),
             ("changeleader t x", PID),
-            (
-                "migrate a t 1",
-                "Bad format. eg, migrate 127.0.0.1:9991 table1 1-10 127.0.0.1:9992",
-            ),
+            ("migrate a t 1", "Bad format. eg, migrate 127.0.0.1:9991 table1 1-10 127.0.0.1:9992"),
             ("migrate a t 1 a", "migrate error. src_endpoint is same as des_endpoint"),
             ("migrate a t 1-3,5 b", "pid group[1-3,5] format error"),
             ("addreplica t 0", "Bad format"),
@@ -102,7 +99,7 @@ async fn auto_failover_setting_and_manual_commands() {
             ),
             (
                 "addrepcluster a b c",
-                "addrepcluster failed. error msg: replication between clusters is not supported yet",
+                "addrepcluster failed. error msg: cur nameserver is not leader mode",
             ),
             ("removerepcluster", "Bad format. eg removerepcluster dc2"),
             ("switchmode", "Bad format"),

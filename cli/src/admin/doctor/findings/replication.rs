@@ -1,0 +1,116 @@
+//! Checks of the replication between a primary cluster and its standbys.
+
+use stela_proto::common::ReplicationMode;
+use stela_proto::nameserver::SiteRow;
+
+use super::{Facts, Findings, Level};
+use crate::admin::replication::status::first_problem;
+use crate::admin::size;
+use crate::print::age;
+
+/// A standby that lags at least this much is a warning. A smaller lag is a note.
+const LAG_WARNING_MS: u64 = stela_standby::LAG_WARNING.as_millis() as u64;
+
+/// Reports a running switchover, unreachable clusters, and the lag of each standby.
+pub(super) fn check(facts: &Facts, found: &mut Findings) {
+    let status = &facts.replication;
+    if status.mode() == ReplicationMode::Draining {
+        let title = format!("a switchover to {} is running", status.successor);
+        let impact = "Writes to replicated tables are paused.";
+        let finding = found.add(
+            "switchover-running",
+            Level::Warning,
+            title,
+            impact,
+            "wait up to 15 s, or abort it",
+        );
+        finding.suggest(facts.command("replication switchover --abort"));
+    }
+    status
+        .clusters
+        .iter()
+        .filter(|row| !row.connected)
+        .for_each(|row| report_unreachable(facts, row, found));
+    status.standbys().for_each(|row| report_lag(facts, row, found));
+}
+
+fn report_unreachable(facts: &Facts, row: &SiteRow, found: &mut Findings) {
+    let (role, impact, remedy) = if row.is_primary {
+        (
+            "primary",
+            "This standby receives no writes.",
+            "restore the primary or the network, or fail over if the primary is lost",
+        )
+    } else {
+        (
+            "standby",
+            "It cannot take over in a switchover.",
+            "restore the standby or the network, or remove the standby",
+        )
+    };
+    let title = format!(
+        "the {role} {} has been unreachable for {}: {}",
+        row.alias,
+        age(row.age_ms),
+        row.problem
+    );
+    found
+        .add("site-unreachable", Level::Warning, title, impact, remedy)
+        .suggest(facts.command("replication status"));
+}
+
+fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
+    let bytes = size::format(row.lag_bytes);
+    let title = match row.lag_ms {
+        Some(lag_ms) => format!("the standby {} lags by {} and {bytes}", row.alias, age(lag_ms)),
+        None => {
+            format!("the standby {} has no complete copy yet, and lacks about {bytes}", row.alias)
+        }
+    };
+    let (level, remedy) = match first_problem(row) {
+        _ if row.lag_ms.is_some_and(|lag_ms| lag_ms < LAG_WARNING_MS) => {
+            (Level::Note, "nothing needs to be done".to_owned())
+        }
+        problem if problem.is_empty() => (
+            Level::Warning,
+            "wait for the copy; if the lag grows, check the network and --standby_transfer_mb_s"
+                .to_owned(),
+        ),
+        problem => (Level::Warning, format!("remove the cause: {problem}")),
+    };
+    let finding = found.add(
+        "standby-lag",
+        level,
+        title,
+        "A failover would lose the writes that the standby lacks.",
+        remedy,
+    );
+    finding.suggest(facts.command("replication status --tables"));
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_proto::nameserver::ShowReplicationReply;
+
+    use super::*;
+
+    #[test]
+    fn lag_is_a_note_until_it_is_large_or_unknown() {
+        let levels = |connected, lag_ms| {
+            let clusters = vec![SiteRow { connected, lag_ms, ..SiteRow::default() }];
+            let replication = ShowReplicationReply {
+                mode: ReplicationMode::Primary.into(),
+                clusters,
+                ..Default::default()
+            };
+            let mut found = Findings::default();
+            check(&Facts { replication, ..Facts::default() }, &mut found);
+            found.0.iter().map(|finding| (finding.row, finding.level)).collect::<Vec<_>>()
+        };
+        let [note, warning] = [Level::Note, Level::Warning].map(|level| ("standby-lag", level));
+        assert_eq!(levels(true, Some(LAG_WARNING_MS - 1)), [note]);
+        assert_eq!(levels(true, Some(LAG_WARNING_MS)), [warning]);
+        assert_eq!(levels(true, None), [warning]);
+        assert_eq!(levels(false, Some(5000)), [("site-unreachable", Level::Warning), note]);
+    }
+}

@@ -1,0 +1,125 @@
+//! Makes a standby the primary: by a switchover, which loses nothing, or by a failover.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use stela_proto::common::ReplicationMode;
+use stela_proto::nameserver::ShowReplicationReply;
+use stela_proto::nameserver::change_replication_request::Change;
+
+use super::{fetch_status, status};
+use crate::admin::{Cluster, confirm, with_prefix};
+use crate::print::Answer;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The progress of a switchover to one cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Progress {
+    /// The switchover has not started, or was aborted.
+    NotRunning,
+    /// The primary has paused writes, and is waiting for the successor to catch up.
+    Draining,
+    /// The old primary has handed over, but the successor has not confirmed that.
+    HandedOver,
+    Complete,
+}
+
+fn progress(reply: &ShowReplicationReply, successor: &str) -> Progress {
+    match reply.clusters.iter().find(|row| row.is_primary && row.alias == successor) {
+        Some(primary) if primary.follows => Progress::Complete,
+        Some(_) => Progress::HandedOver,
+        None if reply.successor == successor => Progress::Draining,
+        None => Progress::NotRunning,
+    }
+}
+
+/// Starts a switchover to `alias`, unless it has started before, and waits for its end.
+pub(super) async fn switch_over(cluster: &Cluster, alias: &str) -> Result<ExitCode> {
+    let admin = cluster.connect().await?.admin();
+    if progress(&fetch_status(&admin).await?, alias) == Progress::NotRunning {
+        let started = admin.change_replication(Change::Switchover(alias.to_owned())).await;
+        started.map_err(with_prefix("cannot start the switchover"))?;
+    }
+    let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
+    loop {
+        let is_late = Instant::now() >= deadline;
+        match progress(&fetch_status(&admin).await?, alias) {
+            Progress::Complete => {
+                return cluster.print_answer(&Answer::done(format!("{alias} is the primary")));
+            }
+            Progress::NotRunning => bail!(
+                "the switchover was aborted before {alias} had caught up, and nothing was lost: see stela replication status"
+            ),
+            Progress::Draining if is_late => bail!(
+                "{alias} has not caught up yet, and writes are paused: repeat this command to keep waiting, or give --abort"
+            ),
+            Progress::HandedOver if is_late => bail!(
+                "{alias} is to be the primary, but has not confirmed that: restore the connection between the clusters, or run stela replication failover on one of them"
+            ),
+            Progress::Draining | Progress::HandedOver => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Shows up to what time each table is complete, and promotes the standby after a confirmation.
+pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> {
+    let admin = cluster.connect().await?.admin();
+    let reply = fetch_status(&admin).await?;
+    ensure!(
+        reply.mode() == ReplicationMode::Standby,
+        "this cluster is not a standby: give only the nameservers of the standby that should become the primary"
+    );
+    cluster.print_answer(&Answer::table(status::tables(&reply)))?;
+    if let Some(primary) = reply.clusters.iter().find(|row| row.is_primary && row.connected) {
+        let alias = &primary.alias;
+        crate::eprint_status(&format!(
+            "the primary, {alias}, is still reachable; a switchover would lose nothing"
+        ));
+    }
+    if !confirm(
+        "This cluster will become the primary, and may lack the writes after these times.",
+        yes,
+    )? {
+        bail!("nothing was changed");
+    }
+    let promoted =
+        admin.change_replication(Change::Failover(reply.generation.unwrap_or_default())).await;
+    promoted.map_err(with_prefix("cannot fail over"))?;
+    cluster.print_answer(&Answer::done(
+        "this cluster is the primary; once the old one has returned, run stela lost list there",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_proto::nameserver::SiteRow;
+
+    use super::*;
+
+    #[test]
+    fn switchover_is_complete_only_once_the_successor_has_confirmed_it() {
+        let seen = |primary: &str, follows, successor: &str| {
+            let clusters = vec![SiteRow {
+                alias: primary.into(),
+                is_primary: true,
+                follows,
+                ..SiteRow::default()
+            }];
+            progress(
+                &ShowReplicationReply {
+                    clusters,
+                    successor: successor.into(),
+                    ..Default::default()
+                },
+                "west",
+            )
+        };
+        assert_eq!(seen("east", true, ""), Progress::NotRunning);
+        assert_eq!(seen("east", true, "north"), Progress::NotRunning);
+        assert_eq!(seen("east", true, "west"), Progress::Draining);
+        assert_eq!(seen("west", false, ""), Progress::HandedOver);
+        assert_eq!(seen("west", true, ""), Progress::Complete);
+    }
+}

@@ -1,0 +1,129 @@
+//! `stela replication verify`: asks each partition's leader on a standby to compare its rows with the primary's.
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use stela_client::Client;
+use stela_proto::nameserver::{PartitionRow, SiteRow};
+use stela_proto::tablet::{ReplicaRequest, VerifyStandbyReply};
+use stela_types::wire;
+
+use super::fetch_status;
+use crate::admin::placement::table_name;
+use crate::admin::{Cluster, lost, resolve_table, with_prefix};
+use crate::print::{Answer, AnswerPart, Cell, Table};
+
+const COLUMNS: [&str; 9] =
+    ["standby", "db", "table", "pid", "offset", "index", "primary_rows", "standby_rows", "result"];
+
+/// The comparisons so far.
+struct Report {
+    table: Table,
+    partitions: usize,
+    /// The number of partitions that differ or could not be compared.
+    failures: usize,
+}
+
+/// Compares the standby `alias`, or all standbys whose lag this cluster knows.
+pub(super) async fn run(
+    cluster: &Cluster,
+    alias: Option<&str>,
+    table: Option<&str>,
+) -> Result<ExitCode> {
+    let client = cluster.connect().await?;
+    let reply = fetch_status(&client.admin()).await?;
+    let is_selected = |row: &&SiteRow| alias.is_none_or(|alias| alias == row.alias);
+    let standbys: Vec<&SiteRow> = reply.standbys().filter(is_selected).collect();
+    ensure!(
+        !standbys.is_empty(),
+        "there is no such standby to compare: stela replication status lists the standbys"
+    );
+    let only = match table {
+        Some(name) => Some(resolve_table(&client, name).await?),
+        None => None,
+    };
+    let mut report = Report { table: Table::new(&COLUMNS), partitions: 0, failures: 0 };
+    for standby in standbys {
+        let remote =
+            Cluster { nameservers: standby.nameservers.clone(), cluster: None, ..cluster.clone() };
+        let client = if standby.is_self { Ok(client.clone()) } else { remote.connect().await };
+        let client =
+            client.with_context(|| format!("cannot connect to standby {}", standby.alias))?;
+        for table in
+            standby.tables.iter().filter(|t| only.is_none_or(|name| name == (&t.db, &t.name)))
+        {
+            report.compare_table(&client, [&standby.alias, &table.db, &table.name]).await?;
+        }
+    }
+    let Report { table: rows, partitions, failures } = report;
+    if let Some(name) = table {
+        ensure!(
+            partitions > 0,
+            "{name} is not a replicated table: stela replication status --tables lists them"
+        );
+    }
+    let summary = match failures {
+        0 => format!("All {partitions} partitions are equal."),
+        _ => format!("{failures} of {partitions} partitions differ or could not be compared."),
+    };
+    cluster.print_answer(&Answer {
+        parts: vec![AnswerPart::Plain(rows), AnswerPart::Line(summary)],
+        ..Answer::default()
+    })?;
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+impl Report {
+    /// Compares the partitions of a table one at a time, which limits the load on both clusters.
+    async fn compare_table(
+        &mut self,
+        standby: &Client,
+        names @ [alias, db, name]: [&str; 3],
+    ) -> Result<()> {
+        let failure = format!("cannot find table {} on standby {alias}", table_name(db, name));
+        let reply =
+            standby.admin().show_table(db, name, false).await.map_err(with_prefix(&failure))?;
+        let row = reply.tables.first().context(failure)?;
+        let tid = row.table.as_ref().map_or(0, |table| table.tid);
+        for partition in &row.partitions {
+            let start = || names.map(Cell::text).into_iter().chain([Cell::number(partition.pid)]);
+            let compared = compare_partition(tid, partition).await;
+            self.partitions += 1;
+            self.failures += usize::from(
+                !compared.as_ref().is_ok_and(|reply| reply.indexes.iter().all(|index| index.equal)),
+            );
+            match compared {
+                Ok(reply) => self.table.rows.extend(reply.indexes.into_iter().map(|index| {
+                    let result = Cell::text(if index.equal { "equal" } else { "DIFFERENT" });
+                    let [offset, primary, standby] =
+                        [reply.offset, index.primary_rows, index.standby_rows].map(Cell::number);
+                    start()
+                        .chain([offset, Cell::text(index.name), primary, standby, result])
+                        .collect()
+                })),
+                Err(error) => {
+                    let unknown = std::iter::repeat_n(Cell::none(), 4);
+                    self.table.push(
+                        start()
+                            .chain(unknown)
+                            .chain([Cell::text(format!("failed: {error:#}"))])
+                            .collect(),
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn compare_partition(tid: u32, partition: &PartitionRow) -> Result<VerifyStandbyReply> {
+    let leader = partition.replicas.iter().find(|replica| replica.leader && replica.alive);
+    let endpoint = &leader.context("the partition has no leader on the standby")?.endpoint;
+    let reply =
+        lost::connect(endpoint)?.verify_standby(ReplicaRequest { tid, pid: partition.pid }).await;
+    let reply = reply
+        .map_err(|status| anyhow!("{endpoint} does not answer: {}", status.message()))?
+        .into_inner();
+    wire::outcome(reply.status.as_ref())?;
+    Ok(reply)
+}
