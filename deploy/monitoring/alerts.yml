@@ -160,6 +160,18 @@ groups:
             Delete rows or raise the quota with "stela quota set"; puts then resume automatically. See
             docs/operate/troubleshooting.md#quota-full
 
+      - alert: StelaStandbyLags
+        expr: max by (cluster, site) (stela_replication_lag_seconds) > 30
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby {{ $labels.site }} lags by more than 30 s, or has no complete copy"
+          description: A failover to it would lose the writes that it lacks.
+          cure: >-
+            Run "stela replication status --tables --nameservers $N", and remove the problem that it names. See
+            docs/operate/troubleshooting.md#standby-lag
+
       - alert: StelaBackupLate
         expr: >-
           max by (cluster) (

@@ -518,6 +518,14 @@ impl Table {
         run(py, blocking, async move { table.drop_index(&name).await.map_err(request_error) }, none)
     }
 
+    fn staleness<'py>(&self, py: Python<'py>, blocking: bool) -> PyResult<Bound<'py, PyAny>> {
+        let table = self.checked_handle()?;
+        let seconds = async move {
+            Ok(table.staleness().await.map_err(request_error)?.map(|age| age.as_secs_f64()))
+        };
+        run(py, blocking, seconds, object)
+    }
+
     fn set_ttl<'py>(
         &self,
         py: Python<'py>,

@@ -482,6 +482,13 @@ class Table(BlockingExecution):
         """Expire rows that are older than ``minutes``, or beyond the newest ``rows`` of their key. 0 means no limit."""
         return self._table.set_ttl((minutes, rows), index, self._blocking)
 
+    def staleness(self) -> float | None:
+        """Return how many seconds a standby cluster may lag behind its primary for this table.
+
+        The result is 0 on any other cluster, and ``None`` until the standby's first copy is complete.
+        """
+        return self._table.staleness(self._blocking)
+
     def rows(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
         """Iterate over all rows, or those that match the filter ``where``, in no particular order."""
         return self._iterate(self._table.rows(False, where, False))

@@ -80,6 +80,7 @@ class Table(AsyncExecution):
     add_index = async_method(_BlockingTable.add_index)
     drop_index = async_method(_BlockingTable.drop_index)
     set_ttl = async_method(_BlockingTable.set_ttl)
+    staleness = async_method(_BlockingTable.staleness)
     watch = async_method(_BlockingTable.watch, returns=Watch)
     stream = async_iterator_method(_BlockingTable.stream)
     rows = async_iterator_method(_BlockingTable.rows)

@@ -69,6 +69,7 @@ def cluster(sizes: dict[str, int], lost: int | None = None, reason: str = "", ho
         "running": {"rows": [], "all": 0},
         "failed": {"rows": [failed] if reason else [], "all": 1 if reason else 0},
         "backup_s": None,
+        "standbys": [{"alias": "west", "is_self": False, "lag_ms": 240, "lag_bytes": 18_000}],
     }
 
 

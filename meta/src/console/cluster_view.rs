@@ -18,6 +18,7 @@ use super::live::LiveStatus;
 use super::operations::{Operations, operations};
 use super::partitions::{self, HealthCounts, Mapper, PartitionHealth, PartitionMap};
 use super::placement::{DiskUsage, FailureDomains};
+use super::standbys::{self, StandbySummary};
 use super::verdict::{ClusterFacts, Verdict, verdict};
 use crate::control::backups;
 
@@ -62,6 +63,7 @@ pub(super) struct ConsoleData {
     failed: Operations,
     /// The age of the newest backup of the whole cluster in seconds, or `null` if there is none.
     backup_s: Option<u64>,
+    standbys: Vec<StandbySummary>,
 }
 
 /// A list that may have been truncated.
@@ -171,6 +173,7 @@ pub(super) fn answer(state: &State, live: &LiveStatus, here: LocalView) -> Conso
         partitions: all,
         running,
         failed,
+        standbys: standbys::standbys(&live.replication),
         backup_s: backups::newest_ms(state).map(|at| here.now.saturating_sub(at) / 1000),
     }
 }
@@ -290,6 +293,7 @@ fn facts(
         unreachable: unreachable.collect(),
         silent: silent.map(|n| n.endpoint.clone()).collect(),
         manual: !state.auto_failover(),
+        replication: standbys::problems(&live.replication),
         late_backup: backup.filter(|(age, every)| *age > every * 2).map(|(age, _)| age),
     }
 }

@@ -36,6 +36,8 @@ pub(super) struct LiveStatus {
     /// The nameservers. Empty if no leader with a quorum responded.
     pub members: Vec<pb::MemberRow>,
     pub placement: Placement,
+    /// The state of replication between clusters, which is empty if the leader did not report it.
+    pub replication: pb::ShowReplicationReply,
     /// The reason why some data is missing, or `None` if the data is complete.
     pub missing: Option<String>,
 }
@@ -65,10 +67,13 @@ impl LiveStatus {
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
         let tablets = Box::pin(service.show_tablet(Request::new(pb::ShowTabletRequest {})));
         let placement = Box::pin(service.show_placement(Request::new(pb::ShowPlacementRequest {})));
-        let (members, tablets, placement, tables) = tokio::join!(
+        let replication =
+            Box::pin(service.show_replication(Request::new(pb::ShowReplicationRequest {})));
+        let (members, tablets, placement, replication, tables) = tokio::join!(
             timeout_at(deadline, members),
             timeout_at(deadline, tablets),
             timeout_at(deadline, placement),
+            timeout_at(deadline, replication),
             timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
         let members =
@@ -82,9 +87,10 @@ impl LiveStatus {
                 live.versions.insert(id, tablet.version);
             }
         });
-        // A leader of an older release rejects this request, which is not a problem of the cluster.
+        // A leader of an older release rejects these requests, which is not a problem of the cluster.
         live.placement =
             check_reply(placement, |reply| &reply.status).map(Placement::from).unwrap_or_default();
+        live.replication = check_reply(replication, |reply| &reply.status).unwrap_or_default();
         let tables = tables.unwrap_or(Err(LeaderRequestError::Timeout));
         live.missing = members.and(tablets).and(tables).err().map(|error| error.to_string());
         live

@@ -18,6 +18,7 @@ mod live;
 mod operations;
 mod partitions;
 mod placement;
+mod standbys;
 #[cfg(test)]
 mod tests;
 mod verdict;

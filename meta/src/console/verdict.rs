@@ -43,6 +43,8 @@ pub(super) struct ClusterFacts {
     pub manual: bool,
     /// The age of the last backup in seconds, if it exceeds twice the scheduled interval.
     pub late_backup: Option<u64>,
+    /// The problems of replication between clusters, as sentences.
+    pub replication: Vec<String>,
 }
 
 /// The headline.
@@ -109,7 +111,10 @@ fn healthy_summary(facts: &ClusterFacts) -> String {
 }
 
 fn problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
-    let servers = server_problems(facts).into_iter().map(|text| (Severity::Warning, text));
+    let servers = server_problems(facts)
+        .into_iter()
+        .chain(facts.replication.clone())
+        .map(|text| (Severity::Warning, text));
     group_problem(facts).into_iter().chain(servers).chain(partition_problems(facts)).collect()
 }
 

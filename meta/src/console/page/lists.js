@@ -91,7 +91,14 @@ function zones(tablets) {
   return [number(all.length), impaired.length ? `tablets offline in ${impaired.join(", ")}` : "all tablets online"];
 }
 
-function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup }) {
+// Returns the name, the value and the note of a standby's lag.
+function standbyLag({ alias, is_self: isSelf, lag_ms: lagMs, lag_bytes: lagBytes }) {
+  const name = isSelf ? "Lag of this standby" : `Lag of ${alias}`;
+  if (lagMs === null) return [name, "–", `copying; ${bytes(lagBytes)} left`];
+  return [name, lagMs < 1000 ? `${lagMs} ms` : duration(Math.round(lagMs / 1000)), `${bytes(lagBytes)} to send`];
+}
+
+function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup, standbys }) {
   const known = tables.rows.filter((row) => row.rows !== null);
   const sum = (field) => known.reduce((all, row) => all + row[field], 0);
   const all = partitions.reduce((total, n) => total + n, 0);
@@ -110,7 +117,8 @@ function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backu
     metric("Tablets online", number(online), `of ${number(tablets.all)}`),
     metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
     metric("Zones", ...zones(tablets.rows)),
-    backup === null ? metric("Last backup", "–", "none yet") : metric("Last backup", duration(backup), "ago"));
+    backup === null ? metric("Last backup", "–", "none yet") : metric("Last backup", duration(backup), "ago"),
+    ...standbys.map((row) => metric(...standbyLag(row))));
 }
 
 // Renders a list with a heading. `cells` returns the strings and elements of one row. `note` follows the list.

@@ -17,6 +17,8 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::fs::{Mode, chmod};
 use stela_client::{Client, TableHandle};
 use stela_common::fs;
+use stela_proto::nameserver::AddStandby;
+use stela_proto::nameserver::change_replication_request::Change;
 
 use crate::cluster::{AS_STELA, Cluster, Role, Setup, stela};
 use crate::drills::operations::metrics::{ALERTS, DASHBOARD, request};
@@ -112,6 +114,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         .await?;
     client.admin().set_quota(DB, Some(0), None).await?;
 
+    add_standby_without_tablets(&client, &mut alerts).await?;
+
     let temp_dir = tempfile::tempdir()?;
     constrain_tablet(&mut cluster, tablets[0], temp_dir.path())?;
     cluster.stop(tablets[0])?;
@@ -168,6 +172,22 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     println!("never fired: {:?}", alerts.unfired);
     passed &= alerts.unfired.is_empty() && cluster.panics().is_empty();
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Adds a standby that can never create its tables, waits for the alert, and removes the standby.
+async fn add_standby_without_tablets(client: &Client, alerts: &mut AlertTracker) -> Result<()> {
+    let mut standby =
+        Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
+    standby.kill(standby.servers_with_role(Role::Tablet)[0])?;
+    let add = AddStandby {
+        alias: "west".into(),
+        nameservers: vec![standby.nameservers().into()],
+        ..AddStandby::default()
+    };
+    client.admin().change_replication(Change::Add(add)).await?;
+    alerts.await_firing("a standby without a running tablet", &["StelaStandbyLags"]).await?;
+    client.admin().change_replication(Change::Remove("west".into())).await?;
+    Ok(())
 }
 
 /// Returns whether `stela doctor` reports all of `problems`. If `problems` is empty, the report may mention only the
