@@ -43,6 +43,8 @@ impl Shell {
         command.env("PATH", path.unwrap()).env("TMPDIR", home.path()).env_remove("BASH_ENV");
         // Neither a proxy nor the user's `.curlrc` may affect curl.
         command.env("no_proxy", "*").env("HOME", home.path());
+        // The daily snapshot would change the output during one hour of the day.
+        command.env("STELA_MAKE_SNAPSHOT_TIME", "24");
         command.env_remove("CURL_HOME").env_remove("XDG_CONFIG_HOME");
         let mut bash = command.spawn().unwrap();
         let (send, lines) = channel();
