@@ -6,17 +6,19 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::secure::{self, Channel};
 use stela_client::{Client, ReadFrom, Row, TableHandle};
 use stela_files::rate_quota::retry_rate_limited;
+use stela_proto::nameserver::{ShowReplicationReply, TabletRow};
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{
     LostEntry, LostFile, LostListRequest, LostReadRequest, LostRemoveRequest, LostRow,
 };
 use stela_types::schema::Table as Definition;
-use stela_types::wire;
+use stela_types::{row, wire};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -50,7 +52,7 @@ pub(crate) enum Command {
     /// Reinsert the rows of one file into their table
     #[command(after_help = "\
 A row that is in the table already, with that key, time and value, is skipped. Deletes in the file are reported but \
-not applied. The file stays until `stela lost remove` deletes it.
+not applied. On a standby cluster, the rows are written to its primary. The file stays until `stela lost remove` deletes it.
 
 Example: stela lost insert 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527")]
     Insert {
@@ -97,16 +99,17 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Insert { endpoint, name, yes, cluster } => {
                 let client = cluster.connect().await?;
                 let tail = Tail::read(&client, &endpoint, &name).await?;
+                let table = tail.writable_table(&cluster, client).await?;
                 let prompt = format!(
                     "{} rows of {name} are to be written into {}.{}.",
                     tail.rows().count(),
-                    tail.table.db(),
-                    tail.table.name()
+                    tail.table.db,
+                    tail.table.name
                 );
                 if !confirm(&prompt, yes)? {
                     bail!("nothing was changed");
                 }
-                let mut answer = tail.insert(&client).await?;
+                let mut answer = tail.insert(&table).await?;
                 if !answer.failed {
                     let hint = format!(
                         "if the file is no longer needed: stela lost remove {endpoint} {name} --nameservers {}",
@@ -117,15 +120,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 cluster.print_answer(&answer)
             }
             Command::Remove { endpoint, name, yes, cluster } => {
-                // Verify that the address belongs to this cluster.
-                let client = cluster.connect().await?;
-                let tablets =
-                    client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?;
-                if tablets.tablets.iter().all(|tablet| tablet.endpoint != endpoint) {
-                    bail!(
-                        "the cluster has no tablet {endpoint}; stela lost list shows which have files"
-                    );
-                }
+                check_tablet(&cluster.connect().await?, &endpoint).await?;
                 if !confirm(&format!("{name} at {endpoint} will be deleted permanently."), yes)? {
                     bail!("nothing was changed");
                 }
@@ -145,11 +140,29 @@ pub(super) fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
         .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// Returns the table definitions by id.
-async fn tables(client: &Client) -> Result<BTreeMap<u32, Definition>> {
-    let output = client.admin().show_table("", "", true).await.map_err(with_prefix("no tables"))?;
-    let tables = output.tables.iter().filter_map(|row| row.table.as_ref());
-    tables.map(|t| Ok((t.tid, Definition::try_from(t)?))).collect()
+/// Checks that a tablet belongs to the cluster. In another cluster, the same table ID names another table.
+async fn check_tablet(client: &Client, endpoint: &str) -> Result<()> {
+    let tablets = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?;
+    let is_known = |tablet: &TabletRow| tablet.endpoint == endpoint;
+    ensure!(
+        tablets.tablets.iter().any(is_known),
+        "the cluster has no tablet {endpoint}; stela lost list shows which have files"
+    );
+    Ok(())
+}
+
+/// Returns the table definitions by id, and whether each table has been dropped.
+async fn tables(client: &Client) -> Result<BTreeMap<u32, (Definition, bool)>> {
+    let admin = client.admin();
+    let dropped = admin.show_dropped().await.map_err(with_prefix("no tables"))?;
+    let visible = admin.show_table("", "", true).await.map_err(with_prefix("no tables"))?;
+    let rows = dropped
+        .tables
+        .iter()
+        .map(|row| (row, true))
+        .chain(visible.tables.iter().map(|row| (row, false)));
+    let tables = rows.filter_map(|(row, is_dropped)| Some((row.table.as_ref()?, is_dropped)));
+    tables.map(|(t, is_dropped)| Ok((t.tid, (Definition::try_from(t)?, is_dropped)))).collect()
 }
 
 async fn list(cluster: &Cluster) -> Result<ExitCode> {
@@ -204,9 +217,9 @@ async fn remove(endpoint: &str, name: &str) -> Result<()> {
     Ok(wire::outcome(reply.into_inner().status.as_ref())?)
 }
 
-fn row(endpoint: &str, tables: &BTreeMap<u32, Definition>, file: LostFile) -> Vec<Cell> {
+fn row(endpoint: &str, tables: &BTreeMap<u32, (Definition, bool)>, file: LostFile) -> Vec<Cell> {
     let table = match tables.get(&file.tid) {
-        Some(table) => format!("{}.{}", table.db, table.name),
+        Some((table, _)) => format!("{}.{}", table.db, table.name),
         None => format!("({} is gone)", file.tid),
     };
     vec![
@@ -227,7 +240,8 @@ fn row(endpoint: &str, tables: &BTreeMap<u32, Definition>, file: LostFile) -> Ve
 
 /// A saved log tail and its table.
 struct Tail {
-    table: std::sync::Arc<TableHandle>,
+    table: Definition,
+    is_dropped: bool,
     entries: Vec<LostEntry>,
     /// The reason why the rest of the file is unreadable, or empty if the file is intact.
     damage: String,
@@ -235,6 +249,7 @@ struct Tail {
 
 impl Tail {
     async fn read(client: &Client, endpoint: &str, name: &str) -> Result<Self> {
+        check_tablet(client, endpoint).await?;
         let (mut tablet, mut entries, mut at) = (connect(endpoint)?, Vec::new(), 0);
         let damage = loop {
             let request = LostReadRequest { name: name.into(), at };
@@ -250,12 +265,40 @@ impl Tail {
             }
         };
         let tid = name.split('_').next().and_then(|t| t.parse::<u32>().ok()).unwrap_or(0);
-        let known = tables(client).await?;
-        let table = known.get(&tid).with_context(|| {
+        let (table, is_dropped) = tables(client).await?.remove(&tid).with_context(|| {
             format!("table {tid} was dropped: its rows are only in the tablet's lost+found")
         })?;
-        let table = client.table(&table.db, &table.name).await.map_err(with_prefix("the table"))?;
-        Ok(Self { table, entries, damage })
+        Ok(Self { table, is_dropped, entries, damage })
+    }
+
+    /// Opens the table into which the rows are inserted, with its client. A standby's rows go to its primary.
+    async fn writable_table(
+        &self,
+        cluster: &Cluster,
+        client: Client,
+    ) -> Result<(Client, Arc<TableHandle>)> {
+        let Definition { db, name, .. } = &self.table;
+        ensure!(
+            !self.is_dropped,
+            "table {db}.{name} was dropped: undrop it first, or read the rows with stela lost show"
+        );
+        let status = match client.admin().show_replication().await {
+            Err(error) if error.code == stela_types::code::Code::LevelTooLow => {
+                ShowReplicationReply::default()
+            }
+            status => status.map_err(with_prefix("cannot show the replication"))?,
+        };
+        let is_replicated = status.databases.is_empty() || status.databases.contains(db);
+        let client = match status
+            .clusters
+            .into_iter()
+            .find(|row| row.is_primary && !row.is_self && is_replicated)
+        {
+            Some(primary) => cluster.connect_to(&primary).await?,
+            None => client,
+        };
+        let table = client.table(db, name).await.map_err(with_prefix("the table"))?;
+        Ok((client, table))
     }
 
     fn rows(&self) -> impl Iterator<Item = (u64, &LostRow)> {
@@ -266,7 +309,7 @@ impl Tail {
         let mut output = Table::new(&["offset", "index", "key", "ts", "value"]);
         for (offset, row) in self.rows() {
             for dimension in &row.dimensions {
-                let index = self.table.schema().indexes.get(dimension.index as usize);
+                let index = self.table.indexes.get(dimension.index as usize);
                 output.push(vec![
                     Cell::number(offset),
                     Cell::text(index.map_or("?", |i| i.name.as_str())),
@@ -280,8 +323,8 @@ impl Tail {
     }
 
     fn value(&self, bytes: &[u8]) -> String {
-        match self.table.decode(bytes) {
-            Ok(values) if self.table.schema().has_schema() => {
+        match row::decode(&self.table.columns, bytes) {
+            Ok(values) if self.table.has_schema() => {
                 values.iter().map(|v| v.text()).collect::<Vec<_>>().join(" ")
             }
             _ => String::from_utf8_lossy(bytes).into_owned(),
@@ -303,9 +346,8 @@ impl Tail {
         answer
     }
 
-    async fn insert(&self, client: &Client) -> Result<Answer> {
+    async fn insert(&self, (client, table): &(Client, Arc<TableHandle>)) -> Result<Answer> {
         let (mut written, mut existing) = (0, 0);
-        let table = &self.table;
         // If the table replaces rows, an existing row is newer than the saved one and must be kept. Only the first
         // index is checked, because the other indexes follow it.
         let replaces = !table.schema().options.replace.is_nothing();

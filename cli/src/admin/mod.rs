@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use stela_client::{Client, Options};
+use stela_proto::nameserver::SiteRow;
 use stela_types::code::{Code, Refusal};
 
 use crate::print::{Answer, Style, write};
@@ -72,6 +73,12 @@ impl Cluster {
         let timeout = Duration::from_secs(self.timeout.max(1));
         let nameservers = self.nameservers.clone();
         Ok(Client::connect(Options { cluster, timeout, ..Options::new(nameservers) }).await?)
+    }
+
+    /// Connects to another cluster of the replication group, with the same credentials.
+    async fn connect_to(&self, site: &SiteRow) -> Result<Client> {
+        let other = Self { nameservers: site.nameservers.clone(), cluster: None, ..self.clone() };
+        other.connect().await.with_context(|| format!("cannot connect to cluster {}", site.alias))
     }
 
     /// Prints an answer and returns the exit status for it.

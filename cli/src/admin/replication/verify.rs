@@ -44,11 +44,8 @@ pub(super) async fn run(
     };
     let mut report = Report { table: Table::new(&COLUMNS), partitions: 0, failures: 0 };
     for standby in standbys {
-        let remote =
-            Cluster { nameservers: standby.nameservers.clone(), cluster: None, ..cluster.clone() };
-        let client = if standby.is_self { Ok(client.clone()) } else { remote.connect().await };
         let client =
-            client.with_context(|| format!("cannot connect to standby {}", standby.alias))?;
+            if standby.is_self { client.clone() } else { cluster.connect_to(standby).await? };
         for table in
             standby.tables.iter().filter(|t| only.is_none_or(|name| name == (&t.db, &t.name)))
         {
