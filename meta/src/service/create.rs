@@ -13,6 +13,16 @@ use super::manual;
 use super::nameserver::{NameserverService, Peer, Routed, write_reply};
 
 impl NameserverService {
+    /// Raises the format level of a cluster without tables immediately, instead of after the controller's delay.
+    pub(super) async fn raise_level_of_new_cluster(&self) -> Result<(), Refusal> {
+        if self.read(|state| state.tables.is_empty() && state.level < Level::KNOWN).await? {
+            // This fails if a process blocks the next level, in which case the active one remains.
+            let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
+            self.group().linearizable().await?;
+        }
+        Ok(())
+    }
+
     /// Creates a table, or begins its restore if `hidden` is set. The active controller places the replicas, because it
     /// knows the capacity of the tablets.
     pub(super) async fn create(
@@ -30,13 +40,8 @@ impl NameserverService {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
         let created = async {
-            // The controller raises the level of a new cluster at its next tick. A table that is created before that
-            // would keep the first level's key encoding for good.
-            if self.read(|state| state.tables.is_empty() && state.level < Level::KNOWN).await? {
-                // This fails if a process blocks the next level. The table is then created at the active one.
-                let _ = Nameserver::raise_level(self, Request::new(pb::RaiseLevelRequest {})).await;
-                self.group().linearizable().await?;
-            }
+            // A table that is created at the first level keeps that level's key encoding for good.
+            self.raise_level_of_new_cluster().await?;
             // Below the table's level the controller may run an older version, which would ignore the options that it does
             // not know. The proposal from this nameserver is rejected instead.
             if table.level() <= self.group().store().read(|state| state.level) {

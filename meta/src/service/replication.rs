@@ -41,6 +41,7 @@ impl NameserverService {
         &self,
         request: pb::ChangeReplicationRequest,
     ) -> Result<String, Refusal> {
+        self.raise_level_of_new_cluster().await?;
         let before = self.read(State::replication).await?;
         let change = match request.change.ok_or(Malformed("change"))? {
             Change::Add(add) => self.join_standby(before.as_ref(), add).await?,

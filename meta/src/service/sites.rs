@@ -25,6 +25,7 @@ impl SitesService {
 
     /// Makes this cluster a standby, and returns its entry for the primary.
     async fn try_join(&self, request: pb::JoinRequest) -> Result<pb::Member, Refusal> {
+        self.0.raise_level_of_new_cluster().await?;
         let (own, name) = self.0.read(|state| (state.site_id(), state.cluster.clone())).await?;
         let (own, (_, mut site)) =
             (own?, decode_site(request.standby.ok_or(Malformed("standby"))?));
