@@ -16,6 +16,9 @@ use stela_types::wire;
 
 use super::{Control, SitesState};
 
+/// The entries that a standby has last received are taken as typical of those that it lacks for this long.
+const ENTRY_SIZE_MAX_AGE_MS: u64 = 2000;
+
 /// The amount of data in one of the primary's tables.
 #[derive(Clone, Copy, Default)]
 struct TableSize {
@@ -149,15 +152,12 @@ fn add_tables<'a>(
     for (stream, table, size) in tables.filter(|(_, table, _)| table.hidden.is_none()) {
         let progress = progress.get(&stream).copied().unwrap_or(&unknown);
         // The standby's own estimate stops growing while it cannot reach the primary.
-        let missing_bytes = match (progress.complete_until, u64::from(progress.entry_bytes)) {
-            (0, _) => size.bytes,
-            (_, 0) => size
-                .entries
-                .saturating_sub(progress.entries)
-                .saturating_mul(size.bytes / size.entries.max(1)),
-            (_, entry_bytes) => {
-                size.entries.saturating_sub(progress.entries).saturating_mul(entry_bytes)
-            }
+        let (recent, average) = (u64::from(progress.entry_bytes), size.bytes / size.entries.max(1));
+        let is_current = time.saturating_sub(progress.complete_until) < ENTRY_SIZE_MAX_AGE_MS;
+        let entry_bytes = if is_current && recent != 0 { recent } else { recent.max(average) };
+        let missing_bytes = match progress.complete_until {
+            0 => size.bytes,
+            _ => size.entries.saturating_sub(progress.entries).saturating_mul(entry_bytes),
         };
         row.tables.push(pb::SiteTableRow {
             db: table.db.clone(),

@@ -69,7 +69,7 @@ fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
     };
     let (level, remedy) = match first_problem(row) {
         _ if row.lag_ms.is_some_and(|lag_ms| lag_ms < LAG_WARNING_MS) => {
-            (Level::Note, "nothing needs to be done".to_owned())
+            (Level::Note, format!("this becomes a warning at {}", age(LAG_WARNING_MS)))
         }
         problem if problem.is_empty() => (
             Level::Warning,
@@ -112,5 +112,15 @@ mod tests {
         assert_eq!(levels(true, Some(LAG_WARNING_MS)), [warning]);
         assert_eq!(levels(true, None), [warning]);
         assert_eq!(levels(false, Some(5000)), [("site-unreachable", Level::Warning), note]);
+    }
+
+    #[test]
+    fn running_switchover_is_a_warning() {
+        let replication =
+            ShowReplicationReply { mode: ReplicationMode::Draining.into(), ..Default::default() };
+        let mut found = Findings::default();
+        check(&Facts { replication, ..Facts::default() }, &mut found);
+        let rows: Vec<_> = found.0.iter().map(|finding| (finding.row, finding.level)).collect();
+        assert_eq!(rows, [("switchover-running", Level::Warning)]);
     }
 }
