@@ -29,6 +29,8 @@ pub(crate) use self::leader::{RemoteState, admit_write, may_answer_retry};
 pub(crate) use self::reset::on_view;
 pub(crate) use self::sites::Sites;
 pub(crate) use self::source::source_service;
+#[cfg(test)]
+pub(crate) use self::verify::checksums;
 pub(crate) use self::verify::verify;
 use crate::node::Node;
 

@@ -97,7 +97,7 @@ async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyRep
 ///
 /// # Errors
 /// Returns [`Code::Behind`] if this replica cannot reconstruct that state.
-pub(super) async fn checksums(
+pub(crate) async fn checksums(
     node: &Arc<Node>,
     key: PartitionKey,
     history: &History,

@@ -842,32 +842,32 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn rows_round_trip(rows in rows()) {
-                prop_assert_eq!(read(&write(&rows)), rows);
-            }
+        #[test]
+        fn rows_round_trip(rows in rows()) {
+            prop_assert_eq!(read(&write(&rows)), rows);
+        }
 
-            #[test]
-            fn truncated_or_extended_body_is_rejected(rows in rows(), cut in any::<prop::sample::Index>()) {
-                let body = write(&rows);
-                prop_assert!(Entry::parse(&body[..cut.index(body.len())]).is_err());
-                prop_assert!(Entry::parse(&[&body[..], b"x"].concat()).is_err());
-            }
+        #[test]
+        fn truncated_or_extended_body_is_rejected(rows in rows(), cut in any::<prop::sample::Index>()) {
+            let body = write(&rows);
+            prop_assert!(Entry::parse(&body[..cut.index(body.len())]).is_err());
+            prop_assert!(Entry::parse(&[&body[..], b"x"].concat()).is_err());
+        }
 
-            #[test]
-            fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
-                let _ = Entry::parse(&bytes);
-                let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
-                if let Ok(entry) = Entry::parse(&shaped) {
-                    match entry.content() {
-                        Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
-                        Content::Deletes(deletes) => deletes.for_each(drop),
-                        Content::Expiry(expiry) => expiry.for_each(drop),
-    Content::Marker(marker) => prop_assert_ne!(marker.offset.0, 0),
-                    }
+        #[test]
+        fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
+            let _ = Entry::parse(&bytes);
+            let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
+            if let Ok(entry) = Entry::parse(&shaped) {
+                match entry.content() {
+                    Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
+                    Content::Deletes(deletes) => deletes.for_each(drop),
+                    Content::Expiry(expiry) => expiry.for_each(drop),
+                    Content::Marker(marker) => prop_assert_ne!(marker.offset.0, 0),
                 }
             }
         }
+    }
 
     #[test]
     fn deletions_round_trip() {
@@ -926,7 +926,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = 10;
+        body[0] = MARKER + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

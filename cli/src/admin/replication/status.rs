@@ -158,8 +158,8 @@ mod tests {
         };
         assert_eq!(summary(&reply), "This cluster, east, is the primary. Replicated: all tables.");
         assert_eq!(column(&clusters(&reply), 2), ["local", "copying", "unreachable"]);
-        assert_eq!(column(&clusters(&reply), 6), ["-", "table shop.a: disk is full", "-"]);
+        assert_eq!(column(&clusters(&reply), 6), ["", "table shop/a: disk is full", ""]);
         assert_eq!(column(&tables(&reply), 3), ["no complete copy", "2023-11-14T22:13:20.500Z"]);
-        assert_eq!(column(&tables(&reply), 4), ["-", "2s"]);
+        assert_eq!(column(&tables(&reply), 4), ["", "2s"]);
     }
 }

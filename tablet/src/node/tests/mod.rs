@@ -16,6 +16,7 @@ mod rejections;
 mod retain;
 mod runs;
 mod snapshots;
+mod standby;
 mod stop;
 
 use std::path::{Path, PathBuf};
@@ -65,6 +66,8 @@ fn open_on(disk: Disk, config: Config) -> Arc<Node> {
     let (node, pending) = start::open(config, disk, files, CancellationToken::new()).unwrap();
     node.load(pending);
     node.set_tablet_id(ME);
+    // A tablet keeps its log until a nameserver has told it that there are no standby clusters.
+    node.sites.update(&stela_proto::heartbeat::HeartbeatDown::default()).unwrap();
     node
 }
 

@@ -58,17 +58,18 @@ enum Permission {
     InDb(u8),
     /// A minimum role in all databases. The ranks are the same, and 4 is admin.
     Global(u8),
-    /// Only servers of the cluster may make the call.
+    /// Only servers may make the call.
     Server,
 }
 
 use Permission::{Global, InDb, Login};
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Permission, &str); 94] = [
+const CALLS: [(&str, Permission, &str); 103] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
+    ("nameserver.Nameserver/ShowReplication", Login, ""),
     ("nameserver.Nameserver/ShowTable", InDb(1), "db"),
     ("nameserver.Nameserver/UseDb", InDb(1), "name"),
     ("nameserver.Nameserver/CreateTable", InDb(3), "table.db"),
@@ -107,6 +108,7 @@ const CALLS: [(&str, Permission, &str); 94] = [
     ("nameserver.Nameserver/CancelJob", Global(3), ""),
     ("nameserver.Nameserver/RaiseLevel", Global(3), ""),
     ("nameserver.Nameserver/HoldLevel", Global(3), ""),
+    ("nameserver.Nameserver/ChangeReplication", Global(3), ""),
     ("nameserver.Nameserver/ChangeMembers", Global(3), ""),
     ("nameserver.Nameserver/ForgetTablet", Global(3), ""),
     ("nameserver.Nameserver/BeginRestore", Global(3), ""),
@@ -160,6 +162,13 @@ const CALLS: [(&str, Permission, &str); 94] = [
     ("tablet.Tablet/SendSnapshot", Global(3), ""),
     ("tablet.Tablet/SetExpire", Global(3), ""),
     ("tablet.Tablet/Backup", Global(3), ""),
+    ("tablet.Tablet/VerifyStandby", Global(3), ""),
+    ("standby.Sites/Join", Permission::Server, ""),
+    ("standby.Sites/Leave", Permission::Server, ""),
+    ("standby.Sites/Exchange", Permission::Server, ""),
+    ("standby.Source/Fetch", Permission::Server, ""),
+    ("standby.Source/Copy", Permission::Server, ""),
+    ("standby.Source/Checksum", Permission::Server, ""),
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
@@ -366,9 +375,9 @@ impl TargetServer<'_> {
         let mut checked = CheckResults::default();
         let tablet = self.role == Server::Tablet;
         let served: &[&str] = if tablet {
-            &["tablet.", "replication."]
+            &["tablet.", "replication.", "standby.Source"]
         } else {
-            &["nameserver.", "raft.", "heartbeat."]
+            &["nameserver.", "raft.", "heartbeat.", "standby.Sites"]
         };
         let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
         let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;

@@ -132,6 +132,16 @@ impl Nameserver for Service {
         Ok(Response::new(ns::ShowDbReply { status, names }))
     }
 
+    async fn show_replication(
+        &self,
+        _: Request<ns::ShowReplicationRequest>,
+    ) -> Result<Response<ns::ShowReplicationReply>, Status> {
+        Ok(Response::new(ns::ShowReplicationReply {
+            status: self.status(None),
+            ..Default::default()
+        }))
+    }
+
     async fn create_db(
         &self,
         r: Request<ns::DbRequest>,

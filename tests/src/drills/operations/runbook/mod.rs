@@ -43,7 +43,10 @@ const ROWS: [(&str, bool); 21] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 23] = [
+const COVERED_ELSEWHERE: [(&str, &str); 26] = [
+    ("site-unreachable", "drill standbys"),
+    ("standby-lag", "cli, doctor/findings"),
+    ("switchover-running", "cli, doctor/findings"),
     ("copies-set-aside", "drill old-image"),
     ("nameservers-apart", "drill far-apart"),
     ("copy-damaged", "drill disk-corruption"),
