@@ -6,7 +6,7 @@
 //! processes by their ids.
 
 use std::ffi::OsStr;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -88,6 +88,8 @@ pub struct Setup {
     pub tablets: usize,
     /// The zones over which the servers of each role are distributed in turn. If it is empty, no server has a zone.
     pub zones: &'static [&'static str],
+    /// The address of all servers, or `None` for a random one on loopback.
+    pub address: Option<Ipv4Addr>,
     /// Puts a proxy in front of every server, so that links can fail.
     pub links: bool,
     /// The binary that all servers run initially, or `None` for this binary.
@@ -122,6 +124,7 @@ impl Default for Setup {
             nameservers: 3,
             tablets: 3,
             zones: &[],
+            address: None,
             links: false,
             program: None,
             old_tablet: None,
@@ -187,7 +190,7 @@ impl Cluster {
     /// Fails if the directories cannot be created.
     pub fn prepare(setup: &Setup, [a, b, c]: [u8; 3]) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("stela-drill-").tempdir()?;
-        let ip = format!("127.{a}.{b}.{c}");
+        let ip = setup.address.unwrap_or(Ipv4Addr::new(127, a, b, c));
         let place = |role: Role, n: usize| {
             let port = if role == Role::Nameserver { 6527 } else { 9527 } + n;
             let name = format!("{}{n}", role.word());

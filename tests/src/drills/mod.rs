@@ -8,6 +8,7 @@ mod http;
 mod operations;
 mod promise;
 mod scale;
+mod site;
 mod sizes;
 mod stage;
 mod stall_probe;
@@ -48,6 +49,10 @@ pub enum Drill {
     SwizzleClog,
     /// three zones: after scaleout, scalein and a replacement, each zone is cut off, and one is destroyed
     ZoneLoss,
+    /// a primary and a standby across a slow, lossy link: kills, cuts, ten switchovers and a failover; needs ip
+    TwoSites,
+    /// standbys are added, misconfigured, stopped, restored and removed, with both sets of commands
+    Standbys,
     /// nameservers are added, replaced and removed
     Membership,
     /// a power loss at every step of a recorded run, without servers
@@ -270,6 +275,8 @@ impl Drill {
             Self::PartialPartitions => faults::partial_partitions::run(plan).await?,
             Self::SwizzleClog => faults::swizzle_clog::run(plan).await?,
             Self::ZoneLoss => faults::zone_loss::run(plan).await?,
+            Self::TwoSites => faults::two_sites::run(plan).await?,
+            Self::Standbys => operations::standbys::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,

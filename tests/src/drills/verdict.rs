@@ -9,12 +9,24 @@ use crate::cluster::Cluster;
 /// Prints the results of a scenario that ran on `cluster`, and returns the verdict. An error of the scenario, a
 /// violated promise and a panic of a server each fail the drill, which keeps the servers' directories.
 pub fn conclude(plan: Plan, cluster: Cluster, scenario: Result<Vec<Promise>>) -> Outcome {
+    conclude_all(plan, [cluster], scenario)
+}
+
+/// Like [`conclude`], for a scenario with several clusters.
+pub fn conclude_all<const N: usize>(
+    plan: Plan,
+    clusters: [Cluster; N],
+    scenario: Result<Vec<Promise>>,
+) -> Outcome {
     let mut promises = scenario.unwrap_or_else(|e| vec![Promise::new(format!("{e:#}"), false)]);
-    promises.extend(cluster.panics().into_iter().map(|panic| Promise::new(panic, false)));
+    promises
+        .extend(clusters.iter().flat_map(Cluster::panics).map(|panic| Promise::new(panic, false)));
     promises.iter().for_each(|promise| println!("{promise}"));
     if !promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         return Outcome::Pass;
     }
-    println!("the servers' directories and output are in {}", cluster.keep().display());
+    for cluster in clusters {
+        println!("the servers' directories and output are in {}", cluster.keep().display());
+    }
     Outcome::Fail
 }

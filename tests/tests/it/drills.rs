@@ -31,8 +31,8 @@ fn has_passed(output: &Output) -> bool {
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
     let _slots = ClusterSlots::acquire(match args[0] {
-        // This drill runs several clusters concurrently.
-        "released" => 2,
+        // These drills run several clusters concurrently.
+        "released" | "standbys" => 2,
         _ => 1,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
@@ -108,6 +108,11 @@ fn every_call_is_denied_to_users_without_its_role() {
 #[test]
 fn quotas_are_enforced_before_and_after_a_nameserver_failover() {
     drill(&["quotas", "--rounds", "1"]);
+}
+
+#[test]
+fn standby_clusters_are_added_promoted_and_removed() {
+    drill(&["standbys"]);
 }
 
 #[test]

@@ -31,4 +31,5 @@ pub(super) mod slow_link;
 pub(super) mod snapshot_installs;
 pub(super) mod stale_disk;
 pub(super) mod swizzle_clog;
+pub(super) mod two_sites;
 pub(super) mod zone_loss;

@@ -19,5 +19,6 @@ pub(super) mod random_commands;
 pub(super) mod round_trip;
 pub(super) mod runbook;
 pub(super) mod secure;
+pub(super) mod standbys;
 pub(super) mod switch;
 pub(super) mod toggle_failover;
