@@ -58,6 +58,14 @@ impl Peer {
         now.since(self.last_contact.filter(|_| !self.is_connected(now)).unwrap_or(self.since))
     }
 
+    /// Records a contact, and the cluster's state unless a newer one has overtaken it.
+    fn record(&mut self, site: pb::Site, now: Millis) {
+        (self.last_contact, self.error) = (Some(now), None);
+        if site.series != self.site.series || site.sequence > self.site.sequence {
+            self.site = site;
+        }
+    }
+
     pub(super) fn generation(&self) -> Option<Generation> {
         self.site.generation.map(Into::into)
     }
@@ -73,7 +81,10 @@ impl SitesState {
     /// Returns this cluster's state for another one.
     fn describe(&mut self, state: &State, replication: &Replication, to: ClusterId) -> pb::Site {
         let generation = replication.role.generation();
+        self.sequence += 1;
         let mut site = pb::Site {
+            series: self.series,
+            sequence: self.sequence,
             group: replication.group,
             cluster: replication.role.cluster().0,
             to_cluster: to.0,
@@ -112,7 +123,7 @@ impl SitesState {
             );
             peer.since = now;
         }
-        (peer.site, peer.last_contact, peer.error) = (site, Some(now), None);
+        peer.record(site, now);
         Ok(())
     }
 }
@@ -276,5 +287,20 @@ pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
         control.record_failure(to, refusal);
         position = addresses.iter().position(|address| *address == leader).unwrap_or(position + 1);
         sleep(RETRY_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delayed_state_does_not_replace_a_newer_one_of_the_same_controller() {
+        let mut peer = Peer::default();
+        let kept = [(7, 2), (7, 1), (7, 3), (8, 1)].map(|(series, sequence)| {
+            peer.record(pb::Site { series, sequence, ..Default::default() }, Millis::now());
+            (peer.site.series, peer.site.sequence)
+        });
+        assert_eq!(kept, [(7, 2), (7, 2), (7, 3), (8, 1)]);
     }
 }

@@ -57,6 +57,9 @@ pub(super) struct Sites {
 struct SitesState {
     /// The group to which the other fields refer.
     group: Option<u64>,
+    /// A random ID of this state, and the number of times that it has been sent to another cluster.
+    series: u64,
+    sequence: u64,
     peers: BTreeMap<ClusterId, Peer>,
     primary: PrimaryState,
     standby: StandbyState,
@@ -88,8 +91,12 @@ impl Control {
             let replication = state.replication();
             let group = replication.as_ref().map(|replication| replication.group);
             if sites.group != group {
-                *sites =
-                    SitesState { group, sources: Some(Arc::default()), ..SitesState::default() };
+                *sites = SitesState {
+                    group,
+                    series: rand::random(),
+                    sources: Some(Arc::default()),
+                    ..SitesState::default()
+                };
             }
             Some(work(&mut sites, state, &replication?))
         })
