@@ -43,6 +43,11 @@ pub(crate) fn source_service(node: Arc<Node>) -> SourceServer<impl Source> {
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
+/// Returns the ID under which a snapshot is retained for a standby, as for a follower. No tablet has that ID.
+fn transfer_id(caller: Option<pb::Caller>) -> TabletId {
+    TabletId(caller.unwrap_or_default().cluster as u32 | 1 << 31)
+}
+
 struct SourceService(Arc<Node>);
 
 impl SourceService {
@@ -100,9 +105,9 @@ impl Source for SourceService {
                 let key = tables
                     .get(&request.stream)
                     .map(|tid| PartitionKey { tid: *tid, pid: PartitionId(request.pid) });
-                let data = key
-                    .ok_or(Code::TableNotFound.into())
-                    .and_then(|key| read_partition(&node, role, key, request, budget));
+                let data = key.ok_or(Code::TableNotFound.into()).and_then(|key| {
+                    read_partition(&node, role, key, transfer_id(caller), request, budget)
+                });
                 let data = data.unwrap_or_else(|refusal| pb::PartitionData {
                     offer: wire::refused(&refusal).map(OfferMessage::Error),
                     ..Default::default()
@@ -128,8 +133,7 @@ impl Source for SourceService {
         let (key, node) = (self.accept_partition(caller.as_ref(), stream, pid)?, self.0.clone());
         let permit = node.sites.outgoing_copies.clone().acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("the tablet stops"))?;
-        // The snapshot is retained for the standby as for a follower, under an ID that no tablet has.
-        let peer = TabletId(caller.unwrap_or_default().cluster as u32 | 1 << 31);
+        let peer = transfer_id(caller);
         let wanted = FileRequest { snapshot_id, run_id, offset };
         let file =
             OutgoingFile::open(node.clone(), key, peer, wanted, Offset(reaching), permit).await?;
@@ -194,11 +198,19 @@ fn read_partition(
     node: &Node,
     role: Role,
     key: PartitionKey,
+    standby: TabletId,
     request: &pb::PartitionFetch,
     budget: usize,
 ) -> Result<pb::PartitionData, Refusal> {
     let (mut data, located) =
         node.with_section(key, |section| offer(section, role, key, request))?;
+    // A standby that needs no old entries has caught up after its copy, if it had one.
+    if matches!(
+        (&data.offer, &located),
+        (Some(OfferMessage::EntriesAfter(_)), None | Some(Located::Recent(_)))
+    ) {
+        node.transfers.on_follower_joined(key, standby);
+    }
     if let Some(located) = located.filter(|_| budget > 0) {
         let raw = located.read(&node.log, key, budget.min(MAX_PARTITION_BYTES));
         data.records = raw.map_err(|error| Refusal::new(Code::NotServing, error))?.into();
