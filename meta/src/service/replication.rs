@@ -28,6 +28,8 @@ use crate::control::sites::{
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// A switchover starts only if the standby lags less than this, because writes are paused while it catches up.
 const MAX_SWITCHOVER_LAG: Duration = Duration::from_secs(10);
+/// A table without a first copy does not prevent a switchover below this size. It has probably just been created.
+const MAX_UNCOPIED_BYTES: u64 = 1 << 20;
 /// The maximum number of addresses for a new standby.
 const MAX_SEEDS: usize = 16;
 
@@ -220,12 +222,55 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
         return Ok(());
     };
     let oldest = status.time.saturating_sub(MAX_SWITCHOVER_LAG.as_millis() as u64);
-    let reason = match standby.tables.iter().find(|table| table.complete_until < oldest) {
-        _ if !standby.connected => format!("is unreachable ({})", standby.problem),
-        Some(table) => format!("has not caught up with table {}", table.name),
+    let lags = |table: &&pb::SiteTableRow| match table.complete_until {
+        0 => table.lag_bytes > MAX_UNCOPIED_BYTES || !table.problem.is_empty(),
+        time => time < oldest,
+    };
+    let (code, reason) = match standby.tables.iter().find(lags) {
+        _ if !standby.connected => {
+            (Code::InvalidParameter, format!("is unreachable ({})", standby.problem))
+        }
+        Some(table) => (Code::Behind, format!("has not caught up with table {}", table.name)),
         None => return Ok(()),
     };
-    Err(invalid(format!(
-        "standby {alias} {reason}, so the switchover was not started: see stela replication status"
-    )))
+    Err(Refusal::new(
+        code,
+        format!(
+            "standby {alias} {reason}, so the switchover was not started: see stela replication status"
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn switchover_starts_only_if_the_standby_can_catch_up_quickly() {
+        let check = |complete_until, lag_bytes, problem: &str| {
+            let tables = vec![pb::SiteTableRow {
+                complete_until,
+                lag_bytes,
+                problem: problem.into(),
+                ..Default::default()
+            }];
+            let clusters = vec![pb::SiteRow {
+                alias: "west".into(),
+                connected: true,
+                tables,
+                ..Default::default()
+            }];
+            let mode = ReplicationMode::Primary.into();
+            check_switchover(
+                &pb::ShowReplicationReply { mode, time: 60_000, clusters, ..Default::default() },
+                "west",
+            )
+            .is_ok()
+        };
+        assert_eq!([check(50_000, 0, ""), check(49_999, 0, "")], [true, false]);
+        assert_eq!(
+            [check(0, 100, ""), check(0, 2 << 20, ""), check(0, 0, "no tablets")],
+            [true, false, false]
+        );
+    }
 }
