@@ -1,11 +1,13 @@
 //! `stela replication verify`: asks each partition's leader on a standby to compare its rows with the primary's.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use stela_client::Client;
-use stela_proto::nameserver::{PartitionRow, SiteRow};
+use anyhow::{Result, ensure};
+use stela_client::{Client, TableHandle};
+use stela_proto::nameserver::SiteRow;
 use stela_proto::tablet::{ReplicaRequest, VerifyStandbyReply};
+use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use super::fetch_status;
@@ -15,6 +17,9 @@ use crate::print::{Answer, AnswerPart, Cell, Table};
 
 const COLUMNS: [&str; 9] =
     ["standby", "db", "table", "pid", "offset", "index", "primary_rows", "standby_rows", "result"];
+
+const MAX_ATTEMPTS: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The comparisons so far.
 struct Report {
@@ -78,13 +83,10 @@ impl Report {
         names @ [alias, db, name]: [&str; 3],
     ) -> Result<()> {
         let failure = format!("cannot find table {} on standby {alias}", table_name(db, name));
-        let reply =
-            standby.admin().show_table(db, name, false).await.map_err(with_prefix(&failure))?;
-        let row = reply.tables.first().context(failure)?;
-        let tid = row.table.as_ref().map_or(0, |table| table.tid);
-        for partition in &row.partitions {
-            let start = || names.map(Cell::text).into_iter().chain([Cell::number(partition.pid)]);
-            let compared = compare_partition(tid, partition).await;
+        let table = standby.table(db, name).await.map_err(with_prefix(&failure))?;
+        for pid in 0..table.schema().partition_num {
+            let start = || names.map(Cell::text).into_iter().chain([Cell::number(pid)]);
+            let compared = compare_with_retries(&table, standby, pid).await;
             self.partitions += 1;
             self.failures += usize::from(
                 !compared.as_ref().is_ok_and(|reply| reply.indexes.iter().all(|index| index.equal)),
@@ -103,7 +105,7 @@ impl Report {
                     self.table.push(
                         start()
                             .chain(unknown)
-                            .chain([Cell::text(format!("failed: {error:#}"))])
+                            .chain([Cell::text(format!("failed: {}", error.text))])
                             .collect(),
                     );
                 }
@@ -113,14 +115,44 @@ impl Report {
     }
 }
 
-async fn compare_partition(tid: u32, partition: &PartitionRow) -> Result<VerifyStandbyReply> {
-    let leader = partition.replicas.iter().find(|replica| replica.leader && replica.alive);
-    let endpoint = &leader.context("the partition has no leader on the standby")?.endpoint;
-    let reply =
-        lost::connect(endpoint)?.verify_standby(ReplicaRequest { tid, pid: partition.pid }).await;
-    let reply = reply
-        .map_err(|status| anyhow!("{endpoint} does not answer: {}", status.message()))?
-        .into_inner();
-    wire::outcome(reply.status.as_ref())?;
-    Ok(reply)
+/// Compares a partition, and retries while its leader changes on either side.
+async fn compare_with_retries(
+    table: &TableHandle,
+    standby: &Client,
+    pid: u32,
+) -> Result<VerifyStandbyReply, Refusal> {
+    for _ in 1..MAX_ATTEMPTS {
+        match compare_partition(table, standby, pid).await {
+            Err(error)
+                if matches!(
+                    error.code,
+                    Code::TableIsFollower | Code::NotServing | Code::RpcFailed
+                ) =>
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            outcome => return outcome,
+        }
+    }
+    compare_partition(table, standby, pid).await
+}
+
+async fn compare_partition(
+    table: &TableHandle,
+    standby: &Client,
+    pid: u32,
+) -> Result<VerifyStandbyReply, Refusal> {
+    let tables = standby.admin().show_table(table.db(), table.name(), false).await?.tables;
+    let partitions = tables.iter().flat_map(|row| &row.partitions).filter(|row| row.pid == pid);
+    let leader =
+        partitions.flat_map(|row| &row.replicas).find(|replica| replica.leader && replica.alive);
+    let no_leader = || Refusal::new(Code::NotServing, "the partition has no leader on the standby");
+    let endpoint = &leader.ok_or_else(no_leader)?.endpoint;
+    let unreachable = |reason: &str| {
+        Refusal::new(Code::RpcFailed, format!("{endpoint} does not answer: {reason}"))
+    };
+    let mut tablet = lost::connect(endpoint).map_err(|error| unreachable(&error.to_string()))?;
+    let reply = tablet.verify_standby(ReplicaRequest { tid: table.tid(), pid }).await;
+    let reply = reply.map_err(|status| unreachable(status.message()))?.into_inner();
+    wire::outcome(reply.status.as_ref()).map(|()| reply)
 }
