@@ -148,7 +148,8 @@ async fn change_definitions(
         let db = format!("cycle{n}");
         let cycle = async {
             client.create_db(&db).await?;
-            let table = create(&client, &db, "t", |table| table).await?;
+            // One of the three tablets may be down.
+            let table = create(&client, &db, "t", |table| table.replicas(2)).await?;
             let rows: Vec<Reading> =
                 (1..=ROWS_PER_TABLE).map(|at| reading(format!("key{at}"), at, at % 5)).collect();
             table.put_all(&rows).await?;

@@ -52,6 +52,16 @@ struct Sites {
     random: StdRng,
 }
 
+/// The results of a failover.
+struct Failover {
+    /// The time up to which the events were announced to be complete.
+    announced_ms: u64,
+    /// The time from the start of the command to the first write on the new primary.
+    first_write: Duration,
+    /// The number of snapshots that the old primary fetched.
+    installs: usize,
+}
+
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     wan::enter_namespace()?;
     let (wan, home) = (Wan::start(plan.seed)?, tempfile::tempdir()?);
@@ -66,6 +76,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         for extra in [&mut setup.nameserver, &mut setup.tablet] {
             extra.flags.push(format!("--replication_secrets={}", secrets.display()));
         }
+        // A daily snapshot during the failover would force the old primary to fetch a partition again.
+        setup.tablet.flags.push("--make_snapshot_time=24".into());
         Cluster::start(&setup).await
     };
     let clusters = [start(0).await?, start(1).await?];
@@ -123,7 +135,7 @@ async fn run_scenario(sites: &mut Sites, plan: Plan) -> Result<Vec<Promise>> {
         Promise::within("the longest pause of a writer in a switchover", longest_pause, MAX_PAUSE),
     ];
 
-    let (announced_ms, installs) = sites.fail_over(&events).await?;
+    let Failover { announced_ms, first_write, installs } = sites.fail_over(&events).await?;
     let ledger = events.finish().await;
     let rate = ledger.acknowledged.len() as f64 / started.elapsed().as_secs_f64();
     println!(
@@ -132,6 +144,7 @@ async fn run_scenario(sites: &mut Sites, plan: Plan) -> Result<Vec<Promise>> {
     );
     promises
         .push(Promise::new(format!("the old primary fetched {installs} snapshots"), installs == 0));
+    promises.push(Promise::within("the first write after the failover", first_write, MAX_PAUSE));
     promises.extend(sites.check_failover(&ledger, announced_ms).await?);
     sites.verify().await?;
     until_ok("both clusters have the same tables", WAIT_TIMEOUT, async || {
@@ -279,14 +292,20 @@ impl Sites {
         self.heal().await
     }
 
-    /// Cuts the link, fails over, and heals the link. Returns the time that was announced for the events, and the number
-    /// of snapshots that the old primary fetched.
-    async fn fail_over(&mut self, events: &Events) -> Result<(u64, usize)> {
+    /// Cuts the link, fails over, and heals the link.
+    async fn fail_over(&mut self, events: &Events) -> Result<Failover> {
         let installs = self.primary().log_lines_containing(INSTALLED_MESSAGE).len();
         self.wan.cut_from(&[0, 1]);
         let cut_ms = wall_ms();
         tokio::time::sleep(FAULT_DURATION).await;
+        let (client, started) = (self.standby().client().await?, Instant::now());
         let tables = site::rows(self.standby(), "replication failover --yes").await?;
+        let table = client.table(DB, "copied").await?;
+        until_ok("the new primary accepts writes", WAIT_TIMEOUT, async || {
+            Ok(client.put(&table, vec![table.plain("promoted", "value", 1)]).await?)
+        })
+        .await?;
+        let first_write = started.elapsed();
         let announced = tables
             .iter()
             .find(|row| row["table"] == events::TABLE)
@@ -300,7 +319,8 @@ impl Sites {
         tokio::time::sleep(FAULT_DURATION).await;
         events.longest_pause_since(wall_ms()).await?;
         self.heal().await?;
-        Ok((announced_ms, self.standby().log_lines_containing(INSTALLED_MESSAGE).len() - installs))
+        let installs = self.standby().log_lines_containing(INSTALLED_MESSAGE).len() - installs;
+        Ok(Failover { announced_ms, first_write, installs })
     }
 
     async fn check_failover(&self, ledger: &Ledger, announced_ms: u64) -> Result<[Promise; 4]> {
