@@ -4,6 +4,7 @@
 source .ci/lib.sh
 need_rust
 need_program git git
+need_program ip iproute2
 need_program prometheus prometheus
 need_object_stores
 
@@ -14,7 +15,7 @@ part target/release/stela-tests placement --seeds 500
 part target/release/stela-tests sites
 part in_memory target/release/stela-tests suite
 
-for script in rolling-restart kill-and-return all-down-and-up manual-mode; do
+for script in rolling-restart kill-and-return all-down-and-up manual-mode switchover; do
     part in_memory "deploy/drills/$script.sh" 1
 done
 check_parts

@@ -29,7 +29,6 @@ batch_rows=20 max_batches=$((rounds * 600))
 verdict=''
 writer_pid=''
 work=$(mktemp -d "${TMPDIR:-/tmp}/stela-drill-XXXXXX")
-stela_hosts=$work/hosts
 trap clean_up EXIT
 trap 'exit 1' INT TERM
 
@@ -46,7 +45,11 @@ unknown() { verdict=UNKNOWN && echo "UNKNOWN $drill: $*" && exit 2; }
 clean_up() {
     local at
     [[ -z $writer_pid ]] || kill "$writer_pid" 2>/dev/null || true
-    for at in "${!endpoints[@]}"; do kill_server "${endpoints[at]}" || true; done
+    for stela_hosts in "$work"/*hosts; do
+        [[ -e $stela_hosts ]] || continue
+        read_hosts
+        for at in "${!endpoints[@]}"; do kill_server "${endpoints[at]}" || true; done
+    done
     case $verdict in
         PASS | UNKNOWN) rm -rf "$work" ;;
         FAIL) echo "the servers' logs are in $work" >&2 ;;
@@ -86,19 +89,25 @@ free_ports() {
     return 1
 }
 
-set_up() {
-    local base n
+# start_cluster [PREFIX]: starts a cluster whose files have this prefix, and makes it the one that the drill uses.
+start_cluster() {
+    local prefix=$work/${1-} base n
     base=$(free_ports)
+    stela_hosts=${prefix}hosts
     {
         echo '[nameserver]'
-        for n in 0 1 2; do echo "127.0.0.1:$((base + n)) $work/nameserver$n"; done
+        for n in 0 1 2; do echo "127.0.0.1:$((base + n)) ${prefix}nameserver$n"; done
         echo '[tablet]'
-        for n in 3 4 5; do echo "127.0.0.1:$((base + n)) $work/tablet$n"; done
+        for n in 3 4 5; do echo "127.0.0.1:$((base + n)) ${prefix}tablet$n"; done
     } >"$stela_hosts"
     read_hosts
     nameservers=$(nameservers_of_hosts)
     tablets=("${endpoints[@]:3}")
     start
+}
+
+set_up() {
+    start_cluster
     ns 'createdb drill' >/dev/null
     ns "create t 0 $partitions 3" >/dev/null
     await 30 'all replicas' is_fully_replicated

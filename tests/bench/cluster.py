@@ -17,10 +17,11 @@ PASSWORD = secrets.token_hex(16)
 
 
 class RunningCluster(NamedTuple):
-    """The client flags for connecting to a cluster, and the process ids of its tablets."""
+    """The client flags for connecting to a cluster, and the process ids of its servers."""
 
     client: list[str]
     tablets: list[int]
+    nameservers: list[int]
 
 
 def run(command: list[str], stdin: str = "") -> str:
@@ -83,7 +84,8 @@ def cluster(
                 # The setting needs format level 3, which a new cluster reaches within a second.
                 command = [stela, "ns-client", *client, "--cmd=confset leaders_together true"]
                 wait_until(lambda: "ok" in run(command).split(), "leaders cannot be kept together")
-            yield RunningCluster(client, [server.pid for server in running[NAMESERVERS:]])
+            pids = [server.pid for server in running]
+            yield RunningCluster(client, pids[NAMESERVERS:], pids[:NAMESERVERS])
         finally:
             for server in running:
                 server.kill()
