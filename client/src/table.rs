@@ -12,7 +12,6 @@ use super::routing::Routes;
 use super::session::Session;
 use super::versions::SchemaHistory;
 use super::{Client, Shared};
-use stela_types::clock::wall_ms;
 use stela_types::code::{Code, Refusal};
 use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
@@ -111,7 +110,7 @@ impl TableHandle {
         Ok(match row.complete_until {
             None => Some(Duration::ZERO),
             Some(0) => None,
-            Some(time) => Some(Duration::from_millis(wall_ms().saturating_sub(time))),
+            Some(time) => Some(Duration::from_millis(super::requests::now().saturating_sub(time))),
         })
     }
 

@@ -27,6 +27,7 @@ pub use self::aggregate::AggregateRows;
 pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 use self::selector::RowSelector;
+pub(super) use self::write::now;
 pub use self::write::{DeleteRows, PutRows};
 use super::fields;
 use super::read::{Filter, Get, Range, ReadFrom, Selection};

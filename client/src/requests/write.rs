@@ -235,7 +235,7 @@ fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result
 }
 
 /// Returns the current time in ms since 1970.
-pub(super) fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
