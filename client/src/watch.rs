@@ -114,7 +114,7 @@ impl<'a, T> WatchRows<'a, T> {
         let watched: Vec<WatchedPartition<'a>> = watched.collect();
         let token = match self.after {
             Some(token)
-                if token.tid == table.tid()
+                if [table.tid(), token_table_id(table)].contains(&token.tid)
                     && token.positions.keys().copied().eq(watched.iter().map(|w| w.pid)) =>
             {
                 token
@@ -127,11 +127,12 @@ impl<'a, T> WatchRows<'a, T> {
                 let requests = FuturesUnordered::new();
                 watched.iter().for_each(|partition| requests.push(partition.current_position()));
                 let positions = requests.try_collect().await?;
-                WatchToken { tid: table.tid(), positions, packed: false }
+                WatchToken { tid: 0, positions, packed: false }
             }
         };
         // The cluster of an older table may have servers that cannot parse packed tokens.
-        let token = WatchToken { packed: table.schema().created > 0, ..token };
+        let token =
+            WatchToken { tid: token_table_id(table), packed: table.schema().created > 0, ..token };
         let mut batches = SelectAll::new();
         for partition in watched {
             let position = token.positions.get(&partition.pid).copied().unwrap_or_default();
@@ -340,6 +341,12 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
             }
         }
     }
+}
+
+/// Returns the number by which a token names its table. A table with standby clusters has another ID in each, so the
+/// number is derived from its stream ID, in a range that table IDs do not reach.
+fn token_table_id(table: &TableHandle) -> u32 {
+    table.routes.definition().stream.map_or(table.tid(), |stream| stream.0 as u32 | 1 << 31)
 }
 
 #[cfg(test)]
