@@ -280,7 +280,7 @@ impl Tail {
         let Definition { db, name, .. } = &self.table;
         ensure!(
             !self.is_dropped,
-            "table {db}.{name} was dropped: undrop it first, or read the rows with stela lost show"
+            "the file belongs to a table {db}.{name} that was dropped, or replaced after a failover: read the rows with stela lost show, and write those that you need"
         );
         let status = match client.admin().show_replication().await {
             Err(error) if error.code == stela_types::code::Code::LevelTooLow => {

@@ -37,7 +37,7 @@ pub(super) fn section(cluster: &Cluster, title: String, table: Table) -> Vec<Ans
 }
 
 /// Returns the name of a table in the form that commands accept.
-pub(super) fn table_name(db: &str, name: &str) -> String {
+pub(crate) fn table_name(db: &str, name: &str) -> String {
     if db.is_empty() { name.to_owned() } else { format!("{db}/{name}") }
 }
 

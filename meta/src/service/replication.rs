@@ -63,6 +63,17 @@ impl NameserverService {
             (ReplicationChange::RemoveStandby(alias), Some(before)) => {
                 self.release_standby(&before, &alias).await
             }
+            (ReplicationChange::AddStandby { membership, .. }, _) => {
+                let is_missing = |state: &State| {
+                    membership
+                        .databases
+                        .iter()
+                        .find(|db| !state.databases.contains_key(*db))
+                        .cloned()
+                };
+                let missing = self.group().store().read(is_missing);
+                missing.map(|db| format!("database {db} does not exist, and will be replicated once it is created")).unwrap_or_default()
+            }
             _ => String::new(),
         })
     }

@@ -48,9 +48,18 @@ pub(super) async fn run(
         None => None,
     };
     let mut report = Report { table: Table::new(&COLUMNS), partitions: 0, failures: 0 };
+    let mut unreachable = Vec::new();
     for standby in standbys {
         let client =
-            if standby.is_self { client.clone() } else { cluster.connect_to(standby).await? };
+            if standby.is_self { Ok(client.clone()) } else { cluster.connect_to(standby).await };
+        let client = match client {
+            Ok(client) => client,
+            Err(error) => {
+                crate::eprint_error(&format!("{error:#}"));
+                unreachable.push(standby.alias.as_str());
+                continue;
+            }
+        };
         for table in
             standby.tables.iter().filter(|t| only.is_none_or(|name| name == (&t.db, &t.name)))
         {
@@ -60,11 +69,15 @@ pub(super) async fn run(
     let Report { table: rows, partitions, failures } = report;
     if let Some(name) = table {
         ensure!(
-            partitions > 0,
+            partitions > 0 || !unreachable.is_empty(),
             "{name} is not a replicated table: stela replication status --tables lists them"
         );
     }
     let summary = match failures {
+        0 if !unreachable.is_empty() => format!(
+            "{partitions} partitions are equal, but {} could not be compared.",
+            unreachable.join(", ")
+        ),
         0 => format!("All {partitions} partitions are equal."),
         _ => format!("{failures} of {partitions} partitions differ or could not be compared."),
     };
@@ -72,7 +85,7 @@ pub(super) async fn run(
         parts: vec![AnswerPart::Plain(rows), AnswerPart::Line(summary)],
         ..Answer::default()
     })?;
-    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failures == 0 && unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 impl Report {

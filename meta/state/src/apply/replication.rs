@@ -54,7 +54,7 @@ impl State {
         replication.check_writable()?;
         if replication.membership.find(alias).is_some() {
             return Err(invalid(format!(
-                "replica cluster alias duplicate: choose another alias than {alias}"
+                "replica cluster alias duplicate: {alias} has already been added; choose another alias for another cluster"
             )));
         }
         if replication.membership.sites.len() >= MAX_SITES {

@@ -101,10 +101,16 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
         return;
     }
     let was_unclean = facts.ops.iter().any(|op| op.why.starts_with("unclean"));
+    let has_failed_over =
+        facts.replication.generation.is_some_and(|generation| generation.failovers > 0);
     let (level, impact) = match was_unclean {
         true => (
             Level::Warning,
             "An unclean election chose a leader that lacked them. They may include acknowledged rows.",
+        ),
+        false if has_failed_over => (
+            Level::Warning,
+            "They may include rows that this cluster acknowledged before another one took over in a failover.",
         ),
         false => (
             Level::Note,

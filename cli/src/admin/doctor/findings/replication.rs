@@ -4,6 +4,7 @@ use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::SiteRow;
 
 use super::{Facts, Findings, Level};
+use crate::admin::placement::table_name;
 use crate::admin::replication::status::first_problem;
 use crate::admin::size;
 use crate::print::age;
@@ -64,7 +65,14 @@ fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
     let title = match row.lag_ms {
         Some(lag_ms) => format!("the standby {} lags by {} and {bytes}", row.alias, age(lag_ms)),
         None => {
-            format!("the standby {} has no complete copy yet, and lacks about {bytes}", row.alias)
+            let uncopied = row.tables.iter().filter(|table| table.complete_until == 0);
+            let names: Vec<String> =
+                uncopied.map(|table| table_name(&table.db, &table.name)).collect();
+            format!(
+                "the standby {} lacks about {bytes}, and has no complete copy of {}",
+                row.alias,
+                super::list_names(&names)
+            )
         }
     };
     let (level, remedy) = match first_problem(row) {

@@ -9,6 +9,7 @@ mod outage;
 mod secure;
 
 use anyhow::{Context as _, Result, ensure};
+use serde::de::IgnoredAny;
 use stela_client::{Client, Code, ReadFrom};
 
 use crate::cluster::{Cluster, Setup, stela};
@@ -174,6 +175,9 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
 
     let both =
         Client::connect(format!("{},{}", west.nameservers(), east.nameservers()).as_str()).await?;
+    let watched = create_table(&both, "watched", 1, 1).await?;
+    let token = watched.watch::<IgnoredAny>().await?.token().clone();
+    both.put(&watched, vec![watched.plain(KEY, "value", 4)]).await?;
     put_once(&both, 4).await?;
     run_rejected(east, "replication switchover south", "replica name not found").await?;
     run_rejected(east, "replication switchover --abort", "no switchover is in progress").await?;
@@ -188,6 +192,19 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
     for cluster in [west, east, north] {
         await_rows(&cluster.client().await?, 5).await?;
     }
+    // A watch resumes on the new primary, where the table has another ID.
+    both.put(&watched, vec![watched.plain(KEY, "value", 5)]).await?;
+    let table = west.client().await?.table(DB, watched.name()).await?;
+    ensure!(table.tid() != watched.tid(), "the table has the same ID in both clusters");
+    let mut watch = table.watch::<(String, String, u64)>().after(token).await?;
+    for expected in [4, 5] {
+        let (.., time) = tokio::time::timeout(WAIT_TIMEOUT, watch.next())
+            .await?
+            .context("the watch has ended")??
+            .row;
+        ensure!(time == expected, "the watch returned row {time} instead of {expected}");
+    }
+    both.drop_table(DB, watched.name()).await?;
     await_standbys(west).await?;
     println!(
         "{}",
@@ -232,7 +249,8 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
     })
     .await?;
 
-    // The saved row can be inserted, which writes it to the new primary.
+    // The doctor reports the saved row. It can be inserted, which writes it to the new primary.
+    run_rejected(west, "doctor", "rows that this cluster acknowledged").await?;
     let files = site::rows(west, "lost list").await?;
     for (table, rejection) in [(TABLE, None), ("abandoned", Some("was dropped"))] {
         let file = files

@@ -73,6 +73,8 @@ pub(super) async fn stop_standby(primary: &Cluster, standby: &mut Cluster) -> Re
     .await?;
     expect(primary, "showrepcluster", "kClusterOffline")?;
     run_rejected(primary, "doctor", "the standby north has been unreachable").await?;
+    run_rejected(primary, "replication verify", "are equal, but north could not be compared")
+        .await?;
     run_rejected(primary, "replication switchover north", "is unreachable").await?;
 
     standby.launch_all().await?;
