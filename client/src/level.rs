@@ -81,6 +81,7 @@ pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Op
         "show_placement" => "placement reports",
         "plan_job" => "dry runs",
         "set_quota" | "show_quotas" => "quotas",
+        "show_replication" | "change_replication" => "replication between clusters",
         _ => return None,
     };
     let is_unknown = match status.code() {
@@ -125,6 +126,8 @@ mod tests {
         };
         assert_eq!(code(UNKNOWN_METHOD_DENIAL), Some(Code::LevelTooLow));
         assert_eq!(code("user ann is not an operator"), None);
+        let error = unsupported_method_error("show_replication", &Status::unimplemented(""));
+        assert_eq!(error.map(|error| error.code), Some(Code::LevelTooLow));
         assert_eq!(unsupported_method_error("show_level", &Status::unimplemented("")), None);
     }
 }
