@@ -13,21 +13,26 @@ use super::TableHandle;
 const FILTER_LEVEL: Level = Level(3);
 
 impl TableHandle {
+    /// Checks that the format level is active which these features need.
+    pub(super) async fn require_level(&self, level: Level, features: &str) -> Result<(), Refusal> {
+        if self.routes.level() < level {
+            self.refresh().await?;
+        }
+        if self.routes.level() < level {
+            let text = format!(
+                "{features} need format level {level}: upgrade all servers; 'stela cluster level' shows what blocks the upgrade"
+            );
+            return Err(Refusal::new(Code::LevelTooLow, text));
+        }
+        Ok(())
+    }
+
     /// Builds a filter or a query from the table's schema, after checking that all tablets support them.
     pub(super) async fn prepare<T>(
         &self,
         make: impl Fn(Arc<Table>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
-        if self.routes.level() < FILTER_LEVEL {
-            self.refresh().await?;
-        }
-        if self.routes.level() < FILTER_LEVEL {
-            let text = format!(
-                "aggregates and conditions need format level {FILTER_LEVEL}: upgrade all servers; \
-                 'stela cluster level' shows what blocks the upgrade"
-            );
-            return Err(Refusal::new(Code::LevelTooLow, text));
-        }
+        self.require_level(FILTER_LEVEL, "aggregates and conditions").await?;
         if let Ok(built) = make(self.routes.definition()) {
             return Ok(built);
         }

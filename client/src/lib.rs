@@ -108,7 +108,7 @@ pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, Pu
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
-pub use stela_query::{Function, QueryText};
+pub use stela_query::{Function, QueryText, bind};
 pub use stela_types::code::{Code, Refusal};
 pub use stela_types::options::TableOption;
 // Under their own names, these would shadow `std::io::Read` and `std::marker::Sync` in glob imports.

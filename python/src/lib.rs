@@ -374,5 +374,6 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Table>()?;
     module.add_class::<table::Rows>()?;
     module.add_class::<run::Completions>()?;
+    module.add_function(wrap_pyfunction!(value::bind, module)?)?;
     module.add_function(wrap_pyfunction!(connect, module)?)
 }

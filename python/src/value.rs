@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use pyo3::exceptions::PyTypeError;
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{
     PyBool, PyBytes, PyDate, PyDateTime, PyDict, PyFloat, PyInt, PyMapping, PyString, PyTzInfo,
@@ -250,6 +250,23 @@ pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<GivenKey> {
         return Ok(columns.collect::<PyResult<Vec<_>>>()?.given());
     }
     Ok(Value::from_python(object)?.into_key_text()?.given())
+}
+
+/// Replaces each `?` in a filter with the next value.
+#[pyfunction]
+pub(crate) fn bind(filter: &str, values: Vec<Bound<'_, PyAny>>) -> PyResult<String> {
+    let literal = |object: Bound<'_, PyAny>| match Value::from_python(&object)? {
+        Value::Float(number) => Ok(number.to_string()),
+        Value::Bytes(_) => {
+            Err(PyTypeError::new_err("a filter value must not be bytes: pass a string"))
+        }
+        value => value.into_key_text()?.ok_or_else(|| {
+            PyValueError::new_err("cannot compare with None: write 'COLUMN is null'")
+        }),
+    };
+    let literals = values.into_iter().map(literal).collect::<PyResult<Vec<String>>>()?;
+    let literals: Vec<&dyn fmt::Display> = literals.iter().map(|text| text as _).collect();
+    stela_client::bind(filter, &literals).map_err(|error| PyValueError::new_err(error.text))
 }
 
 impl Serialize for Value {

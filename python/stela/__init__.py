@@ -30,6 +30,7 @@ from ._stela import (
     UnknownOutcomeError,
     __version__,
 )
+from ._stela import bind as _bind
 from ._stela import connect as _connect
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ __all__ = [
     "UnknownOutcomeError",
     "Watch",
     "__version__",
+    "bind",
     "connect",
 ]
 
@@ -129,6 +131,14 @@ def connect(
     """
     credentials = [user, password, token, tls_ca, tls_cert, tls_key]
     return Client(_connect(_split_addresses(nameservers), cluster, timeout, credentials, zone, True))
+
+
+def bind(where: str, *values: Value) -> str:
+    """Return a filter in which each ``?`` is replaced with the next value, which can never be read as filter syntax.
+
+    Use it for all values that come from users: ``table.scan("roof", where=stela.bind("note = ?", text))``.
+    """
+    return _bind(where, list(values))
 
 
 def _split_addresses(nameservers: str | Sequence[str]) -> list[str]:
@@ -412,7 +422,10 @@ class Table(BlockingExecution):
         every: str | None = None,
         window: str | None = None,
         zone: str | None = None,
-        fill: bool = False,
+        fill: bool | str | float = False,
+        origin: datetime | date | str | None = None,
+        offset: str | None = None,
+        wall_clock: bool = False,
         by: Columns = (),
         index: str | None = None,
         **functions: bool | Columns,
@@ -420,17 +433,32 @@ class Table(BlockingExecution):
         """Run an aggregate query over one key, several ``keys`` or the whole table.
 
         The functions are keyword arguments: ``count``, ``sum``, ``avg``, ``min``, ``max``, ``first``, ``last``,
-        ``distinct``, ``median``, and percentiles such as ``p95`` or ``p99_9``. Each takes one or more column names:
-        ``avg="celsius"`` produces the field ``avg_celsius``. ``count=True`` counts rows.
+        ``distinct``, ``median``, percentiles such as ``p95`` or ``p99_9``, ``variance``, ``stddev``, ``var_pop``,
+        ``stddev_pop``, ``delta``, ``increase``, ``rate``, ``twa``, ``mode``, and with any number ``top3``, ``bottom3``,
+        ``frequent3`` and ``lag1``. Each takes one or more column names: ``avg="celsius"`` produces the field
+        ``avg_celsius``. ``count=True`` counts rows.
 
         ``every`` groups rows into time buckets, such as ``15m``, ``1h``, ``1d`` or ``1mo``, in a time ``zone`` such as
         ``Europe/Lisbon``. ``fill`` includes empty buckets. With ``window="24h"``, each result covers the 24 hours
         before the end of its bucket. ``by`` groups by columns, and ``where`` is a filter as in :meth:`scan`.
 
+        ``fill="previous"``, ``fill="linear"`` or a constant such as ``fill=0`` also replaces null aggregates.
+        ``wall_clock`` keeps the buckets on the wall clock across a clock change. So do ``origin``, a time at which a
+        bucket starts, and ``offset``, which moves all buckets by a length such as ``-6h``.
+
         The result is a list with one row per group and bucket, and has ``to_pandas()`` and ``to_arrow()``.
         """
         parameters = _aggregates.query_parameters(
-            where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions
+            where=where,
+            every=every,
+            window=window,
+            zone=zone,
+            fill=fill if fill is None or isinstance(fill, bool) else str(fill),
+            origin=origin.isoformat() if isinstance(origin, date) else origin,
+            offset=offset,
+            wall_clock=wall_clock,
+            by=by,
+            **functions,
         )
         selection = _selection("", index, start, end)
         result = self._table.aggregate(selection, _aggregates.selected_keys(key, keys), parameters, self._blocking)

@@ -34,6 +34,14 @@ UNITS = {
     "y": ([1], "years", "2000-01-01"),
 }
 PERCENTILES = {"median": 0.5, "p5": 0.05, "p99_9": 0.999}
+SPREADS = ["variance", "stddev", "var_pop", "stddev_pop"]
+FUNCTION_SQL = {
+    "first": "arg_min(r.{0}, moment)",
+    "last": "arg_max(r.{0}, moment)",
+    "distinct": "count(distinct r.{0})",
+    "top1": "max(r.{0})",
+    "lag2": "list(r.{0} order by moment desc)[3]",
+}
 
 
 def random_value(column: str, rng: random.Random) -> Any:
@@ -59,11 +67,14 @@ def literal(value: Any) -> str:
 def random_filter(rng: random.Random, depth: int = 2) -> str:
     if depth and rng.random() < 0.4:
         return f"({random_filter(rng, depth - 1)} {rng.choice(['and', 'or'])} {random_filter(rng, depth - 1)})"
+    if depth and rng.random() < 0.2:
+        return f"not {random_filter(rng, depth - 1)}"
     column = rng.choice(list(VALUES))
     some = [literal(random_value(column, rng)) for _ in range(3)]
     tests = [f"{column} {operator} {some[0]}" for operator in ("=", "!=", "<", "<=", ">", ">=")]
     tests += [f"{column} {test}" for no in ("", "not") for test in (f"is {no} null", f"{no} in ({', '.join(some)})")]
-    return rng.choice([*tests, "note like 'a%'", "note like 'é''%'"])
+    tests += [f"{column} {no} between {some[0]} and {some[1]}" for no in ("", "not")]
+    return rng.choice([*tests, "note like 'a%'", "note like 'é''%'", "note not like 'é%'"])
 
 
 def random_buckets(rng: random.Random) -> tuple[dict[str, Any], str, str]:
@@ -79,6 +90,14 @@ def random_buckets(rng: random.Random) -> tuple[dict[str, Any], str, str]:
         "window": f"{length * window}{unit}" if window > 1 else None,
     }
     local, back = f"timezone('{zone}', moment)", f"interval {length * (window - 1)} {name}"
+    # Shifts of whole hours from 5:00 keep these boundaries out of the hours that clocks skip or repeat.
+    if (unit, length) in {("h", 6), ("d", 1), ("d", 3), ("w", 1), ("mo", 3)} and rng.random() < 0.5:
+        shift = rng.choice([0, 5, -1])
+        parameters |= {"offset": f"{shift}h"} if shift else {"wall_clock": True}
+        if rng.random() < 0.5:
+            origin = parameters["origin"] = "2024-02-01"
+        start = f"time_bucket(interval {length} {name}, {local} - interval ({shift}) hours, timestamp '{origin or BEGIN.date()}')"
+        return parameters, *(f"timezone('{zone}', {at} + interval ({shift}) hours)" for at in (start, f"{start} - {back}"))
     if origin:
         first = f"time_bucket(interval {length} {name}, {local}, timestamp '{origin}')"
         return parameters, f"timezone('{zone}', {first})", f"timezone('{zone}', {first} - {back})"
@@ -90,8 +109,7 @@ def random_buckets(rng: random.Random) -> tuple[dict[str, Any], str, str]:
 def function_sql(function: str, column: str) -> str:
     if function in PERCENTILES:
         return f"quantile_cont(r.{column}::double, {PERCENTILES[function]})"
-    forms = {"first": "arg_min(r.{}, moment)", "last": "arg_max(r.{}, moment)", "distinct": "count(distinct r.{})"}
-    return forms.get(function, function + "(r.{})").format(column)
+    return FUNCTION_SQL.get(function, function + "(r.{0})").format(column)
 
 
 def random_query(rng: random.Random) -> tuple[dict[str, Any], str]:
@@ -115,9 +133,9 @@ def random_query(rng: random.Random) -> tuple[dict[str, Any], str]:
         parameters |= more
     groups = parameters["by"] = rng.sample(["sensor", "ok", "small"], rng.choice([0, 0, 1, 2]))
     fields = [f"b.{column}" for column in groups] + ['b."time"', "count(r.moment) as count"]
-    for function in rng.sample(["sum", "avg", "min", "max", "first", "last", "distinct", *PERCENTILES], 4):
+    for function in rng.sample(["sum", "avg", "min", "max", *FUNCTION_SQL, *PERCENTILES, *SPREADS], 5):
         column = parameters[function] = rng.choice(
-            list(NUMBERS if function in ("sum", "avg", *PERCENTILES) else VALUES)
+            list(NUMBERS if function in ("sum", "avg", *PERCENTILES, *SPREADS) else VALUES)
         )
         fields.append(f"{function_sql(function, column)} as {function}_{column}")
     # Without groups and buckets there is one result row, even if no rows match.
@@ -140,7 +158,7 @@ def agrees(field: str, found: Any, expected: dict[str, Any]) -> bool:
         return math.isclose(found, exact, rel_tol=0.03)
     if function in PERCENTILES and expected["count"] > EXACT_VALUES:
         return math.isclose(found, exact, rel_tol=0.001001)
-    if isinstance(exact, float) and function in ("sum", "avg", *PERCENTILES):
+    if isinstance(exact, float) and function in ("sum", "avg", *PERCENTILES, *SPREADS):
         return math.isclose(found, exact, rel_tol=1e-9, abs_tol=1e-12)
     return found == exact
 

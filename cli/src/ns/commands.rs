@@ -45,6 +45,8 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "agg table_name [key=key]... [index_name=name] [start=ms] [end=ms] function=column... [option=value]...",
             "functions: count (count=true for rows), sum, avg, min, max, first, last, distinct, median, p95 and alike",
             "options: every=length, window=length, zone=name, by=column, fill=true, where=condition",
+            "more functions: variance, stddev, var_pop, stddev_pop, delta, increase, rate, twa, mode, top3, bottom3, frequent3, lag1",
+            "more options: fill=previous|linear|constant, origin=time, offset=length, wall_clock=true, param=value (for a ? in where)",
         ],
         &[
             "agg readings key=roof every=1h avg=celsius",

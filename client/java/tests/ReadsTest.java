@@ -68,6 +68,17 @@ final class ReadsTest {
         Check.invalid("does not fit Long", () -> rows.aggregate(all, Rounded.class));
     }
 
+    public void seriesRanksAndFills() {
+        record Result(double variance_n, double increase_n, long top1_n, long top2_n, long lag1_n) {}
+        var rows = table.key("a").start(Reading.minute(0)).end(Reading.minute(5));
+        Check.equal(List.of(new Result(2.5, 4, 4, 3, 3)),
+                rows.aggregate(new Aggregates().variance("n").increase("n").top(2, "n").lag(1, "n"), Result.class));
+        record Maximum(Long max_n) {}
+        var filled = rows.where("n not between ? and ?", 1, 3)
+                .aggregate(new Aggregates().max("n").every("1m").offset("1m").fill("linear"), Maximum.class);
+        Check.equal(List.of(0L, 1L, 2L, 3L, 4L), filled.stream().map(Maximum::max_n).toList());
+    }
+
     public void timeBuckets() {
         record Bucket(String sensor, Instant time, long count) {}
         var counts = new Aggregates().count().by("sensor");

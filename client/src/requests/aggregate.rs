@@ -122,6 +122,33 @@ impl<'a, T> AggregateRows<'a, T> {
         self
     }
 
+    /// Like [`fill`](Self::fill), and replaces each null aggregate: with the group's `previous` value, by `linear`
+    /// interpolation, or with a constant such as `0`.
+    pub fn fill_with(mut self, method: impl Into<String>) -> Self {
+        self.text.fill_with = Some(method.into());
+        self.fill()
+    }
+
+    /// Keeps the bucket boundaries on the zone's wall clock across a clock change, so that `6h` always starts at 0, 6, 12
+    /// and 18 o'clock.
+    pub fn wall_clock(mut self) -> Self {
+        self.text.wall_clock = true;
+        self
+    }
+
+    /// Makes a bucket start at this time, such as `2026-04-06` or `2026-01-01T06:00:00Z`. It implies
+    /// [`wall_clock`](Self::wall_clock).
+    pub fn origin(mut self, time: impl Into<String>) -> Self {
+        self.text.origin = Some(time.into());
+        self
+    }
+
+    /// Moves all buckets by a length such as `15m` or `-1d`. It implies [`wall_clock`](Self::wall_clock).
+    pub fn offset(mut self, length: impl Into<String>) -> Self {
+        self.text.offset = Some(length.into());
+        self
+    }
+
     /// Aggregates over a moving window of this length that ends with each bucket. For example,
     /// `every("1h").window("24h")` returns the last day for every hour. Rows before the start of the range are
     /// excluded.
@@ -229,6 +256,20 @@ impl<'a, T> AggregateRows<'a, T> {
         Ok(stored.into_iter().map(source).collect())
     }
 
+    /// Rejects a function that compares consecutive values if a group could mix the rows of several keys.
+    fn check_one_key_per_group(&self, function: Function, index: &Index) -> Result<(), Refusal> {
+        let is_one_key = self.keys.as_ref().is_some_and(|keys| keys.len() <= 1);
+        match index.columns.iter().find(|column| !is_one_key && !self.text.by.contains(column)) {
+            Some(column) => Err(Refusal::new(
+                Code::InvalidParameter,
+                format!(
+                    "{function} compares the rows of one key: select one key, or add by={column}"
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Fetches and merges the partial aggregates of one source, page by page.
     async fn aggregate_source(
         &self,
@@ -280,11 +321,19 @@ impl<'a, T> AggregateRows<'a, T> {
             .get(index as usize)
             .and_then(|index| index.time_unit)
             .unwrap_or_default();
-        let query = query.in_unit(unit);
+        let (query, sources) = (query.in_unit(unit), self.sources()?);
+        self.selector
+            .table
+            .require_level(query.level(), "these aggregates and bucket options")
+            .await?;
+        if let Some((function, index)) =
+            query.series_function().zip(schema.indexes.get(index as usize))
+        {
+            self.check_one_key_per_group(function, index)?;
+        }
         let mut answer = QueryResult::new(&query, &schema.columns);
         let gather = |source| self.aggregate_source(&schema, index, source);
-        let mut partials =
-            stream::iter(self.sources()?).map(gather).buffered(MAX_CONCURRENT_SOURCES);
+        let mut partials = stream::iter(sources).map(gather).buffered(MAX_CONCURRENT_SOURCES);
         while let Some(parts) = partials.next().await {
             answer.merge(parts?)?;
         }
@@ -305,6 +354,9 @@ impl<'a, T> AggregateRows<'a, T> {
                 tokio::task::yield_now().await;
                 last_yield = Instant::now();
             }
+        }
+        if let Some(gap_fill) = self.text.gap_fill(&query)? {
+            self.meter(3 * gap_fill.apply(&mut rows)?)?;
         }
         let indexes = vec![Index::new("time", &[])];
         Ok((Table { columns, indexes, ..Table::new(&schema.name, 1, 1) }, rows))

@@ -400,7 +400,8 @@ macro_rules! placed {
         placed!($name$(<$row>)?, replicas);
 
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
-            /// Adds a filter, such as `celsius > 20 and room in ('hall', 'attic')`. Rows must match all filters.
+            /// Adds a filter, such as `celsius > 20 and room in ('hall', 'attic')`. Rows must match all filters. Pass
+            /// values from users through [`bind`](crate::bind).
             pub fn filter(mut self, condition: impl Into<String>) -> Self {
                 self.selector.conditions.push(condition.into());
                 self

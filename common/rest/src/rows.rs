@@ -116,6 +116,7 @@ impl RowParams {
         let is_column = |name: &str| table.schema().column(name).is_some();
         let is_accepted = |name: &str| {
             accepted.contains(&name)
+                || name == "param" && accepted.contains(&"where")
                 || accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name)
         };
         let mut named: Vec<&str> = Vec::new();
@@ -178,7 +179,7 @@ impl RowParams {
         let is_aggregate = !params.query.aggregates.is_empty();
         let is_misplaced = |name: &str| match is_aggregate {
             true => ["limit", "page", "newest", "oldest_first"].contains(&name),
-            false => name != "where" && QueryText::accepts(name),
+            false => !["where", "param"].contains(&name) && QueryText::accepts(name),
         };
         if let Some(name) = named.iter().find(|name| is_misplaced(name)) {
             return Err(Failure::invalid(match is_aggregate {

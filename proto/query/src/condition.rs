@@ -1,7 +1,7 @@
 //! Predicates on the values of a row.
 //!
-//! As in SQL, a comparison with null is never true. Compound predicates cannot be negated, so three-valued logic is not
-//! needed.
+//! As in SQL, a comparison with null is never true. A negation is pushed down to the comparisons, so three-valued logic
+//! is not needed.
 
 use std::cmp::Ordering;
 
@@ -95,7 +95,28 @@ impl ColumnPredicate {
     }
 }
 
+/// Returns the smallest string that is greater than all strings with this prefix, if there is one.
+fn after_prefix(mut prefix: String) -> Option<String> {
+    loop {
+        if let Some(next) = (prefix.pop()?..=char::MAX).nth(1) {
+            prefix.push(next);
+            return Some(prefix);
+        }
+    }
+}
+
 impl Comparison {
+    fn negated(self) -> Self {
+        match self {
+            Self::Equal => Self::Unequal,
+            Self::Unequal => Self::Equal,
+            Self::Less => Self::GreaterOrEqual,
+            Self::LessOrEqual => Self::Greater,
+            Self::Greater => Self::LessOrEqual,
+            Self::GreaterOrEqual => Self::Less,
+        }
+    }
+
     fn holds(self, ordering: Ordering) -> bool {
         match self {
             Self::Equal => ordering.is_eq(),
@@ -125,6 +146,34 @@ impl Condition {
             Self::Any(parts) => parts.iter().any(|part| part.holds(fields)),
             Self::Column(at, test) => {
                 test.is_satisfied_by(fields.get(*at).copied().unwrap_or_default())
+            }
+        }
+    }
+
+    /// Returns SQL's `not` of the predicate: a comparison with null stays untrue.
+    pub(crate) fn negated(self) -> Self {
+        let (at, predicate) = match self {
+            Self::All(parts) => return Self::Any(parts.into_iter().map(Self::negated).collect()),
+            Self::Any(parts) => return Self::All(parts.into_iter().map(Self::negated).collect()),
+            Self::Column(at, predicate) => (at, predicate),
+        };
+        let is = |comparison, value| Self::Column(at, ColumnPredicate::Is(comparison, value));
+        match predicate {
+            ColumnPredicate::Is(comparison, value) => is(comparison.negated(), value),
+            ColumnPredicate::In(is_in, values) => {
+                Self::Column(at, ColumnPredicate::In(!is_in, values))
+            }
+            ColumnPredicate::Null(is_null) => Self::Column(at, ColumnPredicate::Null(!is_null)),
+            // The strings with a prefix form one range, so tablets of every version can test the rest.
+            ColumnPredicate::Begins(prefix) => {
+                let after = after_prefix(prefix.clone())
+                    .map(|next| is(Comparison::GreaterOrEqual, Value::Varchar(next)));
+                Self::Any(
+                    [is(Comparison::Less, Value::Varchar(prefix))]
+                        .into_iter()
+                        .chain(after)
+                        .collect(),
+                )
             }
         }
     }

@@ -8,10 +8,14 @@ use stela_types::code::Refusal;
 use stela_types::schema::{Column, ColumnType};
 
 use super::invalid_parameter;
+use super::ranking::Order;
+use super::series::Change;
 
 /// The 100th percentile, in millionths.
 pub(crate) const MILLION: u32 = 1_000_000;
 const PERCENT: u32 = MILLION / 100;
+/// The limit for the number in a name such as `top3` or `lag1`.
+const MAX_N: u32 = 100;
 
 /// The properties of an aggregate function.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +27,30 @@ pub(crate) struct Definition {
     argument: Argument,
     result: ResultType,
     pub(crate) accumulator: Accumulator,
+}
+
+impl Definition {
+    /// Defines a function that computes a `double` from numbers.
+    fn numeric(name: &'static str, wire: pb::Function, accumulator: Accumulator) -> Self {
+        Self {
+            name,
+            wire,
+            argument: Argument::Numeric,
+            result: ResultType::Fixed(ColumnType::Double),
+            accumulator,
+        }
+    }
+
+    /// Defines a function that returns some of the values.
+    fn picking(name: &'static str, wire: pb::Function, accumulator: Accumulator) -> Self {
+        Self {
+            name,
+            wire,
+            argument: Argument::AnyType,
+            result: ResultType::SameAsArgument,
+            accumulator,
+        }
+    }
 }
 
 /// The columns that a function accepts.
@@ -64,7 +92,18 @@ pub(crate) enum Accumulator {
     Mean,
     Select(Selection),
     Distinct,
-    Quantile { millionths: u32 },
+    Quantile {
+        millionths: u32,
+    },
+    Variance {
+        is_sample: bool,
+        is_root: bool,
+    },
+    Series(Change),
+    /// The first values in an order. Each is a result field, except that `lag` has only the last.
+    Rank(Order, usize),
+    /// The most frequent values, each of which is a result field.
+    Frequent(usize),
 }
 
 /// The rule by which a function selects one of the values.
@@ -76,8 +115,8 @@ pub(crate) enum Selection {
     Newest,
 }
 
-/// Declares [`Function`], [`Function::ALL`] and `Function::definition` from one list. `Percentile` is not in the list,
-/// because its name contains a parameter.
+/// Declares [`Function`], [`Function::ALL`] and `Function::definition` from one list. The functions whose names
+/// contain a parameter are not in the list.
 macro_rules! functions {
     ($($(#[$doc:meta])* $variant:ident => $definition:expr,)*) => {
         /// An aggregate function over the values of a column. Nulls are ignored.
@@ -88,10 +127,18 @@ macro_rules! functions {
             /// A percentile in millionths, as a `double`: 990,000 is the 99th. The result is exact for up to 2,000 values,
             /// and an estimate for more.
             Percentile(u32),
+            /// The N greatest values, in the fields `top1` to `topN`.
+            Top(u32),
+            /// The N smallest values, in the fields `bottom1` to `bottomN`.
+            Bottom(u32),
+            /// The N most frequent values, in the fields `frequent1` to `frequentN`.
+            Frequent(u32),
+            /// The value of the row that is N rows older than the newest one. Rows with a null count too.
+            Lag(u32),
         }
 
         impl Function {
-            /// All functions that have a fixed name, which excludes percentiles. `to_string` returns the name.
+            /// All functions that have a fixed name, which excludes percentiles and those with a number. `to_string` returns the name.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             pub(crate) fn definition(self) -> Definition {
@@ -104,6 +151,12 @@ macro_rules! functions {
                         result: ResultType::Fixed(ColumnType::Double),
                         accumulator: Accumulator::Quantile { millionths },
                     },
+                    Self::Top(n) => Definition::picking("top", pb::Function::Top, Accumulator::Rank(Order::Greatest, n as usize)),
+                    Self::Bottom(n) => {
+                        Definition::picking("bottom", pb::Function::Bottom, Accumulator::Rank(Order::Smallest, n as usize))
+                    }
+                    Self::Frequent(n) => Definition::picking("frequent", pb::Function::Frequent, Accumulator::Frequent(n as usize)),
+                    Self::Lag(n) => Definition::picking("lag", pb::Function::Lag, Accumulator::Rank(Order::Newest, n as usize + 1)),
                 }
             }
         }
@@ -183,19 +236,99 @@ functions! {
         result: ResultType::Fixed(ColumnType::Double),
         accumulator: Accumulator::Quantile { millionths: MILLION / 2 },
     },
+    /// The variance of a sample.
+    Variance => Definition::numeric(
+        "variance",
+        pb::Function::Variance,
+        Accumulator::Variance { is_sample: true, is_root: false },
+    ),
+    /// The standard deviation of a sample.
+    Stddev => Definition::numeric(
+        "stddev",
+        pb::Function::Variance,
+        Accumulator::Variance { is_sample: true, is_root: true },
+    ),
+    /// The variance of a population.
+    VariancePop => Definition::numeric(
+        "var_pop",
+        pb::Function::Variance,
+        Accumulator::Variance { is_sample: false, is_root: false },
+    ),
+    /// The standard deviation of a population.
+    StddevPop => Definition::numeric(
+        "stddev_pop",
+        pb::Function::Variance,
+        Accumulator::Variance { is_sample: false, is_root: true },
+    ),
+    /// The newest value minus the oldest.
+    Delta => Definition::numeric(
+        "delta",
+        pb::Function::Series,
+        Accumulator::Series(Change::Delta),
+    ),
+    /// The growth of a counter, which restarts from 0 wherever it falls.
+    Increase => Definition::numeric(
+        "increase",
+        pb::Function::Series,
+        Accumulator::Series(Change::Increase),
+    ),
+    /// The increase per second, between the oldest and the newest value.
+    Rate => Definition::numeric(
+        "rate",
+        pb::Function::Series,
+        Accumulator::Series(Change::Rate),
+    ),
+    /// The time-weighted average, with linear interpolation between the values.
+    Twa => Definition::numeric(
+        "twa",
+        pb::Function::Series,
+        Accumulator::Series(Change::TimeWeightedAverage),
+    ),
+    /// The most frequent value, or the smallest of several.
+    Mode => Definition::picking("mode", pb::Function::Frequent, Accumulator::Frequent(1)),
 }
 
 impl Function {
-    /// Returns the function with a name such as `avg`, `p95`, `p99.9` or `p99_9`.
+    /// Returns the function with a name such as `avg`, `p95`, `p99.9`, `p99_9` or `top3`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         if let Some(function) = Self::ALL.iter().find(|function| function.definition().name == name)
         {
             return Some(*function);
         }
+        let digits = name.trim_start_matches(|c: char| c.is_ascii_lowercase());
+        if let Some(n) = digits.parse().ok().filter(|_| !digits.starts_with('+'))
+            && let Some(function) =
+                Self::numbered(n).into_iter().find(|function| function.to_string() == name)
+        {
+            return Some(function);
+        }
         let percent = name.strip_prefix('p')?.replace('_', ".");
         let is_decimal = percent.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
         percent.parse().ok().filter(|_| is_decimal).map(Self::percentile)
+    }
+
+    /// Returns the functions whose names end with the number `n`.
+    fn numbered(n: u32) -> [Self; 4] {
+        [Self::Top(n), Self::Bottom(n), Self::Frequent(n), Self::Lag(n)]
+    }
+
+    /// Returns the number in the function's name.
+    pub(crate) fn n(self) -> Option<u32> {
+        match self {
+            Self::Top(n) | Self::Bottom(n) | Self::Frequent(n) | Self::Lag(n) => Some(n),
+            _ => None,
+        }
+    }
+
+    /// Returns the names of the function's result fields, without the column.
+    fn field_names(self) -> Vec<String> {
+        match self {
+            Self::Top(n) | Self::Bottom(n) | Self::Frequent(n) => {
+                (1..=n).map(|rank| format!("{}{rank}", self.definition().name)).collect()
+            }
+            _ => vec![self.to_string()],
+        }
     }
 
     /// Creates a percentile from 0 to 100. A query with a percentile outside this range is rejected.
@@ -208,9 +341,11 @@ impl Function {
     /// Decodes the function of a message. Returns `None` if this version does not know it.
     pub(crate) fn from_wire(message: &pb::Aggregate) -> Option<Self> {
         let wire = pb::Function::try_from(message.function).ok()?;
-        // The median is sent as a percentile, so percentiles are tried first.
+        // The median is sent as a percentile and `mode` as `frequent1`, so the functions with a parameter are tried first.
+        // Functions that share a wire number also share their partial aggregate, which is all that a tablet computes.
+        let numbered = Self::numbered(message.n).into_iter();
         let mut candidates =
-            [Self::Percentile(message.millionths)].into_iter().chain(Self::ALL.iter().copied());
+            numbered.chain([Self::Percentile(message.millionths)]).chain(Self::ALL.iter().copied());
         candidates.find(|function| function.definition().wire == wire)
     }
 
@@ -228,6 +363,9 @@ impl Function {
 impl fmt::Display for Function {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.definition().name)?;
+        if let Some(n) = self.n() {
+            write!(f, "{n}")?;
+        }
         if let Self::Percentile(millionths) = self {
             let fraction = format!("_{:04}", millionths % PERCENT);
             write!(f, "{}{}", millionths / PERCENT, fraction.trim_end_matches(['0', '_']))?;
@@ -267,6 +405,18 @@ impl Aggregate {
         Ok(Column { name, kind, not_null: false })
     }
 
+    /// Returns all result columns, of which a function such as `top3` has several.
+    pub(crate) fn result_columns(self, columns: &[Column]) -> Result<Vec<Column>, Refusal> {
+        let column = self.result_column(columns)?;
+        let suffix = &column.name[self.function.to_string().len()..];
+        Ok(self
+            .function
+            .field_names()
+            .into_iter()
+            .map(|name| Column { name: name + suffix, ..column.clone() })
+            .collect())
+    }
+
     fn result_type(self, column: &Column) -> Result<ColumnType, Refusal> {
         use ColumnType::{BigInt, Double, Float, Int, SmallInt};
         let (function, kind) = (self.function, column.kind);
@@ -274,6 +424,11 @@ impl Aggregate {
             return Err(invalid_parameter(
                 "a percentile must be from 0 to 100, such as p95 or p99.9",
             ));
+        }
+        if function.n().is_some_and(|n| !(1..=MAX_N).contains(&n)) {
+            return Err(invalid_parameter(format!(
+                "the number in {function} must be from 1 to {MAX_N}"
+            )));
         }
         let definition = function.definition();
         let is_accepted = match definition.argument {
@@ -296,17 +451,29 @@ mod tests {
 
     #[test]
     fn every_function_is_found_by_its_name() {
-        for function in Function::ALL.iter().copied().chain([Function::percentile(99.9)]) {
+        for function in Function::ALL
+            .iter()
+            .copied()
+            .chain([Function::percentile(99.9)])
+            .chain(Function::numbered(3))
+        {
             assert_eq!(Function::named(&function.to_string()), Some(function));
         }
     }
 
     #[test]
     fn a_tablet_computes_the_function_that_the_client_sent() {
-        for function in Function::ALL.iter().copied().chain([Function::percentile(99.9)]) {
+        for function in Function::ALL
+            .iter()
+            .copied()
+            .chain([Function::percentile(99.9)])
+            .chain(Function::numbered(3))
+        {
             let message = pb::Aggregate::from(&Aggregate { function, column: None });
             let received = Function::from_wire(&message).unwrap();
-            assert_eq!(received.definition().accumulator, function.definition().accumulator);
+            let [received, sent] =
+                [received, function].map(crate::partial::PartialAggregate::empty);
+            assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         }
     }
 

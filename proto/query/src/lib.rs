@@ -10,22 +10,29 @@
 
 mod aggregator;
 mod aliases;
+mod bind;
 mod bucket_table;
 mod columns;
 mod condition;
 mod distinct;
 mod distribution;
 mod filter;
+mod frequencies;
 mod function;
+mod gap_fill;
 mod memory;
+mod moments;
 mod parse;
 mod partial;
 mod query;
+mod ranking;
 mod result;
+mod series;
 #[cfg(test)]
 mod tests;
 mod text;
 mod time_buckets;
+mod wall_clock;
 mod window;
 mod wire;
 mod zone_rules;
@@ -36,10 +43,12 @@ use stela_types::code::{Code, Refusal};
 pub use aggregator::{Aggregator, PartialResult};
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
+pub use bind::bind;
 pub use columns::{BatchColumn, ColumnBatch, is_uniform};
 pub use condition::{ColumnPredicate, Comparison, Condition};
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
+pub use gap_fill::GapFill;
 pub use partial::TimedRow;
 pub use query::Query;
 pub use result::QueryResult;

@@ -27,6 +27,11 @@ enum Token {
 /// Longer symbols come first, so that they match before their prefixes.
 const SYMBOLS: [&str; 12] = ["<=", ">=", "!=", "<>", "==", "<", ">", "=", "(", ")", ",", ";"];
 
+/// Returns whether a character cannot be part of an unquoted name, keyword or number.
+pub(crate) fn ends_word(character: char) -> bool {
+    character.is_whitespace() || "<>=!(),;'\"".contains(character)
+}
+
 fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
@@ -40,9 +45,8 @@ fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
             tokens.push(if first == '"' { Token::Name(quoted) } else { Token::Text(quoted) });
             rest = after;
         } else {
-            let ends = |c: char| c.is_whitespace() || "<>=!(),;'\"".contains(c);
             // A single `!` is a word of its own.
-            let len = rest.find(ends).unwrap_or(rest.len()).max(first.len_utf8());
+            let len = rest.find(ends_word).unwrap_or(rest.len()).max(first.len_utf8());
             tokens.push(Token::Word(rest[..len].into()));
             rest = &rest[len..];
         }
@@ -132,11 +136,22 @@ impl Parser<'_> {
     }
 
     fn parse_and(&mut self) -> Result<Condition, Refusal> {
-        let mut parts = vec![self.parse_primary()?];
+        let mut parts = vec![self.parse_not()?];
         while self.accept_keyword("and") {
-            parts.push(self.parse_primary()?);
+            parts.push(self.parse_not()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::All(parts) })
+    }
+
+    fn parse_not(&mut self) -> Result<Condition, Refusal> {
+        // A column that is named `not` takes precedence.
+        let is_keyword = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case("not") && self.columns.iter().all(|c| c.name != *word));
+        let mut is_negated = false;
+        while self.tokens.next_if(is_keyword).is_some() {
+            is_negated = !is_negated;
+        }
+        let operand = self.parse_primary()?;
+        Ok(if is_negated { operand.negated() } else { operand })
     }
 
     fn parse_primary(&mut self) -> Result<Condition, Refusal> {
@@ -168,10 +183,36 @@ impl Parser<'_> {
             }
         };
         let at = column_number(&name, self.columns)?;
-        Ok(Condition::Column(at, self.parse_column_predicate(&self.columns[at])?))
+        let (column, is_negated) = (&self.columns[at], self.accept_keyword("not"));
+        let condition = if self.accept_keyword("between") {
+            self.parse_range(at)?
+        } else if self.accept_keyword("in") {
+            Condition::Column(at, self.parse_list(column)?)
+        } else if self.accept_keyword("like") {
+            Condition::Column(at, self.parse_like_pattern(column)?)
+        } else if is_negated {
+            return Err(missing_operator(column));
+        } else {
+            Condition::Column(at, self.parse_comparison(column)?)
+        };
+        Ok(if is_negated { condition.negated() } else { condition })
     }
 
-    fn parse_column_predicate(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
+    /// Parses the bounds after `between`, which are both inclusive.
+    fn parse_range(&mut self, at: usize) -> Result<Condition, Refusal> {
+        let column = &self.columns[at];
+        let low = ColumnPredicate::Is(Comparison::GreaterOrEqual, self.parse_value(column)?);
+        if !self.accept_keyword("and") {
+            return Err(invalid_parameter(format!(
+                "'and' is missing: write '{} between 1 and 5'",
+                column.name
+            )));
+        }
+        let high = ColumnPredicate::Is(Comparison::LessOrEqual, self.parse_value(column)?);
+        Ok(Condition::All(vec![Condition::Column(at, low), Condition::Column(at, high)]))
+    }
+
+    fn parse_comparison(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
         if self.accept_keyword("is") {
             let is_positive = !self.accept_keyword("not");
             return if self.accept_keyword("null") {
@@ -180,32 +221,19 @@ impl Parser<'_> {
                 Err(invalid_parameter(format!("'null' must follow '{} is'", column.name)))
             };
         }
-        let is_positive = !self.accept_keyword("not");
-        if self.accept_keyword("in") {
-            return self.parse_list(column, is_positive);
-        }
-        if is_positive && self.accept_keyword("like") {
-            return self.parse_like_pattern(column);
-        }
         let comparison = match self.tokens.next() {
-            Some(Token::Symbol("=" | "==")) if is_positive => Comparison::Equal,
-            Some(Token::Symbol("!=" | "<>")) if is_positive => Comparison::Unequal,
-            Some(Token::Symbol("<")) if is_positive => Comparison::Less,
-            Some(Token::Symbol("<=")) if is_positive => Comparison::LessOrEqual,
-            Some(Token::Symbol(">")) if is_positive => Comparison::Greater,
-            Some(Token::Symbol(">=")) if is_positive => Comparison::GreaterOrEqual,
-            _ => {
-                let text = "=, !=, <, <=, >, >=, in, not in, like, is null or is not null";
-                return Err(invalid_parameter(format!(
-                    "column {} must be followed by {text}",
-                    column.name
-                )));
-            }
+            Some(Token::Symbol("=" | "==")) => Comparison::Equal,
+            Some(Token::Symbol("!=" | "<>")) => Comparison::Unequal,
+            Some(Token::Symbol("<")) => Comparison::Less,
+            Some(Token::Symbol("<=")) => Comparison::LessOrEqual,
+            Some(Token::Symbol(">")) => Comparison::Greater,
+            Some(Token::Symbol(">=")) => Comparison::GreaterOrEqual,
+            _ => return Err(missing_operator(column)),
         };
         Ok(ColumnPredicate::Is(comparison, self.parse_value(column)?))
     }
 
-    fn parse_list(&mut self, column: &Column, is_in: bool) -> Result<ColumnPredicate, Refusal> {
+    fn parse_list(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
         let mut values = Vec::new();
         if !self.accept_symbol("(") {
             return Err(invalid_parameter(format!(
@@ -216,7 +244,7 @@ impl Parser<'_> {
         loop {
             values.push(self.parse_value(column)?);
             if self.accept_symbol(")") {
-                return Ok(ColumnPredicate::one_of(is_in, values));
+                return Ok(ColumnPredicate::one_of(true, values));
             }
             if !self.accept_symbol(",") {
                 return Err(invalid_parameter("a ',' or a ')' is missing in a list"));
@@ -251,6 +279,12 @@ impl Parser<'_> {
                     "nothing compares with null: write '{name} is null'"
                 )));
             }
+            Some(Token::Word(word)) if word == "?" => {
+                return Err(invalid_parameter(format!(
+                    "no value is bound to the ? after column {}",
+                    column.name
+                )));
+            }
             Some(Token::Word(word)) if !is_text => word,
             Some(Token::Word(word) | Token::Name(word)) => {
                 return Err(invalid_parameter(format!("a text is in single quotes: '{word}'")));
@@ -262,18 +296,27 @@ impl Parser<'_> {
                 )));
             }
         };
-        if is_text {
-            return Ok(Value::Varchar(text));
-        }
-        if column.kind == ColumnType::Timestamp {
-            return parse_timestamp(&text).map(Value::Timestamp);
-        }
-        let value = Value::parse(&text, column).map_err(|e| invalid_parameter(e.to_string()))?;
-        if value == Value::Null {
-            Err(invalid_parameter("nothing compares with null"))
-        } else {
-            Ok(value)
-        }
+        parse_literal(text, column)
+    }
+}
+
+fn missing_operator(column: &Column) -> Refusal {
+    let operators = "=, !=, <, <=, >, >=, in, not in, like, is null or is not null";
+    invalid_parameter(format!(
+        "column {} must be followed by {operators}, or by between",
+        column.name
+    ))
+}
+
+/// Converts a literal to the type of a column.
+pub(crate) fn parse_literal(text: String, column: &Column) -> Result<Value, Refusal> {
+    match column.kind {
+        ColumnType::Varchar => Ok(Value::Varchar(text)),
+        ColumnType::Timestamp => parse_timestamp(&text).map(Value::Timestamp),
+        _ => match Value::parse(&text, column).map_err(|e| invalid_parameter(e.to_string()))? {
+            Value::Null => Err(invalid_parameter("nothing compares with null")),
+            value => Ok(value),
+        },
     }
 }
 
@@ -367,6 +410,16 @@ mod tests {
             ("room like '%'", [true, true]),
             ("\"odd>name\" = true", [true, false]),
             ("day >= '2026-02-03' and day < 2026-02-04", [true, false]),
+            ("n between 7 and 7 and x < 3", [true, false]),
+            ("n not between 8 and 9", [true, false]),
+            ("not n between 1 and 9", [false, false]),
+            ("not (n = 8 or x > 3)", [true, false]),
+            ("not (n = 8 and x < 3)", [true, true]),
+            ("not not n is null", [false, true]),
+            ("not n = 7 or x = nan", [false, true]),
+            ("room not like 'ha%'", [false, true]),
+            ("room not like 'h%' and not room like 'j%'", [false, true]),
+            ("room not like '%'", [false, false]),
             // `and` has higher precedence than `or`.
             ("n = 7 or n = 8 and x > 100", [true, false]),
             ("(n = 7 or n = 8) and x > 100", [false, false]),
@@ -397,6 +450,9 @@ mod tests {
             ("room like '%all'", "a single %, at its end"),
             ("room like 'h_%'", r"write \_"),
             ("n like '7%'", "'like' compares a text column"),
+            ("n between 1 or 2", "'and' is missing"),
+            ("room = ?", "no value is bound to the ?"),
+            ("not", "a column is missing"),
             ("n ! 7", "column n must be followed by"),
             (&deep, "more than 32 parentheses"),
         ] {

@@ -5,13 +5,17 @@ use std::cmp::Ordering;
 
 use stela_types::code::Refusal;
 use stela_types::row::{Field, Locator, RowError, Value};
-use stela_types::schema::{Column, ColumnType};
+use stela_types::schema::{Column, ColumnType, TimeUnit};
 use stela_types::wire::Malformed;
 
 use super::condition::compare;
 use super::distinct::Distinct;
 use super::distribution::Distribution;
+use super::frequencies::Frequencies;
 use super::function::{Accumulator, Selection};
+use super::moments::Moments;
+use super::ranking::{Order, Ranking};
+use super::series::Series;
 use super::{Aggregate, Function, invalid_parameter};
 
 /// A row's time and encoded bytes.
@@ -28,6 +32,10 @@ pub(crate) enum PartialAggregate {
     Selected(Selection, Option<(u64, Value)>),
     Distinct(Distinct),
     Distribution(Distribution),
+    Moments(Moments),
+    Series(Option<Series>),
+    Ranking(Ranking),
+    Frequencies(Frequencies),
 }
 
 /// A sum that is exact for integers, and uses Neumaier's compensated summation for floating-point numbers.
@@ -120,6 +128,10 @@ impl PartialAggregate {
             Accumulator::Select(selection) => Self::Selected(selection, None),
             Accumulator::Distinct => Self::Distinct(Distinct::default()),
             Accumulator::Quantile { .. } => Self::Distribution(Distribution::default()),
+            Accumulator::Variance { .. } => Self::Moments(Moments::default()),
+            Accumulator::Series(_) => Self::Series(None),
+            Accumulator::Rank(order, capacity) => Self::Ranking(Ranking::new(order, capacity)),
+            Accumulator::Frequent(_) => Self::Frequencies(Frequencies::default()),
         }
     }
 
@@ -129,20 +141,27 @@ impl PartialAggregate {
             Self::Selected(_, Some((_, Value::Varchar(text)))) => text.len(),
             Self::Distinct(distinct) => distinct.heap_bytes(),
             Self::Distribution(numbers) => numbers.heap_bytes(),
-            Self::Count(_) | Self::Sum(_) | Self::Selected(..) => 0,
+            Self::Ranking(ranking) => ranking.heap_bytes(),
+            Self::Frequencies(frequencies) => frequencies.heap_bytes(),
+            Self::Count(_)
+            | Self::Sum(_)
+            | Self::Selected(..)
+            | Self::Moments(_)
+            | Self::Series(_) => 0,
         };
         size_of::<Self>() + heap
     }
 
     /// Returns whether adding values can allocate memory.
     pub(crate) fn may_grow(&self) -> bool {
-        !matches!(self, Self::Count(_) | Self::Sum(_))
+        !matches!(self, Self::Count(_) | Self::Sum(_) | Self::Moments(_) | Self::Series(_))
     }
 
     /// Adds a value. Among rows with the same time, the newest insert must come first.
     #[inline]
     pub(crate) fn add(&mut self, time: u64, field: Field<'_>, kind: ColumnType) {
         match (self, field) {
+            (Self::Ranking(ranking), field) => ranking.add(time, field, kind),
             (_, Field::Null) => {}
             (Self::Count(count), _) => *count += 1,
             (Self::Sum(sum), Field::Whole(number)) => {
@@ -151,14 +170,34 @@ impl PartialAggregate {
             }
             (Self::Sum(sum), Field::Real(number)) => sum.add_float(number),
             (Self::Distinct(distinct), field) => distinct.add(field),
-            (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
-            (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
-            (Self::Sum(_) | Self::Distribution(_), _) => {}
+            (Self::Frequencies(frequencies), field) => {
+                frequencies.add(field.value(kind).unwrap_or(Value::Null), 1)
+            }
+            (
+                part @ (Self::Distribution(_) | Self::Moments(_) | Self::Series(_)),
+                Field::Whole(number),
+            ) => part.add_number(time, number as f64),
+            (
+                part @ (Self::Distribution(_) | Self::Moments(_) | Self::Series(_)),
+                Field::Real(number),
+            ) => part.add_number(time, number),
+            (Self::Sum(_) | Self::Distribution(_) | Self::Moments(_) | Self::Series(_), _) => {}
             (Self::Selected(selection, selected), field) => {
                 if selected.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
                     *selected = field.value(kind).map(|value| (time, value));
                 }
             }
+        }
+    }
+
+    /// Adds a number to an aggregate that treats integers as floating-point numbers.
+    #[inline]
+    fn add_number(&mut self, time: u64, number: f64) {
+        match self {
+            Self::Distribution(numbers) => numbers.add(number),
+            Self::Moments(moments) => moments.add(number),
+            Self::Series(series) => join(series, Series::of((time, number))),
+            _ => {}
         }
     }
 
@@ -200,20 +239,30 @@ impl PartialAggregate {
             }
             (Self::Distinct(distinct), Self::Distinct(more)) => distinct.merge(more),
             (Self::Distribution(numbers), Self::Distribution(more)) => numbers.merge(more)?,
+            (Self::Moments(moments), Self::Moments(more)) => moments.merge(more),
+            (Self::Series(series), Self::Series(Some(more))) => join(series, *more),
+            (Self::Ranking(ranking), Self::Ranking(more)) => ranking.merge(&more.entries),
+            (Self::Frequencies(frequencies), Self::Frequencies(more)) => {
+                more.iter().for_each(|(count, value)| frequencies.add(value.clone(), count));
+            }
             // The variants are listed so that a new one fails to compile until it is handled above.
             (
                 Self::Count(_)
                 | Self::Sum(_)
                 | Self::Selected(..)
                 | Self::Distinct(_)
-                | Self::Distribution(_),
+                | Self::Distribution(_)
+                | Self::Moments(_)
+                | Self::Series(_)
+                | Self::Ranking(_)
+                | Self::Frequencies(_),
                 _,
             ) => {}
         }
         Ok(())
     }
 
-    /// Computes the final value of the aggregate.
+    /// Appends the final values of the aggregate, one for each of its result columns.
     ///
     /// # Errors
     /// An integer sum does not fit into 64 bits.
@@ -221,7 +270,36 @@ impl PartialAggregate {
         self,
         aggregate: Aggregate,
         column: Option<&Column>,
-    ) -> Result<Value, Refusal> {
+        unit: TimeUnit,
+        values: &mut Vec<Value>,
+    ) -> Result<(), Refusal> {
+        let accumulator = aggregate.function.definition().accumulator;
+        let double = |number: Option<f64>| number.map_or(Value::Null, Value::Double);
+        match (self, accumulator) {
+            (Self::Moments(moments), Accumulator::Variance { is_sample, is_root }) => {
+                values.push(double(
+                    moments
+                        .variance(is_sample)
+                        .map(|variance| if is_root { variance.sqrt() } else { variance }),
+                ));
+            }
+            (Self::Series(series), Accumulator::Series(change)) => {
+                values.push(double(series.and_then(|series| series.finalize(change, unit))));
+            }
+            (Self::Ranking(ranking), Accumulator::Rank(Order::Newest, _)) => {
+                values.extend(ranking.into_values().last())
+            }
+            (Self::Ranking(ranking), _) => values.extend(ranking.into_values()),
+            (Self::Frequencies(frequencies), Accumulator::Frequent(n)) => {
+                values.extend(frequencies.most_frequent(n))
+            }
+            (part, _) => values.push(part.into_value(aggregate, column)?),
+        }
+        Ok(())
+    }
+
+    /// Computes the final value of a count, a sum, a selection or a percentile.
+    fn into_value(self, aggregate: Aggregate, column: Option<&Column>) -> Result<Value, Refusal> {
         let is_float = column.is_some_and(|column| is_floating_point(column.kind));
         Ok(match self {
             Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
@@ -240,14 +318,21 @@ impl PartialAggregate {
             })?),
             Self::Selected(_, selected) => selected.map_or(Value::Null, |(_, value)| value),
             Self::Distinct(distinct) => {
-                Self::Count(distinct.count()).finalize(aggregate, column)?
+                Self::Count(distinct.count()).into_value(aggregate, column)?
             }
             Self::Distribution(numbers) => {
                 let millionths = aggregate.function.millionths();
                 numbers.percentile(millionths).map_or(Value::Null, Value::Double)
             }
+            Self::Moments(_) | Self::Series(_) | Self::Ranking(_) | Self::Frequencies(_) => {
+                Value::Null
+            }
         })
     }
+}
+
+fn join(series: &mut Option<Series>, more: Series) {
+    *series = Some(series.map_or(more, |series| series.join(more)));
 }
 
 /// Returns whether `new` replaces the currently selected value.

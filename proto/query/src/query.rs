@@ -1,13 +1,16 @@
 //! An aggregate query, validated against a table's columns.
 
+use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
+use stela_types::level::Level;
 use stela_types::schema::{Column, TimeUnit};
 use stela_types::wire::Malformed;
 
 use super::filter::column_mask;
+use super::function::Accumulator;
 use super::partial::PartialAggregate;
 use super::time_buckets::BucketLength;
-use super::{Aggregate, Condition, TimeBuckets, invalid_parameter};
+use super::{Aggregate, Condition, Function, TimeBuckets, invalid_parameter};
 
 /// Limits on the number of aggregates and of group-by columns in a query.
 const MAX_AGGREGATES: usize = 64;
@@ -55,10 +58,10 @@ impl Query {
         used.extend(aggregates.iter().filter_map(|aggregate| aggregate.column));
         used.extend(&by);
         let wanted = column_mask(&used, columns)?;
-        let group = by.iter().map(|at| Ok(columns[*at].clone()));
-        let answer =
-            group.chain(aggregates.iter().map(|aggregate| aggregate.result_column(columns)));
-        let answer = answer.collect::<Result<_, _>>()?;
+        let mut answer: Vec<Column> = by.iter().map(|at| columns[*at].clone()).collect();
+        for aggregate in &aggregates {
+            answer.extend(aggregate.result_columns(columns)?);
+        }
         Ok(Self {
             aggregates,
             group_by: by,
@@ -80,6 +83,32 @@ impl Query {
     #[must_use]
     pub fn has_buckets(&self) -> bool {
         self.every.length != BucketLength::Unbounded
+    }
+
+    /// Returns whether the result depends on the unit of the rows' times.
+    #[must_use]
+    pub fn needs_time_unit(&self) -> bool {
+        self.has_buckets() || self.series_function().is_some()
+    }
+
+    /// Returns a function that compares consecutive values, and therefore needs each group to have only one key.
+    #[must_use]
+    pub fn series_function(&self) -> Option<Function> {
+        let mut functions = self.aggregates.iter().map(|aggregate| aggregate.function);
+        functions
+            .find(|function| matches!(function.definition().accumulator, Accumulator::Series(_)))
+    }
+
+    /// Returns the format level at which all tablets understand the query.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let is_later =
+            |aggregate: &Aggregate| aggregate.function.definition().wire > pb::Function::Percentile;
+        Level(if self.every.wall_clock.is_some() || self.aggregates.iter().any(is_later) {
+            4
+        } else {
+            3
+        })
     }
 
     /// Returns whether the query needs only the times of rows, so that no values have to be read.

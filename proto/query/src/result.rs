@@ -165,9 +165,8 @@ impl<'a> QueryResult<'a> {
             }
             let GroupKey(mut values) = group;
             for (part, aggregate) in parts.into_iter().zip(&query.aggregates) {
-                values.push(
-                    part.finalize(*aggregate, aggregate.column.and_then(|at| columns.get(at)))?,
-                );
+                let column = aggregate.column.and_then(|at| columns.get(at));
+                part.finalize(*aggregate, column, query.unit, &mut values)?;
             }
             bytes += aggregator::values_bytes(&values);
             check_memory(bytes).map(|()| (start, values))

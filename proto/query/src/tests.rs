@@ -27,7 +27,8 @@ fn values(row: &Row) -> [Value; 3] {
 
 fn rows() -> impl Strategy<Value = Vec<Row>> {
     let row = (
-        0..40_000u64,
+        // Multiples of a second are often equal.
+        prop_oneof![0..40_000u64, (0..40u64).prop_map(|seconds| seconds * 1000)],
         prop::option::weighted(0.8, any::<i16>()),
         prop::option::weighted(0.8, -1e6..1e6f64),
         prop::option::weighted(0.8, "[a-c]{0,2}"),
@@ -54,6 +55,16 @@ fn every_aggregate() -> String {
     let of_numbers =
         ["sum", "avg", "median", "p0", "p12.5", "p100"].map(|f| format!("{f}=n&{f}=x"));
     format!("count=true&{}&{}", of_all.join("&"), of_numbers.join("&"))
+}
+
+/// Returns the functions of format level 4, with one result field each.
+fn later_aggregates() -> String {
+    let of_all =
+        ["mode", "top1", "bottom1", "lag1", "lag4"].map(|f| format!("{f}=n&{f}=x&{f}=room"));
+    let of_numbers =
+        ["variance", "stddev", "var_pop", "stddev_pop", "delta", "increase", "rate", "twa"]
+            .map(|f| format!("{f}=n&{f}=x"));
+    format!("{}&{}", of_all.join("&"), of_numbers.join("&"))
 }
 
 fn percentile(mut numbers: Vec<f64>, part: f64) -> f64 {
@@ -86,7 +97,8 @@ fn run_query(
             answer.merge(query.decode_partials(&buckets, &columns).unwrap())?;
         }
         answer.complete(&text, None, None)?;
-        answer.rows().collect::<Result<_, _>>()
+        let mut rows = answer.rows().collect::<Result<Vec<_>, _>>()?;
+        text.gap_fill(&query)?.map_or(Ok(0), |gap_fill| gap_fill.apply(&mut rows)).map(|_| rows)
     };
     run().map_err(|refusal| refusal.text)
 }
@@ -94,6 +106,11 @@ fn run_query(
 /// Computes an aggregate over the rows of a bucket directly from its definition.
 fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
     let Some(at) = aggregate.column else { return Value::BigInt(rows.len() as i64) };
+    if let Function::Lag(n) = aggregate.function {
+        return rows.get(n as usize).map_or(Value::Null, |row| values(row)[at].clone());
+    }
+    let times: Vec<f64> =
+        rows.iter().filter(|row| values(row)[at] != Value::Null).map(|row| row.0 as f64).collect();
     let values: Vec<Value> =
         rows.iter().map(|row| values(row)[at].clone()).filter(|v| *v != Value::Null).collect();
     let numbers: Vec<f64> = values
@@ -111,6 +128,17 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
         (Value::Varchar(a), Value::Varchar(b)) => a.cmp(b),
         _ => unreachable!(),
     };
+    let (count, duration) =
+        (numbers.len() as f64, times.first().zip(times.last()).map_or(0.0, |(a, b)| a - b));
+    let squares: f64 = numbers.iter().map(|x| (x - sum / count).powi(2)).sum();
+    let increase: f64 =
+        numbers.windows(2).map(|p| if p[0] < p[1] { p[0] } else { p[0] - p[1] }).sum();
+    let area: f64 = numbers
+        .windows(2)
+        .zip(times.windows(2))
+        .map(|(x, t)| (x[0] + x[1]) * (t[0] - t[1]) / 2.0)
+        .sum();
+    let double_if = |is_defined: bool, number| is_defined.then_some(Value::Double(number));
     let one = match aggregate.function {
         Function::Count => return Value::BigInt(values.len() as i64),
         Function::Distinct => {
@@ -124,10 +152,22 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
         Function::Sum if at == 0 => Some(Value::BigInt(sum as i64)),
         Function::Sum => Some(Value::Double(sum)),
         Function::Avg => Some(Value::Double(sum / numbers.len() as f64)),
-        Function::Min => values.into_iter().min_by(order),
-        Function::Max => values.into_iter().max_by(order),
+        Function::Min | Function::Bottom(_) => values.into_iter().min_by(order),
+        Function::Max | Function::Top(_) => values.into_iter().max_by(order),
         Function::First => values.into_iter().last(),
-        Function::Last => values.into_iter().next(),
+        Function::Last | Function::Lag(_) => values.into_iter().next(),
+        Function::Mode | Function::Frequent(_) => {
+            let frequency = |value: &Value| values.iter().filter(|other| *other == value).count();
+            values.iter().min_by(|a, b| frequency(b).cmp(&frequency(a)).then(order(a, b))).cloned()
+        }
+        Function::Variance => double_if(count > 1.0, squares / (count - 1.0)),
+        Function::Stddev => double_if(count > 1.0, (squares / (count - 1.0)).sqrt()),
+        Function::VariancePop => double_if(true, squares / count),
+        Function::StddevPop => double_if(true, (squares / count).sqrt()),
+        Function::Delta => double_if(count > 1.0, numbers[0] - numbers[numbers.len() - 1]),
+        Function::Increase => double_if(count > 1.0, increase),
+        Function::Rate => double_if(duration > 0.0, increase * 1000.0 / duration),
+        Function::Twa => double_if(duration > 0.0, area / duration),
     };
     one.unwrap_or(Value::Null)
 }
@@ -145,12 +185,12 @@ proptest! {
     #[test]
     fn merged_partials_equal_direct_computation(
         rows in rows(), at_once in 1usize..70, fill in any::<bool>(), grouped in any::<bool>(), window in 1..6u64,
-        filtered in any::<bool>(),
+        filtered in any::<bool>(), is_later: bool,
     ) {
         let by = if grouped { "&by=room" } else { "" };
         let condition = if filtered { "&where=n > -20000 or n is null" } else { "" };
         let options = format!("every=3s&window={}s&fill={fill}{condition}{by}", 3 * window);
-        let words = format!("{}&{options}", every_aggregate());
+        let words = format!("{}&{options}", if is_later { later_aggregates() } else { every_aggregate() });
         let found = run_query(&words, &rows, at_once).unwrap();
 
         let meant: Vec<&Row> = rows.iter().filter(|row| !filtered || row.1.is_none_or(|n| n > -20_000)).collect();
@@ -179,7 +219,7 @@ proptest! {
 
     #[test]
     fn arbitrary_wire_query_is_accepted_or_rejected(
-        function in -1..10, column in 0..4u32, millionths in any::<u32>(), comparison in -1..12,
+        function in -1..16, wall_clock: Option<(i64, i32)>, column in 0..4u32, millionths in any::<u32>(), comparison in -1..12,
         numbers in prop::collection::vec(any::<Option<i16>>(), 0..40), length in any::<u32>(), unit in 0..3,
         time in any::<u64>(), shift in 0..40,
     ) {
@@ -187,13 +227,14 @@ proptest! {
         let is_valid = (0..=10).contains(&comparison) && !numbers.contains(&None);
         let values = numbers.into_iter().map(scalar).collect();
         let mut message = pb::Question {
-            aggregates: vec![pb::Aggregate { function, column: Some(column), millionths }],
+            aggregates: vec![pb::Aggregate { function, column: Some(column), millionths, n: millionths % 200 }],
             condition: Some(pb::Condition { comparison, values, ..Default::default() }),
             zone: "Pacific/Apia".into(),
             ..Default::default()
         };
         prop_assert!(Query::from_wire(&message, &columns()).is_err() || is_valid);
         message.condition = None;
+        message.wall_clock = wall_clock.map(|(shift_ms, shift_months)| pb::WallClock { shift_ms, shift_months });
         match unit {
             0 => message.every_ms = length.into(),
             1 => message.every_days = length,
@@ -253,6 +294,50 @@ fn sketches_keep_their_error_however_rows_are_divided() {
 }
 
 #[test]
+fn ranked_values_are_separate_fields_that_end_with_nulls() {
+    let rows = [Some(7), None, Some(9), Some(7)].map(|n| (0, n, None, None));
+    let expected = [Some(9), Some(7), Some(7), None, Some(7), Some(7), Some(7), Some(9), None];
+    let expected = expected.map(|n| n.map_or(Value::Null, Value::SmallInt));
+    for batch_size in 1..=4 {
+        assert_eq!(
+            run_query("top4=n&bottom2=n&frequent3=n", &rows, batch_size),
+            Ok(vec![(0, expected.to_vec())])
+        );
+    }
+    let query = text("top2=n&lag2=n").to_query(&columns(), None).unwrap();
+    assert_eq!(
+        query.result_columns.iter().map(|c| &c.name).collect::<Vec<_>>(),
+        ["top1_n", "top2_n", "lag2_n"]
+    );
+}
+
+#[test]
+fn variance_is_accurate_for_large_values_with_a_small_spread() {
+    for batch_size in 1..=4 {
+        assert_eq!(
+            aggregate_numbers("variance=x", &[4.0, 7.0, 13.0, 16.0].map(|x| 1e12 + x), batch_size),
+            [30.0]
+        );
+    }
+}
+
+#[test]
+fn gaps_are_filled_within_each_group() {
+    let rows = [(4000, 5, "b"), (3000, 10, "a"), (0, 0, "a")]
+        .map(|(time, n, room)| (time, Some(n), None, Some(room.into())));
+    let (n, none) = (Some, None);
+    for (method, expected) in [
+        ("previous", [n(0), n(0), n(0), n(10), n(10), none, none, none, none, n(5)]),
+        ("linear", [n(0), n(3), n(7), n(10), none, none, none, none, none, n(5)]),
+        ("-1", [0, -1, -1, 10, -1, -1, -1, -1, -1, 5].map(n)),
+    ] {
+        let found = run_query(&format!("max=n&by=room&every=1s&fill={method}"), &rows, 2).unwrap();
+        let found: Vec<Value> = found.into_iter().map(|(_, values)| values[1].clone()).collect();
+        assert_eq!(found, expected.map(|n| n.map_or(Value::Null, Value::SmallInt)), "{method}");
+    }
+}
+
+#[test]
 fn windows_follow_the_calendar() {
     // Noon of each day from 2026-01-01 on, across a clock change.
     let days = (0..120).rev().map(|day| (1_767_268_800_000 + day * 86_400_000, None, None, None));
@@ -291,6 +376,15 @@ fn invalid_or_expensive_queries_are_rejected() {
         ("avg=room", "avg needs a column of numbers, and room is a Varchar"),
         ("p99.9=room", "p99_9 needs a column of numbers"),
         ("p101=x", "a percentile must be from 0 to 100"),
+        ("top101=x", "the number in top101 must be from 1 to 100"),
+        ("lag0=x", "must be from 1 to 100"),
+        ("top2=x&top1=x", "the field top1_x twice"),
+        ("sum=n&every=1s&fill=0.5", "previous, linear or a constant: '0.5' is not a BigInt"),
+        ("count=true&offset=1h", "need 'every'"),
+        ("count=true&every=1d&offset=1mo", "is not a length of time"),
+        ("count=true&every=1d&origin=noon", "is not a time such as"),
+        ("count=true&every=1mo&origin=2026-01-31", "day 1 to 28"),
+        ("max=room&every=1s&fill=previous", "more than 64 MiB"),
         ("min=y", "there is no column 'y'"),
         ("count=true&count=true", "the field count twice"),
         ("every=1h", "must have 1 to 64 aggregates"),
@@ -345,7 +439,7 @@ proptest! {
         let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
         let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
         for grouping in ["", "every=10s", "by=room", "by=room&every=10s", "by=n"] {
-            let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&{grouping}");
+            let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&stddev=x&rate=n&top2=room&lag2=x&mode=n&{grouping}");
             let query = text(&words).to_query(&columns, None).unwrap();
             let (mut by_row, mut by_column) =
                 (Aggregator::new(&query, &columns), Aggregator::new(&query, &columns));

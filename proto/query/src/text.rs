@@ -3,12 +3,14 @@
 use stela_types::code::Refusal;
 use stela_types::schema::Column;
 
+use super::bind::bind_next;
 use super::parse::column_number;
 use super::window::Window;
-use super::{Aggregate, Condition, Function, Query, TimeBuckets, invalid_parameter};
+use super::{Aggregate, Condition, Function, GapFill, Query, TimeBuckets, invalid_parameter};
 
 /// The parameters that are not function names.
-const OPTIONS: [&str; 6] = ["by", "every", "window", "zone", "where", "fill"];
+const OPTIONS: [&str; 10] =
+    ["by", "every", "window", "zone", "where", "fill", "origin", "offset", "wall_clock", "param"];
 
 /// An aggregate query as a user writes it, with column names and unparsed options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -28,6 +30,14 @@ pub struct QueryText {
     pub conditions: Vec<String>,
     /// Whether the result includes empty buckets.
     pub fill: bool,
+    /// The replacement of null aggregates: `previous`, `linear` or a constant.
+    pub fill_with: Option<String>,
+    /// A time at which a bucket starts.
+    pub origin: Option<String>,
+    /// The length of time by which all buckets are moved.
+    pub offset: Option<String>,
+    /// Whether the buckets stay on the wall clock across a clock change. `origin` and `offset` imply this.
+    pub wall_clock: bool,
 }
 
 impl QueryText {
@@ -42,7 +52,9 @@ impl QueryText {
     pub fn describe_parameters() -> String {
         let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
         let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
-        format!("{functions}, percentiles such as p95, and the options {options}")
+        format!(
+            "{functions}, percentiles such as p95, top3, bottom3, frequent3, lag1, and the options {options}"
+        )
     }
 
     /// Sets a parameter, such as `avg` to `celsius`, `every` to `1h`, or `count` to `true`.
@@ -61,8 +73,21 @@ impl QueryText {
             ("by", _) => self.by.push(value.into()),
             ("where", _) => self.conditions.push(value.into()),
             ("fill", "true" | "false") => self.fill = value == "true",
-            ("fill", _) => {
-                return Err(invalid_parameter(format!("fill={value} is neither true nor false")));
+            ("fill", "null") => self.fill = true,
+            ("fill", _) => once(&mut self.fill_with).map(|()| self.fill = true)?,
+            ("origin", _) => once(&mut self.origin)?,
+            ("offset", _) => once(&mut self.offset)?,
+            ("wall_clock", "true" | "false") => self.wall_clock = value == "true",
+            ("wall_clock", _) => {
+                return Err(invalid_parameter(format!(
+                    "wall_clock={value} is neither true nor false"
+                )));
+            }
+            ("param", _) if bind_next(&mut self.conditions, value) => {}
+            ("param", _) => {
+                return Err(invalid_parameter(format!(
+                    "param={value} has no ? in a filter before it"
+                )));
             }
             ("count", "true") => self.aggregates.push((Function::Count, None)),
             _ => {
@@ -94,20 +119,30 @@ impl QueryText {
         if let Some(zone) = &self.zone {
             every = every.zone(zone)?;
         }
+        if self.wall_clock || self.origin.is_some() || self.offset.is_some() {
+            every = every.on_wall_clock(self.origin.as_deref(), self.offset.as_deref())?;
+        }
         self.window(&every)?;
         let condition =
             Condition::both(extra_condition, Condition::parse_all(&self.conditions, columns)?);
         let query = Query::new(columns, aggregates, by, every, condition)?;
-        let mut fields = vec!["time"];
+        let mut fields = std::collections::BTreeSet::from(["time"]);
         for Column { name, .. } in &query.result_columns {
-            if fields.contains(&name.as_str()) {
+            if !fields.insert(name) {
                 return Err(invalid_parameter(format!(
                     "the answer would have the field {name} twice"
                 )));
             }
-            fields.push(name);
         }
-        Ok(query)
+        self.gap_fill(&query).map(|_| query)
+    }
+
+    /// Returns the rule for the nulls in the result of `query`, if they are replaced.
+    ///
+    /// # Errors
+    /// The rule is a constant that does not fit the type of an aggregate.
+    pub fn gap_fill(&self, query: &Query) -> Result<Option<GapFill>, Refusal> {
+        self.fill_with.as_deref().map(|text| GapFill::parse(text, query)).transpose()
     }
 
     pub(crate) fn window(&self, every: &TimeBuckets) -> Result<Option<Window>, Refusal> {

@@ -7,11 +7,12 @@ use chrono::{DateTime, Datelike, NaiveDate, NaiveTime};
 use stela_types::code::Refusal;
 
 use super::invalid_parameter;
+use super::wall_clock::WallClock;
 use super::zone_rules::ZoneRules;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// The start of the year 10000. Calendar buckets put all later times into one bucket.
-const CALENDAR_END_MS: u64 = 253_402_300_800_000;
+pub(crate) const CALENDAR_END_MS: u64 = 253_402_300_800_000;
 
 /// A division of time into buckets. Buckets of days, weeks, months and years follow the calendar of a time zone,
 /// including daylight saving time, and so do shorter buckets whose length divides a day. All others are aligned
@@ -21,6 +22,8 @@ pub struct TimeBuckets {
     pub(crate) length: BucketLength,
     /// The time zone, or `None` for UTC.
     pub(crate) zone: Option<Arc<ZoneRules>>,
+    /// The position of the boundaries, if they are fixed on the wall clock instead.
+    pub(crate) wall_clock: Option<WallClock>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,9 +35,22 @@ pub(crate) enum BucketLength {
     Months(u32),
 }
 
+impl BucketLength {
+    /// Returns the length without clock changes, and with months of average length.
+    pub(crate) fn nominal_ms(self) -> u64 {
+        const AVERAGE_MONTH_MS: u64 = 2_629_746_000;
+        match self {
+            Self::Unbounded => u64::MAX,
+            Self::Millis(length) => length,
+            Self::Days(days) => u64::from(days) * DAY_MS,
+            Self::Months(months) => u64::from(months) * AVERAGE_MONTH_MS,
+        }
+    }
+}
+
 impl Default for TimeBuckets {
     fn default() -> Self {
-        Self { length: BucketLength::Unbounded, zone: None }
+        Self { length: BucketLength::Unbounded, zone: None, wall_clock: None }
     }
 }
 
@@ -49,7 +65,7 @@ impl TimeBuckets {
                 "'{text}' is not a length of time such as 500ms, 30s, 15m, 1h, 1d, 1w, 1mo or 1y"
             ))
         })?;
-        Ok(Self { length, zone: None })
+        Ok(Self { length, ..Self::default() })
     }
 
     /// Sets the time zone, which is a name such as `Europe/Lisbon` or a fixed offset such as `-04:00`.
@@ -64,9 +80,31 @@ impl TimeBuckets {
         Ok(Self { zone, ..self })
     }
 
+    /// Fixes the boundaries on the wall clock of the zone, which must be set first. A bucket starts at `origin`, such as
+    /// `2026-01-01` or `2026-01-01T06:00:00Z`, and `offset`, such as `-6h`, moves all boundaries.
+    ///
+    /// # Errors
+    /// The origin or the offset is invalid, or there is only one bucket.
+    pub fn on_wall_clock(
+        self,
+        origin: Option<&str>,
+        offset: Option<&str>,
+    ) -> Result<Self, Refusal> {
+        if self.length == BucketLength::Unbounded {
+            return Err(invalid_parameter(
+                "origin, offset and wall_clock need 'every', such as every=1h",
+            ));
+        }
+        let wall_clock = Some(WallClock::parse(self.length, self.zone.as_deref(), origin, offset)?);
+        Ok(Self { wall_clock, ..self })
+    }
+
     /// Returns the time range of the bucket that contains `time`, in ms since 1970.
     #[must_use]
     pub fn bucket_containing(&self, time: u64) -> RangeInclusive<u64> {
+        if let Some(wall_clock) = self.wall_clock {
+            return wall_clock.bucket_containing(self.length, self.zone.as_deref(), time);
+        }
         let fixed = |length: u64| {
             let start = time - time % length;
             start..=start.saturating_add(length - 1)
@@ -111,10 +149,16 @@ impl TimeBuckets {
             |length: u32| i64::try_from(buckets.saturating_mul(length.into())).unwrap_or(i64::MAX);
         match self.length {
             BucketLength::Unbounded => 0,
-            // A bucket can be shorter around a clock change, so use the boundary that is nearest to the nominal length.
-            BucketLength::Millis(length) => {
+            BucketLength::Days(days) if self.wall_clock.is_none() => self.start_of_day(from_ce(
+                i64::from(self.local_date(start).num_days_from_ce()) - times(days),
+            )),
+            BucketLength::Months(months) if self.wall_clock.is_none() => self.start_of_day(
+                first_day_of_month((month_number(self.local_date(start)) - times(months)).max(0)),
+            ),
+            // Buckets differ in length around a clock change, so use the boundary that is nearest to the nominal length.
+            length => {
                 let end = self.bucket_containing(start).end().saturating_add(1);
-                let exact = end.saturating_sub((buckets + 1).saturating_mul(length));
+                let exact = end.saturating_sub((buckets + 1).saturating_mul(length.nominal_ms()));
                 let (first, last) = self.bucket_containing(exact).into_inner();
                 start.min(if exact - first <= last - exact {
                     first
@@ -122,12 +166,6 @@ impl TimeBuckets {
                     last.saturating_add(1)
                 })
             }
-            BucketLength::Days(days) => self.start_of_day(from_ce(
-                i64::from(self.local_date(start).num_days_from_ce()) - times(days),
-            )),
-            BucketLength::Months(months) => self.start_of_day(first_day_of_month(
-                (month_number(self.local_date(start)) - times(months)).max(0),
-            )),
         }
     }
 
@@ -155,7 +193,7 @@ impl TimeBuckets {
     }
 }
 
-fn parse_length(text: &str) -> Option<BucketLength> {
+pub(crate) fn parse_length(text: &str) -> Option<BucketLength> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let number: u32 = number.parse().ok().filter(|number| *number > 0)?;
     let millis = |unit: u64| BucketLength::Millis(u64::from(number) * unit);
@@ -183,12 +221,12 @@ fn from_ce(day: i64) -> NaiveDate {
 }
 
 /// Returns the month of a date, counted from the year 0.
-fn month_number(date: NaiveDate) -> i64 {
+pub(crate) fn month_number(date: NaiveDate) -> i64 {
     i64::from(date.year()) * 12 + i64::from(date.month0())
 }
 
 /// Returns the first day of a month, counted from the year 0.
-fn first_day_of_month(month: i64) -> NaiveDate {
+pub(crate) fn first_day_of_month(month: i64) -> NaiveDate {
     let year = i32::try_from(month / 12).ok();
     let number = u32::try_from(month % 12 + 1).unwrap_or(1);
     year.and_then(|year| NaiveDate::from_ymd_opt(year, number, 1)).unwrap_or(NaiveDate::MAX)

@@ -13,8 +13,11 @@ use super::condition::{ColumnPredicate, Comparison, Condition};
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::function::{Aggregate, Function};
+use super::moments::Moments;
 use super::partial::{PartialAggregate, Sum};
+use super::series::Series;
 use super::time_buckets::{BucketLength, TimeBuckets};
+use super::wall_clock::WallClock;
 use super::zone_rules::ZoneRules;
 use super::{PartialResult, Query, RowFilter};
 
@@ -157,7 +160,8 @@ impl From<&Aggregate> for pb::Aggregate {
     fn from(aggregate: &Aggregate) -> Self {
         let function = aggregate.function.definition().wire.into();
         let millionths = aggregate.function.millionths();
-        Self { function, column: aggregate.column.map(to_u32), millionths }
+        let n = aggregate.function.n().unwrap_or((aggregate.function == Function::Mode).into());
+        Self { function, column: aggregate.column.map(to_u32), millionths, n }
     }
 }
 
@@ -169,6 +173,9 @@ impl From<&Query> for pb::Question {
             by: query.group_by.iter().copied().map(to_u32).collect(),
             condition: query.condition.as_ref().map(Into::into),
             zone: zone.map_or("UTC", |zone| &zone.name).into(),
+            wall_clock: query.every.wall_clock.map(|WallClock { shift_ms, shift_months }| {
+                pb::WallClock { shift_ms, shift_months }
+            }),
             zone_rules: zone.map(ZoneRules::to_wire),
             ..Self::default()
         };
@@ -199,7 +206,10 @@ impl Query {
             (0, 0, length) => BucketLength::Months(length),
             _ => return Err(Malformed("every_ms").into()),
         };
-        let every = TimeBuckets { length, ..TimeBuckets::default() };
+        let wall_clock = message.wall_clock.filter(|_| length != BucketLength::Unbounded);
+        let wall_clock = wall_clock
+            .map(|pb::WallClock { shift_ms, shift_months }| WallClock { shift_ms, shift_months });
+        let every = TimeBuckets { length, wall_clock, zone: None };
         let every = match &message.zone_rules {
             Some(rules) => TimeBuckets {
                 zone: Some(Arc::new(ZoneRules::from_wire(&message.zone, rules)?)),
@@ -263,12 +273,33 @@ fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
         PartialAggregate::Sum(Sum { count, integer: whole, float: real, compensation: lost }) => {
             pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..none }
         }
-        PartialAggregate::Selected(_, None) => none,
+        PartialAggregate::Selected(_, None) | PartialAggregate::Series(None) => none,
         PartialAggregate::Selected(_, Some((time, value))) => {
             pb::Part { value: Some(encode_scalar(&value)), time, ..none }
         }
         PartialAggregate::Distinct(distinct) => distinct.to_wire(),
         PartialAggregate::Distribution(numbers) => numbers.into_wire()?,
+        PartialAggregate::Moments(Moments { count, mean, squared_deviations }) => {
+            pb::Part { count, numbers: vec![mean, squared_deviations], ..none }
+        }
+        PartialAggregate::Series(Some(Series { count, oldest, newest, reset_sum, area })) => {
+            pb::Part {
+                count,
+                times: vec![oldest.0, newest.0],
+                numbers: vec![oldest.1, newest.1, reset_sum, area],
+                ..none
+            }
+        }
+        PartialAggregate::Ranking(ranking) => {
+            let (times, values) =
+                ranking.entries.iter().map(|(time, value)| (*time, encode_scalar(value))).unzip();
+            pb::Part { values, times, ..none }
+        }
+        PartialAggregate::Frequencies(frequencies) => {
+            let (counts, values) =
+                frequencies.iter().map(|(count, value)| (count, encode_scalar(value))).unzip();
+            pb::Part { values, counts, ..none }
+        }
     })
 }
 
@@ -277,7 +308,53 @@ fn decode_partial(
     part: &pb::Part,
     columns: &[Column],
 ) -> Result<PartialAggregate, Malformed> {
+    let kind = || {
+        aggregate
+            .column
+            .and_then(|at| columns.get(at))
+            .map(|column| column.kind)
+            .ok_or(Malformed("column"))
+    };
+    let paired_with = |numbers: &[u64]| {
+        if numbers.len() != part.values.len() {
+            return Err(Malformed("values"));
+        }
+        let pairs = numbers
+            .iter()
+            .zip(&part.values)
+            .map(|(number, value)| Ok((*number, decode_scalar(value, kind()?)?)));
+        pairs.collect::<Result<Vec<_>, _>>()
+    };
     Ok(match PartialAggregate::empty(aggregate.function) {
+        PartialAggregate::Moments(_) => {
+            let [mean, squared_deviations] = part.numbers[..] else {
+                return Err(Malformed("numbers"));
+            };
+            PartialAggregate::Moments(Moments { count: part.count, mean, squared_deviations })
+        }
+        PartialAggregate::Series(_) => {
+            PartialAggregate::Series(match (&part.times[..], &part.numbers[..]) {
+                ([], []) => None,
+                (&[start, end], &[oldest, newest, reset_sum, area]) => Some(Series {
+                    count: part.count,
+                    oldest: (start, oldest),
+                    newest: (end, newest),
+                    reset_sum,
+                    area,
+                }),
+                _ => return Err(Malformed("numbers")),
+            })
+        }
+        PartialAggregate::Ranking(mut ranking) => {
+            ranking.merge(&paired_with(&part.times)?);
+            PartialAggregate::Ranking(ranking)
+        }
+        PartialAggregate::Frequencies(mut frequencies) => {
+            paired_with(&part.counts)?
+                .into_iter()
+                .for_each(|(count, value)| frequencies.add(value, count));
+            PartialAggregate::Frequencies(frequencies)
+        }
         PartialAggregate::Count(_) => PartialAggregate::Count(part.count),
         PartialAggregate::Sum(_) => PartialAggregate::Sum(Sum {
             count: part.count,
@@ -290,9 +367,7 @@ fn decode_partial(
             PartialAggregate::Distribution(Distribution::from_wire(part)?)
         }
         PartialAggregate::Selected(selection, _) => {
-            let column =
-                aggregate.column.and_then(|at| columns.get(at)).ok_or(Malformed("column"))?;
-            let one = part.value.as_ref().map(|v| Ok((part.time, decode_scalar(v, column.kind)?)));
+            let one = part.value.as_ref().map(|v| Ok((part.time, decode_scalar(v, kind()?)?)));
             PartialAggregate::Selected(selection, one.transpose()?)
         }
     })

@@ -80,6 +80,61 @@ public final class Aggregates {
         return function("p" + BigDecimal.valueOf(percent).stripTrailingZeros().toPlainString(), column);
     }
 
+    /** Computes the variance of a sample. */
+    public Aggregates variance(String column) {
+        return function("variance", column);
+    }
+
+    /** Computes the standard deviation of a sample. */
+    public Aggregates stddev(String column) {
+        return function("stddev", column);
+    }
+
+    /** Subtracts the oldest value from the newest. Each group must have only one key. */
+    public Aggregates delta(String column) {
+        return function("delta", column);
+    }
+
+    /** Computes the growth of a counter, corrected for resets. Each group must have only one key. */
+    public Aggregates increase(String column) {
+        return function("increase", column);
+    }
+
+    /** Computes the increase per second. Each group must have only one key. */
+    public Aggregates rate(String column) {
+        return function("rate", column);
+    }
+
+    /** Computes the time-weighted average. Each group must have only one key. */
+    public Aggregates twa(String column) {
+        return function("twa", column);
+    }
+
+    /** Finds the most frequent value. */
+    public Aggregates mode(String column) {
+        return function("mode", column);
+    }
+
+    /** Finds the n greatest values, in the fields {@code top1_COLUMN} to {@code topN_COLUMN}. */
+    public Aggregates top(int n, String column) {
+        return function("top" + n, column);
+    }
+
+    /** Finds the n smallest values, in the fields {@code bottom1_COLUMN} to {@code bottomN_COLUMN}. */
+    public Aggregates bottom(int n, String column) {
+        return function("bottom" + n, column);
+    }
+
+    /** Finds the n most frequent values, in the fields {@code frequent1_COLUMN} to {@code frequentN_COLUMN}. */
+    public Aggregates frequent(int n, String column) {
+        return function("frequent" + n, column);
+    }
+
+    /** Takes the value of the row that is n rows older than the newest, in the field {@code lagN_COLUMN}. */
+    public Aggregates lag(int n, String column) {
+        return function("lag" + n, column);
+    }
+
     /**
      * Groups rows into time buckets, such as {@code 15m} or {@code 1mo}. The field {@code time} holds the start of each
      * bucket.
@@ -101,6 +156,26 @@ public final class Aggregates {
     /** Includes empty buckets in the result. */
     public Aggregates fill() {
         return withGrouping("fill", "true");
+    }
+
+    /** Includes empty buckets, and replaces nulls: {@code previous}, {@code linear} or a constant such as {@code 0}. */
+    public Aggregates fill(String method) {
+        return withGrouping("fill", method);
+    }
+
+    /** Keeps the bucket boundaries on the zone's wall clock across a clock change. */
+    public Aggregates wallClock() {
+        return withGrouping("wall_clock", "true");
+    }
+
+    /** Makes a bucket start at this time, such as {@code 2026-04-06}. It implies {@link #wallClock}. */
+    public Aggregates origin(String time) {
+        return withGrouping("origin", time);
+    }
+
+    /** Moves all buckets by a length such as {@code 15m} or {@code -1d}. It implies {@link #wallClock}. */
+    public Aggregates offset(String length) {
+        return withGrouping("offset", length);
     }
 
     /** Groups rows by a column. */

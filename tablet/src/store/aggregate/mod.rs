@@ -112,7 +112,7 @@ impl Store {
         let unit = table.indexes[number].retention().unit;
         let query = Query::from_wire(query, &table.columns)?.in_unit(unit);
         let has_unknown_unit =
-            query.has_buckets() && table.has_unknown_unit(&table.indexes[number]);
+            query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]);
         let (cursor, QueryRange { start, end, .. }) = (Cursor::parse(range.cursor)?, range);
         let steps = if range.concurrent_writes { MAX_STEPS_DURING_WRITES } else { MAX_STEPS };
         let max_rows = (steps / query.steps_per_row()).max(1);

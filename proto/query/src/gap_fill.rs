@@ -1,0 +1,100 @@
+//! Replaces the nulls in a result with the previous value, an interpolated one, or a constant.
+
+use stela_types::code::Refusal;
+use stela_types::row::{Field, Value};
+use stela_types::schema::ColumnType;
+
+use super::aggregator::{GroupKey, values_bytes};
+use super::memory::check_memory;
+use super::parse::parse_literal;
+use super::{Query, invalid_parameter};
+
+/// The start time and the values of a result row.
+type Row = (u64, Vec<Value>);
+
+/// The rule by which the null aggregates of a result are replaced.
+#[derive(Clone, PartialEq, Debug)]
+pub struct GapFill {
+    /// The number of leading values that form a row's group.
+    group_columns: usize,
+    /// The type of each aggregate field, and its rule.
+    fields: Vec<(ColumnType, Method)>,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+enum Method {
+    Previous,
+    Linear,
+    Constant(Value),
+}
+
+impl GapFill {
+    /// Parses `previous`, `linear`, or a constant that every aggregate field of the query can hold.
+    pub(crate) fn parse(text: &str, query: &Query) -> Result<Self, Refusal> {
+        let group_columns = query.group_by.len();
+        let fields = query.result_columns[group_columns..].iter().map(|column| {
+            let method = match text {
+                "previous" => Method::Previous,
+                "linear" => Method::Linear,
+                _ => Method::Constant(parse_literal(text.to_owned(), column).map_err(|error| {
+                    invalid_parameter(format!(
+                        "fill must be true, false, previous, linear or a constant: {}",
+                        error.text
+                    ))
+                })?),
+            };
+            Ok((column.kind, method))
+        });
+        Ok(Self { group_columns, fields: fields.collect::<Result<_, Refusal>>()? })
+    }
+
+    /// Fills rows that are ordered by group and then by time. Returns the size of the added values in bytes.
+    ///
+    /// # Errors
+    /// The added values exceed the memory limit.
+    pub fn apply(&self, rows: &mut [Row]) -> Result<usize, Refusal> {
+        let group = |(_, values): &Row| GroupKey(values[..self.group_columns].to_vec());
+        let mut added_bytes = 0;
+        for rows in rows.chunk_by_mut(|one, other| group(one) == group(other)) {
+            for (field, (kind, method)) in (self.group_columns..).zip(&self.fields) {
+                let known: Vec<usize> =
+                    (0..rows.len()).filter(|at| rows[*at].1[field] != Value::Null).collect();
+                for at in 0..rows.len() {
+                    let Err(next) = known.binary_search(&at) else { continue };
+                    let sample = |at: &usize| (rows[*at].0, &rows[*at].1[field]);
+                    let (before, after) =
+                        (known[..next].last().map(sample), known.get(next).map(sample));
+                    let value = match method {
+                        Method::Previous => before.map(|(_, value)| value.clone()),
+                        Method::Linear => before
+                            .zip(after)
+                            .and_then(|ends| interpolate(ends.into(), rows[at].0, *kind)),
+                        Method::Constant(value) => Some(value.clone()),
+                    };
+                    rows[at].1[field] = value.unwrap_or(Value::Null);
+                    added_bytes += values_bytes(&rows[at].1[field..=field]) - size_of::<Value>();
+                    check_memory(added_bytes)?;
+                }
+            }
+        }
+        Ok(added_bytes)
+    }
+}
+
+/// Returns the value at `time` on the line between two samples. Integers are rounded, and other types have no result.
+fn interpolate(
+    [(start, from), (end, to)]: [(u64, &Value); 2],
+    time: u64,
+    kind: ColumnType,
+) -> Option<Value> {
+    let share = (time - start) as f64 / (end - start) as f64;
+    let field = match (from.into(), to.into()) {
+        (Field::Real(from), Field::Real(to)) => Field::Real(from + (to - from) * share),
+        (Field::Whole(from), Field::Whole(to)) => {
+            let step = ((i128::from(to) - i128::from(from)) as f64 * share).round() as i128;
+            Field::Whole(i64::try_from(i128::from(from) + step).ok()?)
+        }
+        _ => return None,
+    };
+    field.value(kind)
+}
