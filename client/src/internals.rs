@@ -46,6 +46,21 @@ impl TableHandle {
     }
 }
 
+impl super::Features {
+    /// Like [`get_all`](Self::get_all). Calls `meter` with the additional bytes whenever the memory use grows, and fails
+    /// with its error.
+    ///
+    /// # Errors
+    /// See [`get`](Self::get).
+    pub async fn get_all_metered<T: serde::de::DeserializeOwned, E: serde::Serialize>(
+        &self,
+        entities: &[E],
+        meter: &(dyn Fn(usize) -> Result<(), Refusal> + Sync),
+    ) -> Result<Vec<T>, Refusal> {
+        self.compute(entities, Some(meter)).await
+    }
+}
+
 impl PutRows<'_> {
     /// Sends no further batch once `stop` is cancelled. Dropping the request instead could leave a row in only some indexes.
     pub fn until_cancelled(mut self, stop: CancellationToken) -> Self {

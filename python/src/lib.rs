@@ -1,6 +1,7 @@
 //! The native module of the Python package. Applications use the classes in `stela/__init__.py` and `stela/aio.py`,
 //! which call into it. Each method has a `blocking` argument that selects between returning a result and an awaitable.
 
+mod features;
 mod run;
 mod selection;
 mod table;
@@ -334,6 +335,21 @@ impl Connection {
         run(py, blocking, names, object)
     }
 
+    fn features<'py>(
+        &self,
+        py: Python<'py>,
+        db: String,
+        definition: &str,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (client, state, definition) =
+            (self.client()?, self.life.clone(), definition.parse().map_err(request_error)?);
+        let open = async move { client.features(&db, &definition).await.map_err(request_error) };
+        run(py, blocking, open, move |py, opened| {
+            Ok(Py::new(py, features::Features::new(py, opened, state))?.into_any())
+        })
+    }
+
     fn table<'py>(
         &self,
         py: Python<'py>,
@@ -372,6 +388,7 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<Connection>()?;
     module.add_class::<Table>()?;
+    module.add_class::<features::Features>()?;
     module.add_class::<table::Rows>()?;
     module.add_class::<run::Completions>()?;
     module.add_function(wrap_pyfunction!(value::bind, module)?)?;

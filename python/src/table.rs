@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use super::run::run;
 use super::selection::{Selection, SelectionArgs, Time, restrict};
 use super::threads::process_runtime;
-use super::time::{Instant, Rounding, parse_unit};
-use super::value::{FieldKind, InputRow, ReadRow, Value, key, with_context};
+use super::time::{Rounding, parse_unit};
+use super::value::{FieldKind, InputColumn, InputRow, ReadRow, Value, key};
 use super::{
     ConnectionState, column_type, none, object, request_error, row_or_write_error, write_error,
 };
@@ -86,16 +86,24 @@ fn result_fields<'a>(
     py: Python<'_>,
     columns: impl Iterator<Item = (&'a str, ColumnType)>,
 ) -> Fields {
+    let time = (PyString::new(py, "time").unbind(), FieldKind::RowTime);
+    Arc::new(column_fields(py, columns).chain([time]).collect())
+}
+
+/// Returns the field of each column.
+pub(crate) fn column_fields<'a>(
+    py: Python<'_>,
+    columns: impl Iterator<Item = (&'a str, ColumnType)>,
+) -> impl Iterator<Item = (Py<PyString>, FieldKind)> {
     let kind = |kind| match kind {
         ColumnType::Timestamp => FieldKind::Time,
         ColumnType::Date => FieldKind::Day,
         _ => FieldKind::Plain,
     };
-    let fields = columns.map(|(name, of)| (name, kind(of))).chain([("time", FieldKind::RowTime)]);
-    Arc::new(fields.map(|(name, kind)| (PyString::new(py, name).unbind(), kind)).collect())
+    columns.map(move |(name, of)| (PyString::new(py, name).unbind(), kind(of)))
 }
 
-fn type_name(kind: ColumnType) -> String {
+pub(crate) fn type_name(kind: ColumnType) -> String {
     if kind == ColumnType::Varchar { "string".to_owned() } else { kind.to_string().to_lowercase() }
 }
 
@@ -136,7 +144,7 @@ fn dict<'py>(py: Python<'py>, fields: &Fields, row: &ReadRow) -> PyResult<Bound<
     Ok(dict)
 }
 
-fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
+pub(crate) fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
     rows.iter().try_for_each(|row| list.append(dict(py, fields, row)?))?;
     Ok(list.into_any().unbind())
@@ -202,37 +210,12 @@ impl Table {
         &self,
         py: Python<'py>,
         names: Vec<String>,
-        columns: Vec<(Bound<'py, PyList>, Option<String>)>,
+        columns: Vec<InputColumn<'py>>,
         if_absent: bool,
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let rows = columns.first().map_or(0, |(column, _)| column.len());
-        let mut given: Vec<Vec<(String, Value)>> =
-            (0..rows).map(|_| Vec::with_capacity(names.len())).collect();
-        for (name, (column, unit)) in names.iter().zip(&columns) {
-            let unit = parse_unit(unit.as_deref())?;
-            for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
-                let context = || format!("row {}: column {name}", at + 1);
-                let value = match (
-                    Value::from_python(&value).map_err(|e| with_context(py, &context(), &e))?,
-                    unit,
-                ) {
-                    (Value::Int(count), Some(unit)) => {
-                        Value::Instant(Instant::from_count(count, unit))
-                    }
-                    (value, _) => value,
-                };
-                row.push((name.clone(), value));
-            }
-        }
-        self.put_rows(
-            py,
-            given.into_iter().map(InputRow::Named).collect(),
-            if_absent,
-            once,
-            blocking,
-        )
+        self.put_rows(py, InputRow::from_columns(py, &names, &columns)?, if_absent, once, blocking)
     }
 
     fn put_if_newest<'py>(

@@ -7,14 +7,15 @@ use std::fmt;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{
-    PyBool, PyBytes, PyDate, PyDateTime, PyDict, PyFloat, PyInt, PyMapping, PyString, PyTzInfo,
+    PyBool, PyBytes, PyDate, PyDateTime, PyDict, PyFloat, PyInt, PyList, PyMapping, PyString,
+    PyTzInfo,
 };
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde::ser::{Serialize, Serializer};
 use stela_client::{GivenKey, Key as _};
 
 use super::table::Fields;
-use super::time::Instant;
+use super::time::{Instant, parse_unit};
 
 /// The value of a column.
 #[derive(Clone, PartialEq, Debug)]
@@ -36,6 +37,9 @@ pub(crate) enum InputRow {
     /// A sequence with a value for each column.
     Listed(Vec<Value>),
 }
+
+/// The values of a data frame's column, and their unit if they are times.
+pub(crate) type InputColumn<'py> = (Bound<'py, PyList>, Option<String>);
 
 /// A row that was read: the values of its fields, in order.
 pub(crate) struct ReadRow(pub(crate) Vec<Value>);
@@ -171,6 +175,34 @@ impl InputRow {
             return Err(PyTypeError::new_err(text));
         };
         values.map(|value| Value::from_python(&value?)).collect::<PyResult<_>>().map(Self::Listed)
+    }
+
+    /// Converts the columns of a data frame to rows.
+    pub(crate) fn from_columns(
+        py: Python<'_>,
+        names: &[String],
+        columns: &[InputColumn<'_>],
+    ) -> PyResult<Vec<Self>> {
+        let rows = columns.first().map_or(0, |(column, _)| column.len());
+        let mut given: Vec<Vec<(String, Value)>> =
+            (0..rows).map(|_| Vec::with_capacity(names.len())).collect();
+        for (name, (column, unit)) in names.iter().zip(columns) {
+            let unit = parse_unit(unit.as_deref())?;
+            for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
+                let context = || format!("row {}: column {name}", at + 1);
+                let value = match (
+                    Value::from_python(&value).map_err(|e| with_context(py, &context(), &e))?,
+                    unit,
+                ) {
+                    (Value::Int(count), Some(unit)) => {
+                        Value::Instant(Instant::from_count(count, unit))
+                    }
+                    (value, _) => value,
+                };
+                row.push((name.clone(), value));
+            }
+        }
+        Ok(given.into_iter().map(Self::Named).collect())
     }
 
     /// Returns the value of the column with this name and position.

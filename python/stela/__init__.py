@@ -18,9 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from . import _aggregates, _frames
+from . import _aggregates, _features, _frames
 from ._aggregates import Aggregates, Columns
 from ._execution import BlockingExecution
+from ._features import Features
 from ._stela import (
     Error,
     NotStoredError,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     import pyarrow
 
     from ._stela import Connection as _Connection
+    from ._stela import Features as _Features
     from ._stela import Rows as _Rows
     from ._stela import Table as _Table
 
@@ -45,6 +47,7 @@ __all__ = [
     "Aggregates",
     "Client",
     "Error",
+    "Features",
     "Index",
     "NewRow",
     "NotStoredError",
@@ -214,6 +217,18 @@ class Client(BlockingExecution):
 
     def _wrap_table(self, table: _Table) -> Table:
         return Table(table)
+
+    def features(self, definition: Mapping[str, Any] | str, *, db: str = "") -> Features:
+        """Open the tables of a feature definition, which is a mapping or its JSON, and check it against them.
+
+        The definition has the main ``table``, ``windows`` with their ``range`` or ``rows`` and their ``aggregates``,
+        and ``lookups`` with their ``table`` and ``columns``. The manual's page on feature windows lists all fields.
+        """
+        opened = self._connection.features(db, _features.definition_json(definition), self._blocking)
+        return self._then(opened, self._wrap_features)
+
+    def _wrap_features(self, features: _Features) -> Features:
+        return Features(features)
 
     def create_table(
         self,

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from . import Client as _BlockingClient
+from . import Features as _BlockingFeatures
 from . import NewRow, _frames, _split_addresses, _WatchBuffer
 from . import Table as _BlockingTable
 from ._execution import AsyncExecution, async_iterator_method, async_method
@@ -20,10 +21,11 @@ if TYPE_CHECKING:
     import pyarrow
 
     from ._stela import Connection as _Connection
+    from ._stela import Features as _Features
     from ._stela import Rows as _Rows
     from ._stela import Table as _Table
 
-__all__ = ["Client", "Table", "Watch", "connect"]
+__all__ = ["Client", "Features", "Table", "Watch", "connect"]
 
 
 async def connect(
@@ -107,6 +109,17 @@ class Table(AsyncExecution):
         return _frames.to_arrow(self._table, batches)
 
 
+class Features(AsyncExecution):
+    """A feature definition that has been checked against its tables: see :class:`stela.Features`."""
+
+    def __init__(self, features: _Features) -> None:
+        """Use :meth:`Client.features`."""
+        self._features = features
+
+    get = async_method(_BlockingFeatures.get)
+    get_all = async_method(_BlockingFeatures.get_all)
+
+
 class Client(AsyncExecution):
     """A connection to a cluster: see :class:`stela.Client`."""
 
@@ -128,6 +141,7 @@ class Client(AsyncExecution):
 
     table = async_method(_BlockingClient.table, returns=Table)
     create_table = async_method(_BlockingClient.create_table, returns=Table)
+    features = async_method(_BlockingClient.features, returns=Features)
     drop_table = async_method(_BlockingClient.drop_table)
     tables = async_method(_BlockingClient.tables)
     create_db = async_method(_BlockingClient.create_db)
@@ -136,3 +150,6 @@ class Client(AsyncExecution):
 
     def _wrap_table(self, table: _Table) -> Table:
         return Table(table)
+
+    def _wrap_features(self, features: _Features) -> Features:
+        return Features(features)

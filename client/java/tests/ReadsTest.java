@@ -79,6 +79,18 @@ final class ReadsTest {
         Check.equal(List.of(0L, 1L, 2L, 3L, 4L), filled.stream().map(Maximum::max_n).toList());
     }
 
+    public void featureWindowsAndLookups() {
+        record Result(long recent_count, Long recent_sum_n, Long even_n) {}
+        var features = client.features("", """
+                {"table": "reads", "current_event": true,
+                 "windows": [{"name": "recent", "range": "2m", "aggregates": ["count(*)", "sum(n)"]}],
+                 "lookups": [{"name": "even", "table": "reads", "where": "n in (2, 4, 8)", "columns": ["n"]}]}
+                """, Reading.class, Result.class);
+        Check.equal(List.of(new Result(3, 111L, 4L), new Result(1, 1L, null)),
+                features.getAll(List.of(new Reading("a", Reading.minute(7), 100), Reading.of("nobody", 1))));
+        Check.invalid("not JSON", () -> client.features("", "{", Reading.class, Result.class));
+    }
+
     public void timeBuckets() {
         record Bucket(String sensor, Instant time, long count) {}
         var counts = new Aggregates().count().by("sensor");

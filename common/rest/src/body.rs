@@ -5,7 +5,9 @@ use std::io::Read as _;
 
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
+use axum::http::header::CONTENT_ENCODING;
 use bytes::Bytes;
+use flate2::read::MultiGzDecoder;
 use serde_json::Value;
 use stela_client::{Code, Refusal};
 use stela_common::budget::{self, Account, BodyError};
@@ -26,11 +28,13 @@ const VALUE_BYTES: usize = 48;
 pub(crate) struct RequestBody {
     body: Body,
     account: Account,
+    /// The header `Content-Encoding`, in lower case, or an empty string.
+    encoding: String,
 }
 
 impl From<Body> for RequestBody {
     fn from(body: Body) -> Self {
-        Self { body, account: Account::default() }
+        Self { body, account: Account::default(), encoding: String::new() }
     }
 }
 
@@ -41,7 +45,12 @@ impl<S: Sync> FromRequest<S> for RequestBody {
         let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
         // The path names the table, so the bodies for different tables take turns.
         let account = account.in_lane(request.uri().path());
-        Ok(Self { body: request.into_body(), account })
+        let encoding = request
+            .headers()
+            .get(CONTENT_ENCODING)
+            .map(|name| String::from_utf8_lossy(name.as_bytes()));
+        let encoding = encoding.unwrap_or_default().trim().to_ascii_lowercase();
+        Ok(Self { body: request.into_body(), account, encoding })
     }
 }
 
@@ -51,24 +60,60 @@ pub(crate) async fn read<T>(
     request: impl Into<RequestBody>,
     handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    let RequestBody { body, account } = request.into();
-    let values = |bytes: &[u8]| count_elements(bytes).1.min(MAX_VALUES) * VALUE_BYTES;
-    let bytes = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, values)
-        .await
-        .map_err(|error| {
-            Failure::nothing_stored(match error {
-                BodyError::TooLong => Refusal::new(
-                    Code::TooLarge,
-                    format!(
-                        "the body is longer than {} MiB: send it in parts",
-                        MAX_BODY_BYTES >> 20
-                    ),
-                ),
-                BodyError::Failed(refusal) => refusal,
-            })
-        })?;
+    read_charged(
+        request.into(),
+        |json| count_elements(json).1.min(MAX_VALUES) * VALUE_BYTES,
+        handle,
+    )
+    .await
+}
 
-    handle(bytes.clone()).await
+/// Like [`read`], for any format. `overhead` returns the memory that handling a body needs in addition to its copies.
+pub(crate) async fn read_charged<T>(
+    RequestBody { body, account, encoding }: RequestBody,
+    overhead: fn(&[u8]) -> usize,
+    handle: impl AsyncFnOnce(Bytes) -> Result<T>,
+) -> Result<T> {
+    let is_gzip = ["gzip", "x-gzip"].contains(&encoding.as_str());
+    // Released versions ignored this header, so other values are rejected only if they name a compression.
+    if ["br", "compress", "deflate", "snappy", "zstd"].contains(&encoding.as_str()) {
+        let text = format!("the content encoding {encoding} is not supported: use gzip, or none");
+        return Err(Failure::nothing_stored(Refusal::new(Code::Malformed, text)));
+    }
+    // The expanded body is dropped while the request waits for its reservation.
+    let extra = |bytes: &[u8]| match is_gzip {
+        true => expand(bytes)
+            .map_or(0, |expanded| expanded.len() * IN_MEMORY_COPIES + overhead(&expanded)),
+        false => overhead(bytes),
+    };
+    let charged = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra)
+        .await
+        .map_err(rejection)?;
+    handle(if is_gzip { expand(&charged).map_err(rejection)?.into() } else { charged.clone() })
+        .await
+}
+
+fn rejection(error: BodyError) -> Failure {
+    Failure::nothing_stored(match error {
+        BodyError::TooLong => Refusal::new(
+            Code::TooLarge,
+            format!("the body is longer than {} MiB: send it in parts", MAX_BODY_BYTES >> 20),
+        ),
+        BodyError::Failed(refusal) => refusal,
+    })
+}
+
+/// Decompresses a body, and stops as soon as it exceeds the size limit.
+fn expand(gzip: &[u8]) -> std::result::Result<Vec<u8>, BodyError> {
+    let mut expanded = Vec::new();
+    match MultiGzDecoder::new(gzip).take(MAX_BODY_BYTES as u64 + 1).read_to_end(&mut expanded) {
+        Ok(..=MAX_BODY_BYTES) => Ok(expanded),
+        Ok(_) => Err(BodyError::TooLong),
+        Err(error) => Err(BodyError::Failed(Refusal::new(
+            Code::Malformed,
+            format!("the body is not valid gzip: {error}"),
+        ))),
+    }
 }
 
 /// Returns the number of objects and arrays, and the total number of values and keys, without parsing the JSON.

@@ -1,6 +1,6 @@
 //! Converts rows to and from JSON. In both directions, bytes that are not UTF-8 are written as `{"base64": ".."}`, and
 //! non-finite numbers as `"NaN"`, `"Infinity"` and `"-Infinity"`. A 64-bit integer may also be a string, because
-//! JavaScript rounds large numbers.
+//! JavaScript rounds large numbers, and a request may have a timestamp in RFC 3339.
 
 use std::fmt;
 
@@ -40,7 +40,11 @@ impl Serialize for InputRow<'_> {
             Value::Object(fields) => {
                 let mut map = to.serialize_map(Some(fields.len()))?;
                 for (name, value) in fields {
-                    map.serialize_entry(name, &Field(value, kind(table.column(name))))?;
+                    let is_row_time =
+                        name == "time" && value.as_str().and_then(parse_rfc3339).is_some();
+                    let kind =
+                        kind(table.column(name)).or(is_row_time.then_some(ColumnType::Timestamp));
+                    map.serialize_entry(name, &Field(value, kind))?;
                 }
                 map.end()
             }
@@ -69,6 +73,11 @@ impl Serialize for Field<'_> {
                     if let Ok(number) = text.parse::<i64>() {
                         return to.serialize_i64(number);
                     }
+                    if let Some(millis) =
+                        parse_rfc3339(text).filter(|_| kind == ColumnType::Timestamp)
+                    {
+                        return to.serialize_i64(millis);
+                    }
                 }
                 _ => {}
             }
@@ -85,6 +94,11 @@ impl Serialize for Field<'_> {
             Some(Err(e)) => Err(S::Error::custom(format!("invalid base64: {e}"))),
         }
     }
+}
+
+/// Parses an RFC 3339 time into ms since 1970, rounding down.
+fn parse_rfc3339(text: &str) -> Option<i64> {
+    chrono::DateTime::parse_from_rfc3339(text).ok().map(|time| time.timestamp_millis())
 }
 
 /// Returns the columns of a row that JavaScript may have rounded: 64-bit integers of magnitude 2^53 or more.
@@ -178,16 +192,20 @@ impl ResultRows {
     }
 }
 
-impl Serialize for ResultRows {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        struct Row<'a>(&'a [Column], &'a [StoredValue]);
+impl ResultRows {
+    pub(crate) fn fields(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().map(|column| column.name.as_str()).chain(["time"])
+    }
+
+    /// Returns the rows, each of which serializes as an object.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = impl Serialize> {
+        struct Row<'a>(&'a ResultRows, &'a [StoredValue]);
         impl Serialize for Row<'_> {
             fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                let names = self.0.iter().map(|column| column.name.as_str()).chain(["time"]);
-                to.collect_map(names.zip(self.1.iter().map(|StoredValue(value)| value)))
+                to.collect_map(self.0.fields().zip(self.1.iter().map(|StoredValue(value)| value)))
             }
         }
-        to.collect_seq(self.rows.iter().map(|row| Row(&self.columns, row)))
+        self.rows.iter().map(|row| Row(self, row))
     }
 }
 

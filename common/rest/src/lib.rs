@@ -13,6 +13,9 @@
 
 mod body;
 mod change;
+mod csv;
+mod features;
+mod format;
 mod idempotency;
 mod json;
 mod manage;
@@ -101,6 +104,7 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::DeleteRows, rows::delete)
         .route(Route::CountRows, rows::count)
         .route(Route::WatchRows, watch::watch)
+        .route(Route::ComputeFeatures, features::compute)
         .route(Route::OpenApi, async || ([(CONTENT_TYPE, "application/json")], OPENAPI))
         .with_layers(|router| {
             router

@@ -81,6 +81,26 @@ impl Memory {
     }
 }
 
+impl Memory {
+    /// Like [`query`](Self::query), for a request that already holds a reservation and therefore must not wait for
+    /// another one. It fails if the caller's share is exhausted.
+    pub(crate) async fn query_without_waiting<F: Future<Output = Result>>(
+        &self,
+        run: impl FnOnce(Arc<Meter>) -> F,
+    ) -> Result {
+        let usage =
+            Usage { charge: self.0.charge(0), needed: 0, is_final: false, is_exceeded: false };
+        let meter = Arc::new(Meter(Mutex::new(usage)));
+        let result = run(meter.clone()).await;
+        if meter.0.lock().is_exceeded {
+            let text =
+                "the server has too little memory for this request: try again, or send it in parts";
+            return Err(Refusal::new(Code::Busy, text).into());
+        }
+        Ok(attach_charge(result?, self.0.charge(0)))
+    }
+}
+
 /// Keeps a response charged until the server's middleware has charged its frames.
 fn attach_charge(mut response: Response, mut charge: Charge) -> Response {
     charge.resize(usize::try_from(response.body().size_hint().lower()).unwrap_or(0));

@@ -14,11 +14,13 @@ use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use chrono::DateTime;
 use serde::Serialize;
 use serde_json::Value;
 use stela_client::{CountRows, GivenKey, Key as _, QueryText, ScanRows, TableHandle};
 
 use super::body::RequestBody;
+use super::format::Format;
 use super::json::{self, InputRow, OutputRow, ResultRows};
 use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result, ok};
@@ -39,6 +41,31 @@ type UrlParameters = Query<Vec<(String, String)>>;
 enum EndBound {
     Exclusive(u64),
     Inclusive(u64),
+}
+
+/// A bound that does not depend on the unit of the index, as the first and the last ns since 1970 that it stands for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Instant {
+    first: Duration,
+    last: Duration,
+}
+
+impl Instant {
+    /// Parses `1766200000000ms`, or an RFC 3339 time. An unescaped `+` in a URL arrives as a space.
+    fn parse(text: &str) -> Option<Self> {
+        if let Some(millis) = text.strip_suffix("ms") {
+            let first = Duration::from_millis(millis.parse().ok()?);
+            return Some(Self { first, last: first + Duration::from_nanos(999_999) });
+        }
+        let with_plus = || {
+            text.rsplit_once(' ').and_then(|(time, zone)| {
+                DateTime::parse_from_rfc3339(&format!("{time}+{zone}")).ok()
+            })
+        };
+        let time = DateTime::parse_from_rfc3339(text).ok().or_else(with_plus)?;
+        let first = Duration::new(time.timestamp().try_into().ok()?, time.timestamp_subsec_nanos());
+        Some(Self { first, last: first })
+    }
 }
 
 /// Applies the requested index and time range to a client request.
@@ -63,8 +90,8 @@ macro_rules! within {
 const RANGE_PARAMETERS: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
 /// Parameters added after the first release. The error that lists the valid parameters names them last, because
 /// applications may match on the start of its text.
-const LATER_PARAMETERS: [&str; 6] =
-    ["numbers", "start", "end", "oldest_first", "where", AGGREGATE_MARKER];
+const LATER_PARAMETERS: [&str; 7] =
+    ["numbers", "start", "end", "oldest_first", "where", "format", AGGREGATE_MARKER];
 /// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
 const AGGREGATE_MARKER: &str = "every";
 
@@ -89,8 +116,8 @@ pub(super) struct RowParams {
     pub(super) index: Option<String>,
     start: Option<u64>,
     end: Option<EndBound>,
-    /// Whether the start and the end are instants in ms, which [`RowParams::in_unit_of`] has yet to convert.
-    instants: [bool; 2],
+    /// The start and the end if they are instants, which [`RowParams::in_unit_of`] has yet to convert.
+    instants: [Option<Instant>; 2],
     oldest_first: bool,
     limit: Option<usize>,
     page: Option<String>,
@@ -98,6 +125,7 @@ pub(super) struct RowParams {
     if_absent: bool,
     /// The aggregates to compute instead of returning rows. The query's filters also apply to plain reads.
     pub(super) query: QueryText,
+    format: Option<Format>,
     /// Return 64-bit integers as strings.
     pub(super) numbers_as_text: bool,
     /// The token after which a watch resumes.
@@ -128,12 +156,13 @@ impl RowParams {
             let name = word.strip_prefix('/').unwrap_or(word);
             let is_parameter = name.len() < word.len() || has_key && is_accepted(name);
             let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
-            let instant = value.strip_suffix("ms");
+            let instant = || Instant::parse(value);
             let number = || {
-                instant
-                    .unwrap_or(value)
+                value
                     .parse::<u64>()
-                    .map_err(|_| invalid("no time in ms since 1970"))
+                    .ok()
+                    .or(instant().map(|_| 0))
+                    .ok_or_else(|| invalid("no time in ms since 1970"))
             };
             let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
             // If a column has the same name as a parameter, the column takes precedence.
@@ -148,8 +177,11 @@ impl RowParams {
                 return Err(Failure::invalid(format!("give {name} only once")));
             }
             named.push(name);
-            params.instants[0] |= instant.is_some() && ["from", "start"].contains(&name);
-            params.instants[1] |= instant.is_some() && ["to", "end"].contains(&name);
+            match name {
+                "from" | "start" => params.instants[0] = instant(),
+                "to" | "end" => params.instants[1] = instant(),
+                _ => {}
+            }
             match name {
                 "key" => params.keys.push(value.given()),
                 "index" => params.index = Some(value.to_owned()),
@@ -166,6 +198,9 @@ impl RowParams {
                 "newest" => params.newest = flag()?,
                 "if_absent" => params.if_absent = flag()?,
                 name if QueryText::accepts(name) => params.query.set(name, value)?,
+                "format" if value == "csv" => params.format = Some(Format::Csv),
+                "format" if value == "json" => params.format = Some(Format::Json),
+                "format" => return Err(invalid("neither csv nor json")),
                 "numbers" if value == "text" => params.numbers_as_text = true,
                 "numbers" => return Err(invalid("not 'numbers=text'")),
                 _ => params.after = Some(value.to_owned()),
@@ -223,17 +258,18 @@ impl RowParams {
     /// Converts the bounds that are instants, such as `end=1766200000000ms`, to the unit of the index.
     async fn in_unit_of(mut self, table: &TableHandle) -> Result<Self> {
         let [start, end] = std::mem::take(&mut self.instants);
-        if start || end {
+        if start.is_some() || end.is_some() {
             let unit = table.time_unit(self.index.as_deref(), &self.keys).await?;
-            let ceil = |millis| unit.ceil(Duration::from_millis(millis));
-            self.start = self.start.map(|time| if start { ceil(time) } else { time });
-            self.end = self.end.map(|bound| match bound {
-                EndBound::Exclusive(time) if end => EndBound::Exclusive(ceil(time)),
-                EndBound::Inclusive(time) if end => {
-                    EndBound::Inclusive(*unit.range_of(&(0..=time)).end())
+            self.start = start.map(|start| unit.ceil(start.first)).or(self.start);
+            self.end = match (self.end, end) {
+                (Some(EndBound::Exclusive(_)), Some(end)) => {
+                    Some(EndBound::Exclusive(unit.ceil(end.first)))
                 }
-                bound => bound,
-            });
+                (Some(EndBound::Inclusive(_)), Some(end)) => {
+                    Some(EndBound::Inclusive(unit.floor(end.last)))
+                }
+                (bound, _) => bound,
+            };
         }
         Ok(self)
     }
@@ -263,24 +299,20 @@ impl RowParams {
     }
 }
 
-#[derive(Serialize)]
-struct Rows<T> {
-    rows: T,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-}
-
 /// `GET`: returns the rows of a key, newest first, or the rows of all keys if none is given.
 pub(super) async fn read(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
     Query(pairs): UrlParameters,
+    format: Format,
     memory: Memory,
 ) -> Result {
     let (gateway, pairs, memory) = (&gateway, &pairs, &memory);
     gateway
         .regular
-        .with_table(&name, |table| async move { read_from(gateway, &table, pairs, memory).await })
+        .with_table(&name, |table| async move {
+            read_from(gateway, &table, pairs, format, memory).await
+        })
         .await
 }
 
@@ -288,11 +320,13 @@ async fn read_from(
     gateway: &Gateway,
     table: &TableHandle,
     pairs: &[(String, String)],
+    format: Format,
     memory: &Memory,
 ) -> Result {
-    let others = ["limit", "page", "newest", "numbers", "oldest_first", AGGREGATE_MARKER];
+    let others = ["limit", "page", "newest", "numbers", "oldest_first", "format", AGGREGATE_MARKER];
     let accepted = [&RANGE_PARAMETERS[..], &others].concat();
     let params = RowParams::parse(table, pairs, &accepted)?.in_unit_of(table).await?;
+    let params = RowParams { format: params.format.or(Some(format)), ..params };
     if !params.query.aggregates.is_empty() {
         return memory.query(|meter| aggregates(table, &params, meter)).await;
     }
@@ -355,7 +389,7 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
         next = (key_index < params.keys.len())
             .then(|| format!("{key_index}k{}", next.unwrap_or_default()));
     }
-    Ok(ok(Rows { rows, next }))
+    Ok(params.format.unwrap_or_default().respond(table.fields().into_iter(), rows, next))
 }
 
 /// Computes aggregates over the requested keys, or over the whole table.
@@ -371,7 +405,7 @@ async fn aggregates(table: &TableHandle, params: &RowParams, meter: Arc<Meter>) 
     if params.numbers_as_text {
         rows.convert_numbers_to_text();
     }
-    Ok(ok(Rows { rows, next: None }))
+    Ok(params.format.unwrap_or_default().respond(rows.fields(), rows.iter(), None))
 }
 
 /// Returns a page of the rows of all keys, partition by partition.
@@ -416,7 +450,7 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     }
     let text = |bytes| BASE64_URL_SAFE_NO_PAD.encode(bytes);
     let next = (pid < partitions).then(|| format!("{pid}.{}.{}", text(cursor), text(last)));
-    Ok(ok(Rows { rows, next }))
+    Ok(params.format.unwrap_or_default().respond(table.fields().into_iter(), rows, next))
 }
 
 #[derive(Serialize)]

@@ -284,7 +284,9 @@ async fn authorize_and_serve(
     let is_streaming = kind.is_none() && !matches!(info.need, Some(RequiredAccess::Table(_)));
     // The HTTP gateway reads rows with the server's own identity, and a query can run indefinitely, so the caller is
     // re-checked meanwhile.
-    let reads_rows = kind == Some("http") && [Method::GET, Method::HEAD].contains(&head.method);
+    let reads_rows = kind == Some("http")
+        && ([Method::GET, Method::HEAD].contains(&head.method)
+            || info.need == Some(RequiredAccess::Database(Role::Reader, "")));
     if is_open && !is_audited && !wants_caller_name && !is_streaming {
         // A session still needs a caller, because it authorizes each call.
         let caller = guard.anonymous_caller(origin.as_ref());

@@ -89,6 +89,8 @@ routes! {
     CountRows: GET "/dbs/{db}/tables/{table}/count" => in_database(Reader);
     /// Streams new rows as server-sent events.
     WatchRows: GET "/dbs/{db}/tables/{table}/watch" => in_database(Reader);
+    /// Computes feature windows and lookups.
+    ComputeFeatures: POST "/dbs/{db}/features" => in_database(Reader);
     /// Returns the OpenAPI document.
     OpenApi: GET "/openapi.json" => RequiredAccess::Nothing;
     /// Describes the server process.

@@ -157,6 +157,11 @@ impl<'a> Aggregator<'a> {
         self.buckets.bytes()
     }
 
+    /// Like [`bytes`](Self::bytes), including the latest growth. This visits every bucket.
+    pub(crate) fn exact_bytes(&self) -> usize {
+        self.buckets.exact_bytes()
+    }
+
     /// Returns the partial aggregates of all added rows.
     ///
     /// # Errors

@@ -137,6 +137,10 @@ impl<'a> BucketTable<'a> {
         self.bytes
     }
 
+    pub(crate) fn exact_bytes(&self) -> usize {
+        partial::total_bytes(&self.partials)
+    }
+
     /// Sorts the buckets by group and time.
     pub(crate) fn into_result(self) -> PartialResult {
         let (width, mut partials) = (self.query.aggregates.len(), self.partials.into_iter());

@@ -16,6 +16,7 @@ mod columns;
 mod condition;
 mod distinct;
 mod distribution;
+pub mod features;
 mod filter;
 mod frequencies;
 mod function;

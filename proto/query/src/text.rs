@@ -50,11 +50,12 @@ impl QueryText {
     /// Lists the aggregate functions and the options of a query, for an error message.
     #[must_use]
     pub fn describe_parameters() -> String {
+        format!("{}, and the options {}", Self::describe_functions(), OPTIONS.join(", "))
+    }
+
+    pub(crate) fn describe_functions() -> String {
         let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
-        let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
-        format!(
-            "{functions}, percentiles such as p95, top3, bottom3, frequent3, lag1, and the options {options}"
-        )
+        format!("{}, top3, bottom3, frequent3, lag1, percentiles such as p95", functions.join(", "))
     }
 
     /// Sets a parameter, such as `avg` to `celsius`, `every` to `1h`, or `count` to `true`.

@@ -58,6 +58,18 @@ public final class Client implements AutoCloseable {
         return open(database, name, new RowType<>(rowClass));
     }
 
+    /**
+     * Checks a feature definition, which is JSON, against the tables of a database. Pass an empty string for tables that
+     * do not belong to a database.
+     */
+    public <E extends Record, F extends Record> Features<E, F> features(
+            String database, String definition, Class<E> entityClass, Class<F> resultClass) {
+        String path = database.isEmpty() ? "/features" : "/dbs/" + pathSegment(database) + "/features";
+        Features<E, F> features = new Features<>(this, path, definition, entityClass, resultClass);
+        features.getAll(List.of());
+        return features;
+    }
+
     /** Drops a table that does not belong to a database. */
     public void dropTable(String name) {
         dropTable("", name);

@@ -13,6 +13,11 @@ record Request(String method, String target, JsonNode body, String id, boolean i
         return new Request("GET", target, null, null, true);
     }
 
+    /** Creates a read that has a body. */
+    static Request query(String target, JsonNode body) {
+        return new Request("POST", target, body, null, true);
+    }
+
     static Request write(String method, String target, JsonNode body, boolean idempotent) {
         return new Request(method, target, body, UUID.randomUUID().toString(), idempotent);
     }
@@ -26,6 +31,6 @@ record Request(String method, String target, JsonNode body, String id, boolean i
     }
 
     boolean isWrite() {
-        return !method.equals("GET");
+        return id != null;
     }
 }

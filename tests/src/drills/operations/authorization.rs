@@ -172,7 +172,8 @@ const CALLS: [(&str, Permission, &str); 103] = [
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Permission, Option<Server>); 31] = [
+const ROUTES: [(&str, &str, Permission, Option<Server>); 32] = [
+    ("POST", "/dbs/{db}/features", InDb(1), None),
     ("GET", "/health", Permission::None, None),
     ("GET", "/livez", Permission::None, None),
     ("GET", "/readyz", Permission::None, None),

@@ -1,0 +1,57 @@
+package stela;
+
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Collection;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * Computes feature windows and lookups: see {@link Client#features}.
+ *
+ * @param <E> an entity, with its keys, and optionally its time and the other columns of the current event
+ * @param <F> the result, whose components select the fields
+ */
+public final class Features<E extends Record, F extends Record> {
+    private static final ObjectMapper JSON = new ObjectMapper();
+
+    private final Client client;
+    private final String path;
+    private final JsonNode definition;
+    private final RowType<E> entityType;
+    private final RowType<F> resultType;
+
+    Features(Client client, String path, String definition, Class<E> entityClass, Class<F> resultClass) {
+        this.client = client;
+        this.path = path;
+        try {
+            this.definition = JSON.readTree(definition.replaceFirst("^\uFEFF", ""));
+        } catch (JsonProcessingException e) {
+            throw new IllegalArgumentException("the feature definition is not JSON: " + e.getOriginalMessage(), e);
+        }
+        entityType = new RowType<>(entityClass);
+        resultType = new RowType<>(resultClass);
+    }
+
+    /** Computes the features of an entity, as of its time or else for now. */
+    public F get(E entity) {
+        return getAll(Collections.singletonList(entity)).get(0);
+    }
+
+    /** Computes the features of up to 10,000 entities in one call. The results are in the same order. */
+    public List<F> getAll(Collection<E> entities) {
+        ObjectNode body = JSON.createObjectNode().set("definition", definition);
+        ArrayNode encoded = body.putArray("entities");
+        entities.forEach(entity -> encoded.add(entityType.encode(entity)));
+        return resultType.decodeAll(client.servers.call(Request.query(path, body)).path("rows"));
+    }
+
+    /** Runs {@link #get} asynchronously. */
+    public CompletableFuture<F> getAsync(E entity) {
+        return client.asyncExecutor.supply(() -> get(entity));
+    }
+}

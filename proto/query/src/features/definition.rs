@@ -1,0 +1,109 @@
+//! The definition of features, which has the same JSON form in every client.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use stela_types::code::Refusal;
+
+use crate::invalid_parameter;
+
+/// The windows and lookups that are computed for each entity.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FeatureDefinition {
+    /// The main table. An entity may have its columns, and windows read it unless they name another one.
+    pub table: String,
+    /// The field of an entity that has its time. The default is the time column of the main table's first index.
+    pub time: Option<String>,
+    /// Whether an entity is an event, which counts in the windows of the main table without being stored.
+    #[serde(default)]
+    pub current_event: bool,
+    /// The windows.
+    #[serde(default)]
+    pub windows: Vec<WindowDefinition>,
+    /// The lookups.
+    #[serde(default)]
+    pub lookups: Vec<LookupDefinition>,
+}
+
+/// Aggregates over the recent rows of one key.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct WindowDefinition {
+    /// The prefix of the result fields.
+    pub name: String,
+    /// The table, if it is not the main one.
+    pub table: Option<String>,
+    /// The index, if it is not the table's first.
+    pub index: Option<String>,
+    /// The entity's fields that form the key, if they are not named like the index's columns.
+    pub key: Option<Vec<String>>,
+    /// The greatest age of a row, such as `1h`.
+    pub range: Option<String>,
+    /// The greatest number of rows, counted before the filter.
+    pub rows: Option<u32>,
+    /// Whether stored rows with exactly the entity's time count. By default they do unless the current event counts,
+    /// which may be one of them.
+    pub include_current_time: Option<bool>,
+    /// A filter on the window's rows.
+    #[serde(rename = "where")]
+    pub filter: Option<String>,
+    /// The aggregates, such as `sum(amount)` or `count(*)`.
+    pub aggregates: Vec<String>,
+}
+
+/// Columns of the newest matching row of one key, as of the entity's time.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LookupDefinition {
+    /// The prefix of the result fields.
+    pub name: String,
+    /// The table.
+    pub table: String,
+    /// The index, if it is not the table's first.
+    pub index: Option<String>,
+    /// The entity's fields that form the key, if they are not named like the index's columns.
+    pub key: Option<Vec<String>>,
+    /// The greatest age of the row, such as `30d`.
+    pub range: Option<String>,
+    /// A filter that the row must match.
+    #[serde(rename = "where")]
+    pub filter: Option<String>,
+    /// The columns to return.
+    pub columns: Vec<String>,
+}
+
+/// The limit for the windows and lookups of a definition together.
+const MAX_WINDOWS_AND_LOOKUPS: usize = 64;
+
+impl FeatureDefinition {
+    /// Returns the names of all tables that the definition reads.
+    ///
+    /// # Errors
+    /// The definition has no windows and lookups, or too many.
+    pub fn tables(&self) -> Result<BTreeSet<&str>, Refusal> {
+        let count = self.windows.len() + self.lookups.len();
+        if !(1..=MAX_WINDOWS_AND_LOOKUPS).contains(&count) {
+            return Err(invalid_parameter(format!(
+                "a feature definition must have 1 to {MAX_WINDOWS_AND_LOOKUPS} windows and lookups, not {count}"
+            )));
+        }
+        let of_windows = self.windows.iter().filter_map(|window| window.table.as_ref());
+        let of_lookups = self.lookups.iter().map(|lookup| &lookup.table);
+        Ok(of_windows.chain(of_lookups).chain([&self.table]).map(String::as_str).collect())
+    }
+}
+
+/// Parses JSON, with or without a byte order mark.
+impl FromStr for FeatureDefinition {
+    type Err = Refusal;
+
+    fn from_str(json: &str) -> Result<Self, Refusal> {
+        serde_json::from_str(json.trim_start_matches('\u{feff}'))
+            .map_err(|error| invalid_parameter(format!("invalid feature definition: {error}")))
+    }
+}

@@ -1,0 +1,15 @@
+//! Features of an entity at a point in time: aggregates over windows of its recent rows, and columns of its newest row
+//! in other tables.
+//!
+//! A [`FeatureDefinition`] is plain data. [`FeaturePlan`] checks it against the tables, and groups the windows by key. A
+//! [`WindowPass`] then computes all windows of one key from a single pass over its rows, which the client fetches.
+
+mod definition;
+mod pass;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+pub use self::definition::{FeatureDefinition, LookupDefinition, WindowDefinition};
+pub use self::pass::{Fetch, WindowPass};
+pub use self::plan::{FeaturePlan, Lookup, Source, Step, Window};

@@ -1,0 +1,346 @@
+//! A feature definition, checked against its tables and divided into the reads for one entity.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_types::code::Refusal;
+use stela_types::row::{self, Value};
+use stela_types::schema::{Column, ColumnType, Table, TimeUnit};
+
+use super::{FeatureDefinition, LookupDefinition, WindowDefinition};
+use crate::parse::column_number;
+use crate::time_buckets::{BucketLength, parse_length};
+use crate::{Condition, Function, Query, QueryText, invalid_parameter};
+
+/// The limit for `rows` in a window.
+const MAX_WINDOW_ROWS: u32 = 100_000;
+/// The limit for the fields of a result.
+const MAX_FIELDS: usize = 4096;
+
+/// The reads that compute the features of one entity.
+#[derive(Debug)]
+pub struct FeaturePlan {
+    /// The fields that an entity may have, as a table without indexes. The main table's columns come first.
+    pub input: Table,
+    /// The fields of a result, as a table without indexes.
+    pub output: Table,
+    /// The reads, which are independent of each other.
+    pub steps: Vec<(Source, Step)>,
+    /// The position of the time in `input`, and its unit.
+    pub time: (usize, TimeUnit),
+    /// The number of the main table's columns, if an entity is an event.
+    event_columns: Option<usize>,
+}
+
+/// One key of an index.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Source {
+    /// The table as it was when the plan was made.
+    pub table: Arc<Table>,
+    /// The name of the index.
+    pub index: String,
+    /// The unit of the index's times.
+    pub unit: TimeUnit,
+    /// The positions of the key's values in the plan's input.
+    pub key: Vec<usize>,
+}
+
+/// What is computed from the rows of a [`Source`].
+#[derive(Debug)]
+pub enum Step {
+    /// Windows, which share one pass.
+    Windows(Vec<Window>),
+    /// A lookup.
+    Lookup(Lookup),
+}
+
+/// A checked [`WindowDefinition`].
+#[derive(Debug)]
+pub struct Window {
+    /// The position of its first field in the plan's output.
+    pub(super) first_field: usize,
+    pub(super) range: Option<Duration>,
+    pub(super) rows: Option<u32>,
+    pub(super) includes_event: bool,
+    pub(super) includes_current_time: bool,
+    pub(super) query: Query,
+}
+
+/// A checked [`LookupDefinition`].
+#[derive(Debug)]
+pub struct Lookup {
+    /// The greatest age of the row.
+    pub range: Option<Duration>,
+    /// The filter that the row must match.
+    pub filter: Option<String>,
+    /// For each result field, its position in the plan's output and its column in the table.
+    pub fields: Vec<(usize, usize)>,
+}
+
+impl Source {
+    /// Returns the oldest time of the index that is at most `range` before `time`.
+    #[must_use]
+    pub fn start(&self, time: Duration, range: Option<Duration>) -> u64 {
+        range.map_or(0, |range| self.unit.ceil(time.saturating_sub(range)))
+    }
+}
+
+impl FeaturePlan {
+    /// Checks a definition. `table` returns each of [its tables](FeatureDefinition::tables).
+    ///
+    /// # Errors
+    /// The definition does not match the tables, or exceeds a limit. The message names the window or the lookup.
+    pub fn new(
+        definition: &FeatureDefinition,
+        table: impl Fn(&str) -> Result<Arc<Table>, Refusal>,
+    ) -> Result<Self, Refusal> {
+        let (main, without_indexes) = (
+            table(&definition.table)?,
+            Table { indexes: Vec::new(), ..Table::new(&definition.table, 1, 1) },
+        );
+        let mut plan = Self {
+            input: Table {
+                columns: main.columns.iter().map(nullable).collect(),
+                ..without_indexes.clone()
+            },
+            output: without_indexes,
+            steps: Vec::new(),
+            time: Default::default(),
+            event_columns: definition.current_event.then_some(main.columns.len()),
+        };
+        plan.time = plan.add_time_field(&main, definition.time.as_deref())?;
+        let named = |kind: &str, name: &str, error: Refusal| {
+            Refusal::new(error.code, format!("{kind} '{name}': {}", error.text))
+        };
+        for window in &definition.windows {
+            let of = table(window.table.as_ref().unwrap_or(&definition.table))?;
+            plan.add_window(window, &of).map_err(|error| named("window", &window.name, error))?;
+        }
+        for lookup in &definition.lookups {
+            let of = table(&lookup.table)?;
+            plan.add_lookup(lookup, &of).map_err(|error| named("lookup", &lookup.name, error))?;
+        }
+        let mut names = BTreeSet::new();
+        if let Some(Column { name, .. }) =
+            plan.output.columns.iter().find(|column| !names.insert(&column.name))
+        {
+            return Err(invalid_parameter(format!(
+                "the result would have the field {name} twice: rename a window or a lookup"
+            )));
+        }
+        Ok(plan)
+    }
+
+    /// Returns the time of an entity since 1970, or `None` if it has none.
+    ///
+    /// # Errors
+    /// The time is before 1970, or appears to be in another unit.
+    pub fn time_of(&self, entity: &[Value]) -> Result<Option<Duration>, Refusal> {
+        let (at, unit) = self.time;
+        let (Value::Timestamp(time) | Value::BigInt(time)) = entity[at] else { return Ok(None) };
+        let invalid = |reason: &str| {
+            invalid_parameter(format!("{} is {time}, which {reason}", self.input.columns[at].name))
+        };
+        let time = u64::try_from(time).map_err(|_| invalid("is before 1970"))?;
+        if let Some(other) = unit.mistaken_for(time) {
+            return Err(invalid(&format!("seems to be in {other} instead of {unit}")));
+        }
+        Ok(Some(match unit {
+            TimeUnit::Seconds => Duration::from_secs(time),
+            TimeUnit::Milliseconds => Duration::from_millis(time),
+            TimeUnit::Microseconds => Duration::from_micros(time),
+            TimeUnit::Nanoseconds => Duration::from_nanos(time),
+        }))
+    }
+
+    /// Returns the entity as a row of the main table, if it counts as the current event.
+    #[must_use]
+    pub fn event_of(&self, entity: &[Value]) -> Option<Vec<u8>> {
+        let columns = self.event_columns?;
+        row::encode(&self.input.columns[..columns], &entity[..columns]).ok()
+    }
+
+    fn add_time_field(
+        &mut self,
+        main: &Table,
+        name: Option<&str>,
+    ) -> Result<(usize, TimeUnit), Refusal> {
+        let first = main.live_indexes().next().and_then(|(_, index)| index.ts.as_deref());
+        let name = name.or(first).unwrap_or("time");
+        let at = self.add_input(name, ColumnType::Timestamp);
+        if !matches!(self.input.columns[at].kind, ColumnType::Timestamp | ColumnType::BigInt) {
+            return Err(invalid_parameter(format!(
+                "column {name} cannot hold an entity's time: set 'time' to another name"
+            )));
+        }
+        let indexes = main.live_indexes().filter(|(_, index)| index.ts.as_deref() == Some(name));
+        Ok((
+            at,
+            indexes.map(|(_, index)| index.time_unit).find_map(|unit| unit).unwrap_or_default(),
+        ))
+    }
+
+    /// Returns the position of an input field, which is added with this type if it is new.
+    fn add_input(&mut self, name: &str, kind: ColumnType) -> usize {
+        self.input.column(name).unwrap_or_else(|| {
+            self.input.columns.push(Column { name: name.to_owned(), kind, not_null: false });
+            self.input.columns.len() - 1
+        })
+    }
+
+    /// Adds result fields with a prefix. Returns the position of the first.
+    fn add_outputs<'a>(
+        &mut self,
+        prefix: &str,
+        columns: impl Iterator<Item = &'a Column>,
+    ) -> Result<usize, Refusal> {
+        stela_types::schema::check_name("feature", prefix)
+            .map_err(|error| invalid_parameter(error.to_string()))?;
+        let first = self.output.columns.len();
+        self.output.columns.extend(columns.take(MAX_FIELDS + 1).map(|column| Column {
+            name: format!("{prefix}_{}", column.name),
+            ..nullable(column)
+        }));
+        if self.output.columns.len() > MAX_FIELDS {
+            return Err(invalid_parameter(format!(
+                "a result must have at most {MAX_FIELDS} fields"
+            )));
+        }
+        Ok(first)
+    }
+
+    fn source(
+        &mut self,
+        table: &Arc<Table>,
+        index: Option<&str>,
+        key: Option<&[String]>,
+    ) -> Result<Source, Refusal> {
+        if !table.has_schema() {
+            return Err(invalid_parameter(format!("table {} has no columns", table.name)));
+        }
+        let indexes = || table.live_indexes().map(|(_, index)| index);
+        let found = indexes()
+            .find(|found| index.is_none_or(|name| name == found.name))
+            .ok_or_else(|| {
+                let names: Vec<&str> = indexes().map(|index| index.name.as_str()).collect();
+                invalid_parameter(format!(
+                    "table {} has no index '{}': it has {}",
+                    table.name,
+                    index.unwrap_or_default(),
+                    names.join(", ")
+                ))
+            })?;
+        let fields = key.unwrap_or(&found.columns);
+        if fields.len() != found.columns.len() {
+            return Err(invalid_parameter(format!(
+                "'key' must name one field for each of {}",
+                found.columns.join(", ")
+            )));
+        }
+        let add = |(field, column): (&String, &String)| {
+            Ok(self.add_input(field, table.columns[column_number(column, &table.columns)?].kind))
+        };
+        let key = fields.iter().zip(&found.columns).map(add).collect::<Result<_, Refusal>>()?;
+        Ok(Source {
+            table: table.clone(),
+            index: found.name.clone(),
+            unit: found.time_unit.unwrap_or_default(),
+            key,
+        })
+    }
+
+    fn add_window(&mut self, window: &WindowDefinition, table: &Arc<Table>) -> Result<(), Refusal> {
+        if window.range.is_none() && window.rows.is_none() {
+            return Err(invalid_parameter(
+                "give a 'range' such as \"1h\", a number of 'rows', or both",
+            ));
+        }
+        if let Some(rows) = window.rows.filter(|rows| !(1..=MAX_WINDOW_ROWS).contains(rows)) {
+            return Err(invalid_parameter(format!(
+                "'rows' must be from 1 to {MAX_WINDOW_ROWS}, not {rows}"
+            )));
+        }
+        let source = self.source(table, window.index.as_deref(), window.key.as_deref())?;
+        let aggregates =
+            window.aggregates.iter().map(|text| parse_aggregate(text)).collect::<Result<_, _>>()?;
+        let text = QueryText {
+            aggregates,
+            conditions: window.filter.iter().cloned().collect(),
+            ..QueryText::default()
+        };
+        let query = text.to_query(&table.columns, None)?.in_unit(source.unit);
+        let includes_event = self.event_columns.is_some() && table.name == self.input.name;
+        let window = Window {
+            first_field: self.add_outputs(&window.name, query.result_columns.iter())?,
+            range: window.range.as_deref().map(parse_range).transpose()?,
+            rows: window.rows,
+            includes_event,
+            includes_current_time: window.include_current_time.unwrap_or(!includes_event),
+            query,
+        };
+        let shared = self.steps.iter_mut().find(|(other, _)| *other == source);
+        match shared {
+            Some((_, Step::Windows(windows))) => windows.push(window),
+            _ => self.steps.push((source, Step::Windows(vec![window]))),
+        }
+        Ok(())
+    }
+
+    fn add_lookup(&mut self, lookup: &LookupDefinition, table: &Arc<Table>) -> Result<(), Refusal> {
+        let source = self.source(table, lookup.index.as_deref(), lookup.key.as_deref())?;
+        if let Some(filter) = &lookup.filter {
+            Condition::parse(filter, &table.columns)?.checked_columns()?;
+        }
+        let columns = lookup
+            .columns
+            .iter()
+            .map(|name| column_number(name, &table.columns))
+            .collect::<Result<Vec<_>, _>>()?;
+        if columns.is_empty() {
+            return Err(invalid_parameter("'columns' must name at least one column"));
+        }
+        let first = self.add_outputs(&lookup.name, columns.iter().map(|at| &table.columns[*at]))?;
+        let range = lookup.range.as_deref().map(parse_range).transpose()?;
+        self.steps.push((
+            source,
+            Step::Lookup(Lookup {
+                range,
+                filter: lookup.filter.clone(),
+                fields: (first..).zip(columns).collect(),
+            }),
+        ));
+        Ok(())
+    }
+}
+
+fn nullable(column: &Column) -> Column {
+    Column { not_null: false, ..column.clone() }
+}
+
+/// Parses a call such as `sum(amount)` or `count(*)`.
+fn parse_aggregate(text: &str) -> Result<(Function, Option<String>), Refusal> {
+    let (name, column) =
+        text.trim().strip_suffix(')').and_then(|call| call.split_once('(')).ok_or_else(|| {
+            invalid_parameter(format!(
+                "'{text}' is not an aggregate such as sum(amount) or count(*)"
+            ))
+        })?;
+    let function = Function::named(&name.trim().to_ascii_lowercase()).ok_or_else(|| {
+        invalid_parameter(format!(
+            "unknown aggregate function '{name}'; supported: {}",
+            QueryText::describe_functions()
+        ))
+    })?;
+    Ok((function, Some(column.trim()).filter(|column| *column != "*").map(str::to_owned)))
+}
+
+/// Parses a fixed length of time, in which a day has 24 hours.
+fn parse_range(text: &str) -> Result<Duration, Refusal> {
+    let length = parse_length(text).filter(|length| !matches!(length, BucketLength::Months(_)));
+    length.map(|length| Duration::from_millis(length.nominal_ms())).ok_or_else(|| {
+        invalid_parameter(format!(
+            "'{text}' is not a fixed length of time such as 500ms, 30s, 15m, 1h, 30d or 1w"
+        ))
+    })
+}
