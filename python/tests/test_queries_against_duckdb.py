@@ -96,8 +96,11 @@ def random_buckets(rng: random.Random) -> tuple[dict[str, Any], str, str]:
         parameters |= {"offset": f"{shift}h"} if shift else {"wall_clock": True}
         if rng.random() < 0.5:
             origin = parameters["origin"] = "2024-02-01"
-        start = f"time_bucket(interval {length} {name}, {local} - interval ({shift}) hours, timestamp '{origin or BEGIN.date()}')"
-        return parameters, *(f"timezone('{zone}', {at} + interval ({shift}) hours)" for at in (start, f"{start} - {back}"))
+        shifted = f"{local} - interval ({shift}) hours"
+        start = f"time_bucket(interval {length} {name}, {shifted}, timestamp '{origin or BEGIN.date()}')"
+        return parameters, *(
+            f"timezone('{zone}', {at} + interval ({shift}) hours)" for at in (start, f"{start} - {back}")
+        )
     if origin:
         first = f"time_bucket(interval {length} {name}, {local}, timestamp '{origin}')"
         return parameters, f"timezone('{zone}', {first})", f"timezone('{zone}', {first} - {back})"

@@ -3,9 +3,9 @@
 from datetime import date, datetime, timedelta, timezone
 
 import pytest
+from conftest import Cluster, http
 
 import stela
-from conftest import Cluster, http
 
 START = datetime(2026, 3, 1, tzinfo=timezone.utc)
 
@@ -21,6 +21,18 @@ def test_counter_functions_need_one_key_per_group(readings: stela.Table) -> None
     assert [list(row.values())[:5] for row in found] == [["hall", 9, 9, 0.3, 4.5], ["roof", 7, 22, 22 / 30, 8.5]]
     with pytest.raises(stela.Error, match="rate compares the rows of one key: select one key, or add by=sensor"):
         readings.aggregate(rate="count")
+
+
+def test_large_counters_keep_their_small_steps(client: stela.Client, cluster: Cluster) -> None:
+    table = client.create_table(
+        "large_counter", {"mode": "string", "at": "timestamp", "n": "bigint"}, stela.Index("mode", "at")
+    )
+    table.put_all(("n", START + timedelta(seconds=step), 2**60 + step**2) for step in range(3))
+    [found] = table.aggregate("n", every="1d", fill=0.5, count=True, delta="n", rate="n")
+    assert (found["delta_n"], found["rate_n"]) == (4, 2)
+    # As in released versions, a column that is named like a new function selects a key.
+    assert http(cluster, "GET", "/tables/large_counter/rows?mode=n&count=true")["rows"][0]["count"] == 3
+    client.drop_table(table.name)
 
 
 def test_rate_is_per_second_in_any_time_unit(client: stela.Client) -> None:

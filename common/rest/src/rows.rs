@@ -158,11 +158,13 @@ impl RowParams {
             let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
             let instant = || Instant::parse(value);
             let number = || {
-                value
-                    .parse::<u64>()
-                    .ok()
-                    .or(instant().map(|_| 0))
-                    .ok_or_else(|| invalid("no time in ms since 1970"))
+                value.parse::<u64>().ok().or(instant().map(|_| 0)).ok_or_else(|| {
+                    invalid(if value.contains(':') {
+                        "not an RFC 3339 time with a zone, after 1970"
+                    } else {
+                        "no time in ms since 1970"
+                    })
+                })
             };
             let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
             // If a column has the same name as a parameter, the column takes precedence.
@@ -227,6 +229,7 @@ impl RowParams {
         let is_also_parameter = |(name, value): &&(&str, &str)| {
             let mut other = params.query.clone();
             is_aggregate
+                && !QueryText::is_later_parameter(name)
                 && other.set(name, value).is_ok()
                 && other.to_query(&table.schema().columns, None).is_ok()
         };

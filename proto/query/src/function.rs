@@ -313,6 +313,10 @@ impl Function {
         [Self::Top(n), Self::Bottom(n), Self::Frequent(n), Self::Lag(n)]
     }
 
+    pub(crate) fn needs_level_4(self) -> bool {
+        self.definition().wire > pb::Function::Percentile
+    }
+
     /// Returns the number in the function's name.
     pub(crate) fn n(self) -> Option<u32> {
         match self {
@@ -322,7 +326,7 @@ impl Function {
     }
 
     /// Returns the names of the function's result fields, without the column.
-    fn field_names(self) -> Vec<String> {
+    pub(crate) fn field_names(self) -> Vec<String> {
         match self {
             Self::Top(n) | Self::Bottom(n) | Self::Frequent(n) => {
                 (1..=n).map(|rank| format!("{}{rank}", self.definition().name)).collect()

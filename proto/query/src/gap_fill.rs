@@ -7,7 +7,7 @@ use stela_types::schema::ColumnType;
 use super::aggregator::{GroupKey, values_bytes};
 use super::memory::check_memory;
 use super::parse::parse_literal;
-use super::{Query, invalid_parameter};
+use super::{Function, Query, invalid_parameter};
 
 /// The start time and the values of a result row.
 type Row = (u64, Vec<Value>);
@@ -32,19 +32,32 @@ impl GapFill {
     /// Parses `previous`, `linear`, or a constant that every aggregate field of the query can hold.
     pub(crate) fn parse(text: &str, query: &Query) -> Result<Self, Refusal> {
         let group_columns = query.group_by.len();
-        let fields = query.result_columns[group_columns..].iter().map(|column| {
-            let method = match text {
-                "previous" => Method::Previous,
-                "linear" => Method::Linear,
-                _ => Method::Constant(parse_literal(text.to_owned(), column).map_err(|error| {
-                    invalid_parameter(format!(
-                        "fill must be true, false, previous, linear or a constant: {}",
-                        error.text
-                    ))
-                })?),
-            };
-            Ok((column.kind, method))
+        let functions = query.aggregates.iter().flat_map(|aggregate| {
+            std::iter::repeat_n(aggregate.function, aggregate.function.field_names().len())
         });
+        let fields = query.result_columns[group_columns..].iter().zip(functions).map(
+            |(column, function)| {
+                let method = match text {
+                    // A count is never null, so the constant need not be an integer.
+                    _ if matches!(function, Function::Count | Function::Distinct)
+                        && text.parse::<f64>().is_ok() =>
+                    {
+                        Method::Previous
+                    }
+                    "previous" => Method::Previous,
+                    "linear" => Method::Linear,
+                    _ => Method::Constant(parse_literal(text.to_owned(), column).map_err(
+                        |error| {
+                            invalid_parameter(format!(
+                                "fill must be true, false, previous, linear or a constant: {}",
+                                error.text
+                            ))
+                        },
+                    )?),
+                };
+                Ok((column.kind, method))
+            },
+        );
         Ok(Self { group_columns, fields: fields.collect::<Result<_, Refusal>>()? })
     }
 

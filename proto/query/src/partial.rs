@@ -15,7 +15,7 @@ use super::frequencies::Frequencies;
 use super::function::{Accumulator, Selection};
 use super::moments::Moments;
 use super::ranking::{Order, Ranking};
-use super::series::Series;
+use super::series::{Sample, Series};
 use super::{Aggregate, Function, invalid_parameter};
 
 /// A row's time and encoded bytes.
@@ -173,31 +173,22 @@ impl PartialAggregate {
             (Self::Frequencies(frequencies), field) => {
                 frequencies.add(field.value(kind).unwrap_or(Value::Null), 1)
             }
-            (
-                part @ (Self::Distribution(_) | Self::Moments(_) | Self::Series(_)),
-                Field::Whole(number),
-            ) => part.add_number(time, number as f64),
-            (
-                part @ (Self::Distribution(_) | Self::Moments(_) | Self::Series(_)),
-                Field::Real(number),
-            ) => part.add_number(time, number),
+            (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
+            (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
+            (Self::Moments(moments), Field::Whole(number)) => moments.add(number as f64),
+            (Self::Moments(moments), Field::Real(number)) => moments.add(number),
+            (Self::Series(series), Field::Whole(number)) => {
+                join(series, Series::of(Sample::of_integer(time, number)))
+            }
+            (Self::Series(series), Field::Real(value)) => {
+                join(series, Series::of(Sample { time, value, remainder: 0.0 }))
+            }
             (Self::Sum(_) | Self::Distribution(_) | Self::Moments(_) | Self::Series(_), _) => {}
             (Self::Selected(selection, selected), field) => {
                 if selected.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
                     *selected = field.value(kind).map(|value| (time, value));
                 }
             }
-        }
-    }
-
-    /// Adds a number to an aggregate that treats integers as floating-point numbers.
-    #[inline]
-    fn add_number(&mut self, time: u64, number: f64) {
-        match self {
-            Self::Distribution(numbers) => numbers.add(number),
-            Self::Moments(moments) => moments.add(number),
-            Self::Series(series) => join(series, Series::of((time, number))),
-            _ => {}
         }
     }
 

@@ -1,6 +1,5 @@
 //! An aggregate query, validated against a table's columns.
 
-use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
 use stela_types::level::Level;
 use stela_types::schema::{Column, TimeUnit};
@@ -102,8 +101,7 @@ impl Query {
     /// Returns the format level at which all tablets understand the query.
     #[must_use]
     pub fn level(&self) -> Level {
-        let is_later =
-            |aggregate: &Aggregate| aggregate.function.definition().wire > pb::Function::Percentile;
+        let is_later = |aggregate: &Aggregate| aggregate.function.needs_level_4();
         Level(if self.every.wall_clock.is_some() || self.aggregates.iter().any(is_later) {
             4
         } else {

@@ -14,8 +14,25 @@ pub(crate) enum Change {
     TimeWeightedAverage,
 }
 
-/// A time in the unit of the index, and a value.
-pub(crate) type Sample = (u64, f64);
+/// A value at a time in the unit of the index.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) struct Sample {
+    pub(crate) time: u64,
+    pub(crate) value: f64,
+    /// What `value` lacks of an integer above 2^53, so that the difference of two large counters stays exact.
+    pub(crate) remainder: f64,
+}
+
+impl Sample {
+    pub(crate) fn of_integer(time: u64, number: i64) -> Self {
+        let value = number as f64;
+        Self { time, value, remainder: (i128::from(number) - value as i128) as f64 }
+    }
+
+    fn minus(self, other: Self) -> f64 {
+        (self.value - other.value) + (self.remainder - other.remainder)
+    }
+}
 
 /// A summary of one or more consecutive samples.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -23,44 +40,42 @@ pub(crate) struct Series {
     pub(crate) count: u64,
     pub(crate) oldest: Sample,
     pub(crate) newest: Sample,
-    /// The sum of the values that were followed by a smaller one, which a counter has lost in its resets.
-    pub(crate) reset_sum: f64,
+    /// The sum of the steps between the samples, in which a counter restarts from 0 wherever it falls.
+    pub(crate) increase: f64,
     /// The integral over time of the linearly interpolated values.
     pub(crate) area: f64,
 }
 
 impl Series {
     pub(crate) fn of(sample: Sample) -> Self {
-        Self { count: 1, oldest: sample, newest: sample, reset_sum: 0.0, area: 0.0 }
+        Self { count: 1, oldest: sample, newest: sample, increase: 0.0, area: 0.0 }
     }
 
     /// Joins two series. Among samples with the same time, those in `self` count as newer inserts.
     pub(crate) fn join(self, other: Self) -> Self {
         let (older, newer) =
-            if other.newest.0 > self.oldest.0 { (self, other) } else { (other, self) };
-        let ((from_time, from), (to_time, to)) = (older.newest, newer.oldest);
+            if other.newest.time > self.oldest.time { (self, other) } else { (other, self) };
+        let (from, to) = (older.newest, newer.oldest);
+        let step = if to.minus(from) < 0.0 { to.value } else { to.minus(from) };
         Self {
             count: older.count.saturating_add(newer.count),
             oldest: older.oldest,
             newest: newer.newest,
-            reset_sum: older.reset_sum + newer.reset_sum + if to < from { from } else { 0.0 },
+            increase: older.increase + newer.increase + step,
             area: older.area
                 + newer.area
-                + from.midpoint(to) * to_time.saturating_sub(from_time) as f64,
+                + from.value.midpoint(to.value) * to.time.saturating_sub(from.time) as f64,
         }
     }
 
     /// Computes a function. All need two samples, and those that divide by the time need two different times.
     pub(crate) fn finalize(&self, change: Change, unit: TimeUnit) -> Option<f64> {
-        let delta = (self.count > 1).then_some(self.newest.1 - self.oldest.1)?;
-        let duration = self.newest.0.saturating_sub(self.oldest.0) as f64;
+        let duration = self.newest.time.saturating_sub(self.oldest.time) as f64;
         let per_second = unit.ceil(std::time::Duration::from_secs(1)) as f64;
         match change {
-            Change::Delta => Some(delta),
-            Change::Increase => Some(delta + self.reset_sum),
-            Change::Rate => {
-                (duration > 0.0).then(|| (delta + self.reset_sum) * per_second / duration)
-            }
+            Change::Delta => (self.count > 1).then(|| self.newest.minus(self.oldest)),
+            Change::Increase => (self.count > 1).then_some(self.increase),
+            Change::Rate => (duration > 0.0).then(|| self.increase * per_second / duration),
             Change::TimeWeightedAverage => (duration > 0.0).then(|| self.area / duration),
         }
     }

@@ -47,6 +47,14 @@ impl QueryText {
         OPTIONS.contains(&name) || Function::named(name).is_some()
     }
 
+    /// Returns whether this parameter exists since format level 4, so that a released application may use its name for
+    /// something else.
+    #[must_use]
+    pub fn is_later_parameter(name: &str) -> bool {
+        ["origin", "offset", "wall_clock", "param"].contains(&name)
+            || Function::named(name).is_some_and(Function::needs_level_4)
+    }
+
     /// Lists the aggregate functions and the options of a query, for an error message.
     #[must_use]
     pub fn describe_parameters() -> String {

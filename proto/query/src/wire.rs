@@ -15,7 +15,7 @@ use super::distribution::Distribution;
 use super::function::{Aggregate, Function};
 use super::moments::Moments;
 use super::partial::{PartialAggregate, Sum};
-use super::series::Series;
+use super::series::{Sample, Series};
 use super::time_buckets::{BucketLength, TimeBuckets};
 use super::wall_clock::WallClock;
 use super::zone_rules::ZoneRules;
@@ -282,13 +282,16 @@ fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
         PartialAggregate::Moments(Moments { count, mean, squared_deviations }) => {
             pb::Part { count, numbers: vec![mean, squared_deviations], ..none }
         }
-        PartialAggregate::Series(Some(Series { count, oldest, newest, reset_sum, area })) => {
-            pb::Part {
-                count,
-                times: vec![oldest.0, newest.0],
-                numbers: vec![oldest.1, newest.1, reset_sum, area],
-                ..none
-            }
+        PartialAggregate::Series(Some(Series { count, oldest, newest, increase, area })) => {
+            let numbers = vec![
+                oldest.value,
+                oldest.remainder,
+                newest.value,
+                newest.remainder,
+                increase,
+                area,
+            ];
+            pb::Part { count, times: vec![oldest.time, newest.time], numbers, ..none }
         }
         PartialAggregate::Ranking(ranking) => {
             let (times, values) =
@@ -335,11 +338,14 @@ fn decode_partial(
         PartialAggregate::Series(_) => {
             PartialAggregate::Series(match (&part.times[..], &part.numbers[..]) {
                 ([], []) => None,
-                (&[start, end], &[oldest, newest, reset_sum, area]) => Some(Series {
+                (
+                    &[start, end],
+                    &[first, first_remainder, last, last_remainder, increase, area],
+                ) => Some(Series {
                     count: part.count,
-                    oldest: (start, oldest),
-                    newest: (end, newest),
-                    reset_sum,
+                    oldest: Sample { time: start, value: first, remainder: first_remainder },
+                    newest: Sample { time: end, value: last, remainder: last_remainder },
+                    increase,
                     area,
                 }),
                 _ => return Err(Malformed("numbers")),

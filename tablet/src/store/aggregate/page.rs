@@ -156,7 +156,11 @@ impl QueryView {
             self.table.check_millis(
                 &self.table.indexes[index],
                 newest.ts,
-                "a query with 'every'",
+                if self.query.has_buckets() {
+                    "a query with 'every'"
+                } else {
+                    "a function of a series"
+                },
             )?;
         }
         let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
