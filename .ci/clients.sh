@@ -1,9 +1,10 @@
 # shellcheck shell=bash
-# The clients tier: Java, Feast, the gRPC example, object stores, and the console in a browser.
+# The clients tier: Java, Feast, InfluxDB's clients, the gRPC example, object stores, and the console in a browser.
 source .ci/lib.sh
 need_rust clippy
 need_python
 need_program javac default-jdk-headless
+need_program influx influxdb-client
 need_program chromium chromium
 need_program chromedriver chromium-driver
 need_debian_for client/java/test proto/example/run
@@ -14,6 +15,7 @@ build_debug
 
 part in_memory client/java/test
 part in_memory with_clippy python/feast_tests/run
+part in_memory with_clippy python/influx_tests/run
 part in_memory .ci/with-cluster proto/example/test
 part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
 part in_memory target/debug/stela-tests drill backup-azure --untimed --rounds 2

@@ -6,12 +6,14 @@ The tests in ``released`` never change, so the fixtures and helpers that they us
 import contextlib
 import json
 import os
+import random
 import re
 import signal
 import subprocess
+import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -38,6 +40,32 @@ def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[
             return json.load(response)
     except urllib.error.HTTPError as error:
         return json.load(error)
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    """Wait until the condition holds. An error of the cluster counts as not yet."""
+    deadline = time.monotonic() + 60
+    while True:
+        with contextlib.suppress(stela.Error):
+            if condition():
+                return
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def small_cluster(home: Path, *flags: str) -> Iterator[str]:
+    """Run one nameserver and one tablet with these flags in a new directory, and yield the nameserver's address."""
+    host = f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{random.randrange(1, 255)}"
+    home.mkdir()
+    with contextlib.ExitStack() as running:
+        for role, port, own in (("nameserver", 6527, ["--bootstrap"]), ("tablet", 9527, [])):
+            command = [STELA, role, f"--endpoint={host}:{port}", f"--nameservers={host}:6527", *own, *flags]
+            log = running.enter_context((home / f"{role}.log").open("wb"))
+            server = subprocess.Popen([*command, f"--db_root_path={home / role}"], stdout=log, stderr=log)
+            running.callback(running.enter_context(server).kill)
+        wait_until(lambda: all(" ready at " in log.read_text() for log in home.glob("*.log")))
+        yield f"{host}:6527"
 
 
 @pytest.fixture(scope="session")

@@ -1,44 +1,20 @@
 """A primary and a standby cluster of one nameserver and one tablet each."""
 
-import contextlib
-import random
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from conftest import STELA, small_cluster, wait_until
 
 import stela
-from conftest import STELA
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait until the condition holds. An error of the cluster counts as not yet."""
-    deadline = time.monotonic() + 60
-    while True:
-        with contextlib.suppress(stela.Error):
-            if condition():
-                return
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.fixture
 def sites(tmp_path: Path) -> Iterator[list[str]]:
     """The nameserver addresses of two independent clusters."""
-    hosts = [f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{site}" for site in (1, 2)]
-    with contextlib.ExitStack() as running:
-        for host in hosts:
-            for role, port, flags in (("nameserver", 6527, ["--bootstrap"]), ("tablet", 9527, [])):
-                command = [STELA, role, f"--endpoint={host}:{port}", f"--nameservers={host}:6527", *flags]
-                log = tmp_path / f"{host}-{role}.log"
-                output = running.enter_context(log.open("wb"))
-                command.append(f"--db_root_path={log.with_suffix('')}")
-                server = running.enter_context(subprocess.Popen(command, stdout=output, stderr=output))
-                running.callback(server.kill)
-        wait_until(lambda: all(" ready at " in log.read_text() for log in tmp_path.glob("*.log")))
-        yield [f"{host}:6527" for host in hosts]
+    with small_cluster(tmp_path / "east") as east, small_cluster(tmp_path / "west") as west:
+        yield [east, west]
 
 
 def test_standby_serves_reads_and_a_client_follows_the_switchover(sites: list[str]) -> None:

@@ -159,13 +159,18 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Conver
     };
     let values: Vec<Value> =
         values.into_iter().zip(&table.columns).map(absent).collect::<Result<_, _>>()?;
-    // A tablet would reject these values too, but the row's entries on other tablets would still be stored.
+    check_index_times(table, &values).map(|()| Fields::Columns(values))
+}
+
+/// Checks a row's time in every index. A tablet would reject an invalid one too, but the row's entries on other tablets
+/// would still be stored.
+pub(super) fn check_index_times(table: &Table, values: &[Value]) -> Result<(), ConversionError> {
     for index in table.live_indexes().map(|(_, index)| index) {
         let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
         let name = &table.columns[at].name;
         let invalid =
             |reason: &dyn fmt::Display| ConversionError(format!("column {name}: {reason}"));
-        let (Value::Timestamp(time) | Value::BigInt(time)) = values[at] else {
+        let Some(&(Value::Timestamp(time) | Value::BigInt(time))) = values.get(at) else {
             return Err(invalid(&"it has the time of the row, and may not be null"));
         };
         let time = u64::try_from(time).map_err(|_| negative_time_error(name))?;
@@ -173,8 +178,7 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Conver
             check_time(time).map_err(|e| invalid(&e))?;
         }
     }
-    table.check_time_units(&values).map_err(|e| ConversionError(e.text))?;
-    Ok(Fields::Columns(values))
+    table.check_time_units(values).map_err(|e| ConversionError(e.text))
 }
 
 fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {

@@ -29,6 +29,8 @@ pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 use self::selector::RowSelector;
 pub(super) use self::write::now;
+#[cfg(feature = "internals")]
+pub(super) use self::write::reject_empty_keys;
 pub use self::write::{DeleteRows, PutRows};
 use super::fields;
 use super::read::{Filter, Get, Range, ReadFrom, Selection};

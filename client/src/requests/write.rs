@@ -251,7 +251,10 @@ pub(super) fn encode_row(
     time: u64,
 ) -> Result<Row, Refusal> {
     let time = own.unwrap_or(time);
-    let row = build(table, fields, time)?;
+    reject_empty_keys(table, build(table, fields, time)?)
+}
+
+pub(crate) fn reject_empty_keys(table: &TableHandle, row: Row) -> Result<Row, Refusal> {
     let Some((index, _)) = row.dimensions.iter().find(|(_, key)| key.is_empty()) else {
         return Ok(row);
     };

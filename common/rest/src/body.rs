@@ -106,6 +106,10 @@ fn rejection(error: BodyError) -> Failure {
 /// Decompresses a body, and stops as soon as it exceeds the size limit.
 fn expand(gzip: &[u8]) -> std::result::Result<Vec<u8>, BodyError> {
     let mut expanded = Vec::new();
+    // InfluxDB's client declares gzip even for a request without a body.
+    if gzip.is_empty() {
+        return Ok(expanded);
+    }
     match MultiGzDecoder::new(gzip).take(MAX_BODY_BYTES as u64 + 1).read_to_end(&mut expanded) {
         Ok(..=MAX_BODY_BYTES) => Ok(expanded),
         Ok(_) => Err(BodyError::TooLong),

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::Value;
-use stela_client::{FeatureDefinition, Features};
+use stela_client::{FeatureDefinition, Features, TableHandle};
 
 use super::body::{self, RequestBody};
 use super::format::Format;
@@ -33,33 +33,41 @@ pub(super) async fn compute(
 ) -> Result {
     body::read(request, async |bytes| {
         let FeatureRequest { definition, entities } = body::parse_value(&bytes)?;
-        let features = open(&gateway, &db, &definition).await?;
-        let entities: Vec<InputRow<'_>> =
-            entities.iter().map(|entity| InputRow::new(entity, features.input())).collect();
-        let (features, entities) = (&features, &entities);
-        // The request holds its body's reservation, so it must not wait for another one.
-        let run = |meter: Arc<Meter>| async move {
-            let rows: Vec<OutputRow> =
-                features.get_all_metered(entities, &|bytes| meter.add(bytes)).await?;
-            Ok(format.respond(
-                features.output().columns.iter().map(|column| column.name.as_str()),
-                &rows,
-                None,
-            ))
-        };
-        memory.query_without_waiting(run).await
+        let path = |table: &str| TablePath { db: db.clone(), table: table.to_owned() };
+        let paths: Vec<TablePath> = definition.tables()?.into_iter().map(path).collect();
+        let cached = try_join_all(paths.iter().map(|path| gateway.regular.table(path))).await?;
+        match respond(&definition, &cached, &entities, format, &memory).await {
+            // A table may have been altered or recreated since it was cached.
+            Err(failure) if failure.may_be_stale_schema() => {
+                let fresh =
+                    try_join_all(paths.iter().map(|path| gateway.regular.open(path))).await?;
+                respond(&definition, &fresh, &entities, format, &memory).await
+            }
+            outcome => outcome,
+        }
     })
     .await
     .map_err(without_stored)
 }
 
-/// Checks a definition against the cached tables, or else against fresh ones, because it may use a new column or index.
-async fn open(gateway: &Gateway, db: &str, definition: &FeatureDefinition) -> Result<Features> {
-    let path = |table: &str| TablePath { db: db.to_owned(), table: table.to_owned() };
-    let paths: Vec<TablePath> = definition.tables()?.into_iter().map(path).collect();
-    let tables = try_join_all(paths.iter().map(|path| gateway.regular.table(path))).await?;
-    match Features::new(definition, &tables) {
-        Ok(features) => Ok(features),
-        Err(_) => Ok(gateway.regular.client().await?.features(db, definition).await?),
-    }
+async fn respond(
+    definition: &FeatureDefinition,
+    tables: &[Arc<TableHandle>],
+    entities: &[Value],
+    format: Format,
+    memory: &Memory,
+) -> Result {
+    let features = &Features::new(definition, tables)?;
+    let entities: &Vec<InputRow<'_>> =
+        &entities.iter().map(|entity| InputRow::new(entity, features.input())).collect();
+    let run = |meter: Arc<Meter>| async move {
+        let rows: Vec<OutputRow> =
+            features.get_all_metered(entities, &|bytes| meter.add(bytes)).await?;
+        Ok(format.respond(
+            features.output().columns.iter().map(|column| column.name.as_str()),
+            &rows,
+            None,
+        ))
+    };
+    memory.query_without_waiting(run).await
 }

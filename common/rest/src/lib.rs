@@ -2,7 +2,8 @@
 //!
 //! A server forwards requests through its own client, which routes them to the leaders. `rows` reads and writes rows,
 //! `watch` streams new rows, `manage` creates and drops databases and tables, and `openmldb` implements the endpoints
-//! of OpenMLDB's API server. `GET /openapi.json` describes all endpoints.
+//! of OpenMLDB's API server. `features` computes feature windows, and `influx` accepts line protocol.
+//! `GET /openapi.json` describes all endpoints.
 //!
 //! **Invariants**
 //! * External input can neither cause a panic nor use unbounded memory: bodies, pages, queries and watches are charged
@@ -17,6 +18,7 @@ mod csv;
 mod features;
 mod format;
 mod idempotency;
+mod influx;
 mod json;
 mod manage;
 mod memory;
@@ -32,6 +34,8 @@ mod tests;
 
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use self::influx::fuzz_line_protocol;
 use self::threads::{Lane, Threads};
 use self::upstream::Upstream;
 use axum::http::header::CONTENT_TYPE;
@@ -105,6 +109,10 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::CountRows, rows::count)
         .route(Route::WatchRows, watch::watch)
         .route(Route::ComputeFeatures, features::compute)
+        .route(Route::InfluxWrite, influx::write)
+        .route(Route::InfluxWriteV2, influx::write)
+        .route(Route::InfluxQuery, influx::query)
+        .route(Route::InfluxPing, influx::ping)
         .route(Route::OpenApi, async || ([(CONTENT_TYPE, "application/json")], OPENAPI))
         .with_layers(|router| {
             router

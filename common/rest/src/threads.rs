@@ -99,7 +99,9 @@ pub(crate) async fn run_on_request_threads(
         |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
     let changes_rows = match *request.method() {
         Method::PUT => true,
-        Method::POST | Method::DELETE => request.uri().path().ends_with("/rows"),
+        Method::POST | Method::DELETE => {
+            ["/rows", "/write"].iter().any(|end| request.uri().path().ends_with(end))
+        }
         _ => false,
     };
     let disconnected = CancellationToken::new();

@@ -87,7 +87,8 @@ impl Upstream {
         }
     }
 
-    async fn open(&self, name: &TablePath) -> Result<Arc<TableHandle>, Refusal> {
+    /// Fetches a table's current definition, and caches its handle.
+    pub(crate) async fn open(&self, name: &TablePath) -> Result<Arc<TableHandle>, Refusal> {
         let opened = self.client().await?.table(&name.db, &name.table).await;
         match &opened {
             Ok(table) => self.cache_table(name, table.clone()),

@@ -15,6 +15,7 @@ use tonic::transport::server::TcpConnectInfo;
 
 use super::caller::ANONYMOUS;
 use super::connection::ConnectionAuth;
+use super::influx::InfluxApi;
 use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, revocable, routes};
 use crate::budget::{self, Account, BodyError, Charge};
@@ -61,6 +62,8 @@ struct RequestInfo {
     grpc: bool,
     /// Whether this is a discovery call, which servers and clients send first to identify the server.
     is_discovery: bool,
+    /// The API of InfluxDB to which the request belongs.
+    influx: Option<InfluxApi>,
 }
 
 /// The permission that a request requires, with its database resolved.
@@ -83,13 +86,15 @@ impl RequestInfo {
             let need = methods::grpc_requirement(service, method);
             let is_discovery =
                 need == Some(RequiredAccess::Login) && matches!(method, "Identity" | "Cluster");
-            return Self { need, db: None, grpc: true, is_discovery };
+            return Self { need, db: None, grpc: true, is_discovery, influx: None };
         }
         let found = routes::requirement(&head.method, path);
         let kind = head.headers.get(CONTENT_TYPE);
         let grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let (need, db) = found.map_or((None, None), |found| (Some(found.need), found.db));
-        Self { need, db, grpc, is_discovery: false }
+        let influx = InfluxApi::of(path);
+        let db = influx.map(|api| api.database(&head.uri)).or(db);
+        Self { need, db, grpc, is_discovery: false, influx }
     }
 
     fn permission(&self, message: Option<&audit::Message>) -> Permission {
@@ -243,6 +248,9 @@ async fn authorize_and_serve(
 ) -> Response {
     let (mut head, mut body) = request.into_parts();
     let info = RequestInfo::from_head(&head);
+    if info.influx.is_some() {
+        InfluxApi::normalize_credentials(&mut head);
+    }
     let origin = head.extensions.get::<Origin>().cloned();
     if let Some(origin) = &origin {
         // tonic looks for the connection info under this type.
@@ -430,7 +438,10 @@ fn error_response(info: &RequestInfo, status: StatusCode, refusal: Refusal) -> R
         };
         return status.into_http::<Body>();
     }
-    let mut response = rejected((status, refusal));
+    let mut response = match info.influx {
+        Some(api) => api.error(status, &refusal.text),
+        None => rejected((status, refusal)),
+    };
     if status == StatusCode::UNAUTHORIZED {
         // This header makes a browser prompt for a user name and password.
         let challenge = HeaderValue::from_static("Basic realm=\"stela\", charset=\"UTF-8\"");

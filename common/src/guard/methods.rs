@@ -39,7 +39,7 @@ pub fn label(path: &str) -> Option<&'static str> {
         Some(name) => name,
         None => match path.split('/').nth(1).unwrap_or_default() {
             "dbs" | "tables" if path.ends_with("/watch") => return None,
-            "dbs" | "tables" | "features" => "http",
+            "dbs" | "tables" | "features" | "write" | "api" => "http",
             "console" => "console",
             "NameServer" | "TabletServer" => "tool",
             _ => "other",

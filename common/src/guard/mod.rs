@@ -18,6 +18,7 @@ mod caller;
 mod certificate;
 mod connection;
 mod freshness;
+pub mod influx;
 mod layer;
 mod link;
 mod login_queue;

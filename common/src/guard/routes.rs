@@ -91,6 +91,14 @@ routes! {
     WatchRows: GET "/dbs/{db}/tables/{table}/watch" => in_database(Reader);
     /// Computes feature windows and lookups.
     ComputeFeatures: POST "/dbs/{db}/features" => in_database(Reader);
+    /// Writes line protocol, as InfluxDB 1 does. The query string names the database.
+    InfluxWrite: POST "/write" => in_database(Writer);
+    /// Writes line protocol, as InfluxDB 2 does. The query string names the database.
+    InfluxWriteV2: POST "/api/v2/write" => in_database(Writer);
+    /// Runs InfluxDB's `CREATE DATABASE`. The handler checks the role.
+    InfluxQuery: POST "/query" => RequiredAccess::Login;
+    /// Answers InfluxDB's connection check.
+    InfluxPing: GET "/ping" => RequiredAccess::Nothing;
     /// Returns the OpenAPI document.
     OpenApi: GET "/openapi.json" => RequiredAccess::Nothing;
     /// Describes the server process.

@@ -1,5 +1,5 @@
-//! Fuzzes user input: commands, statements, table definitions, flag files, timestamps, and rows in CSV, JSON Lines and
-//! Parquet.
+//! Fuzzes user input: commands, statements, table definitions, flag files, timestamps, and rows in CSV, JSON Lines,
+//! Parquet and line protocol.
 #![no_main]
 
 use std::cell::{OnceCell, RefCell};
@@ -21,7 +21,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         let new = || Importer::new(&stela_fuzz::dir("import"));
         IMPORTER.with(|importer| importer.get_or_init(new).file(input));
     };
-    match which % 12 {
+    match which % 16 {
         0 => fuzz::line(&text),
         1 if !text.is_empty() => fuzz::line(&text.repeat(LONG_INPUT_BYTES / text.len())),
         2 => fuzz::flags(&text, &stela_fuzz::dir("flags")),
@@ -32,6 +32,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
             import(&[flags, &rows.repeat(LONG_INPUT_BYTES / rows.len())].concat());
         }
         6..9 => import(input),
+        12 | 13 => stela_rest::fuzz_line_protocol(input),
+        14 if !input.is_empty() => stela_rest::fuzz_line_protocol(&input.repeat(LONG_INPUT_BYTES / input.len())),
         _ => COMMANDS.with_borrow_mut(|commands| {
             commands.get_or_insert_with(Commands::new).run(&text, &stela_fuzz::dir("commands"));
         }),

@@ -24,6 +24,11 @@ const COMPARE_AND_PUT: &str = r#"{
   "row": {"sensor": "roof", "at": 1766200120000, "celsius": 23.5}
 }"#;
 
+const FEATURES: &str = r#"{
+  "definition": {"table": "readings", "windows": [{"name": "last2", "rows": 2, "aggregates": ["avg(celsius)"]}]},
+  "entities": [{"sensor": "roof"}]
+}"#;
+
 /// The route, the query string and the body of each example, in the order in which they run.
 const EXAMPLES: &[(Route, &str, &str)] = &[
     (Route::CreateDatabase, "", r#"{"name": "plant"}"#),
@@ -39,6 +44,11 @@ const EXAMPLES: &[(Route, &str, &str)] = &[
     (Route::ReadRows, "?sensor=roof&every=1h&avg=celsius", ""),
     (Route::CountRows, "?sensor=roof", ""),
     (Route::WatchRows, "?sensor=roof", ""),
+    (Route::ComputeFeatures, "", FEATURES),
+    (Route::InfluxQuery, "?q=CREATE+DATABASE+plant", ""),
+    (Route::InfluxWrite, "?db=plant&precision=s", "readings,sensor=hall celsius=19.5 1766200000"),
+    (Route::InfluxWriteV2, "?bucket=plant", "readings,sensor=hall celsius=20"),
+    (Route::InfluxPing, "", ""),
     (Route::DeleteRows, "?sensor=roof&end=1766200060000", ""),
     (Route::AlterTable, "", r#"{"add_columns": [{"name": "room", "type": "string"}]}"#),
     (Route::ToolShowTable, "", r#"{"db": "plant", "name": "readings"}"#),
@@ -92,7 +102,7 @@ pub fn run_examples() -> Vec<(Route, String)> {
             let endpoint = cluster.nameserver_endpoint();
             let response =
                 Request::send(&endpoint, route.method().as_str(), &path, body).expect_ok();
-            if !RESPONSE_OMITTED.contains(&route) {
+            if !RESPONSE_OMITTED.contains(&route) && !response.is_empty() {
                 let language = if response.starts_with('{') { "json" } else { "text" };
                 text += &code_block(language, &response);
             }

@@ -62,7 +62,10 @@ impl Request {
         self.0.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let mut response = String::new();
         self.0.read_to_string(&mut response).unwrap();
-        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        assert!(
+            response.starts_with("HTTP/1.1 200 ") || response.starts_with("HTTP/1.1 204 "),
+            "{response}"
+        );
         response.split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 }

@@ -23,7 +23,7 @@ use crate::state::Partition;
 /// The highest accepted concurrency (`name_server_task_max_concurrency`).
 const MAX_CONCURRENCY: u32 = 8;
 /// The maximum number of columns that can be added to a table after its creation.
-const MAX_ADDED_COLUMNS: usize = 63;
+const MAX_ADDED_COLUMNS: usize = stela_types::schema::limits::ADDED_COLUMNS;
 
 impl Step<'_> {
     pub(super) fn order(&mut self, order: &Order) -> Outcome {

@@ -238,6 +238,8 @@ pub mod limits {
     pub const REQUEST: usize = 15 << 20;
     /// The maximum number of indexes per table.
     pub const INDEXES: usize = 200;
+    /// The maximum number of columns that can be added to a table after its creation.
+    pub const ADDED_COLUMNS: usize = 63;
     /// The maximum number of partitions per table.
     pub const PARTITIONS: u32 = 65_536;
     /// The maximum length of a database, table, column or index name, in bytes.

@@ -172,7 +172,11 @@ const CALLS: [(&str, Permission, &str); 103] = [
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Permission, Option<Server>); 32] = [
+const ROUTES: [(&str, &str, Permission, Option<Server>); 36] = [
+    ("POST", "/write?db={db}", InDb(2), None),
+    ("POST", "/api/v2/write?bucket={db}", InDb(2), None),
+    ("POST", "/query", Login, None),
+    ("GET", "/ping", Permission::None, None),
     ("POST", "/dbs/{db}/features", InDb(1), None),
     ("GET", "/health", Permission::None, None),
     ("GET", "/livez", Permission::None, None),
@@ -472,7 +476,10 @@ fn unlisted_calls() -> Result<Vec<String>> {
     missing.retain(|call| call != "stela.tablet.Tablet/Restore");
     for route in Route::ALL {
         let (method, path) = (route.method(), route.path());
-        if !ROUTES.iter().any(|(known, at, ..)| *known == method.as_str() && *at == path) {
+        if !ROUTES
+            .iter()
+            .any(|(known, at, ..)| *known == method.as_str() && at.split('?').next() == Some(path))
+        {
             missing.push(format!("{method} {path}"));
         }
     }

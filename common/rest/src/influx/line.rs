@@ -1,0 +1,352 @@
+//! Parses InfluxDB's line protocol: `measurement,tag=value field=1.5,other="text" 1766200000000000000`.
+//!
+//! **Invariant**: parsing takes time linear in the input, and an invalid line does not affect the following ones.
+
+use std::borrow::Cow;
+
+/// The limit for the tags and fields of one line together.
+pub(super) const MAX_COLUMNS: usize = 1024;
+
+/// The value of a field.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum FieldValue<'a> {
+    Float(f64),
+    /// A signed or an unsigned integer.
+    Integer(i64),
+    Bool(bool),
+    String(Cow<'a, str>),
+}
+
+/// One line. Its buffers are reused for the next one.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub(super) struct Point<'a> {
+    pub(super) measurement: Cow<'a, str>,
+    /// The tags, sorted by name.
+    pub(super) tags: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    pub(super) fields: Vec<(Cow<'a, str>, FieldValue<'a>)>,
+    /// The timestamp in the precision of the request.
+    pub(super) time: Option<i64>,
+}
+
+impl Point<'_> {
+    /// Returns the series key, which is the measurement and the sorted tags in line protocol.
+    pub(super) fn series(&self) -> String {
+        let length: usize =
+            self.tags.iter().map(|(name, value)| name.len() + value.len() + 2).sum();
+        let mut key = String::with_capacity(self.measurement.len() + length);
+        push_escaped(&mut key, &self.measurement);
+        for (name, value) in &self.tags {
+            key.push(',');
+            push_escaped(&mut key, name);
+            key.push('=');
+            push_escaped(&mut key, value);
+        }
+        key
+    }
+}
+
+fn push_escaped(to: &mut String, text: &str) {
+    if !text.bytes().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'\\')) {
+        return to.push_str(text);
+    }
+    for character in text.chars() {
+        to.extend(
+            matches!(character, ',' | '=' | ' ' | '\\')
+                .then_some('\\')
+                .into_iter()
+                .chain([character]),
+        );
+    }
+}
+
+/// The lines of a body.
+pub(super) struct Lines<'a> {
+    rest: &'a [u8],
+    /// The number of the line at which `rest` starts.
+    number: usize,
+    /// Whether a string has been found to have no end, in which case no later one can span lines either.
+    has_open_string: bool,
+}
+
+type Parsed<T> = Result<T, String>;
+
+impl<'a> Lines<'a> {
+    pub(super) fn new(body: &'a [u8]) -> Self {
+        Self {
+            rest: body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body),
+            number: 1,
+            has_open_string: false,
+        }
+    }
+
+    /// Parses the next line into `point`, and returns its number with the outcome. Empty lines and comments are skipped.
+    pub(super) fn next_into(&mut self, point: &mut Point<'a>) -> Option<(usize, Parsed<()>)> {
+        loop {
+            self.skip_blanks();
+            match self.rest.first()? {
+                b'#' | b'\n' => self.skip_line(),
+                _ => break,
+            }
+        }
+        let (start, number) = (self.rest, self.number);
+        let parsed = self.parse_point(point);
+        if parsed.is_err() && self.number > number {
+            // The quote that spanned lines was probably a mistake, so the following lines are parsed on their own.
+            (self.rest, self.number, self.has_open_string) = (start, number, true);
+        }
+        self.skip_line();
+        Some((number, parsed))
+    }
+
+    fn skip_blanks(&mut self) {
+        while let [b' ' | b'\t' | b'\r', rest @ ..] = self.rest {
+            self.rest = rest;
+        }
+    }
+
+    fn skip_line(&mut self) {
+        self.rest = memchr::memchr(b'\n', self.rest).map_or(&[], |end| &self.rest[end + 1..]);
+        self.number += 1;
+    }
+
+    fn accept(&mut self, byte: u8) -> bool {
+        self.rest.strip_prefix(&[byte]).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn parse_point(&mut self, point: &mut Point<'a>) -> Parsed<()> {
+        point.tags.clear();
+        point.fields.clear();
+        point.measurement = self.parse_name("the measurement", false)?;
+        while self.accept(b',') {
+            let name = self.parse_key("tag", point)?;
+            point.tags.push((name, self.parse_name("a tag value", false)?));
+        }
+        if !point.tags.is_sorted_by(|a, b| a.0 < b.0) {
+            point.tags.sort();
+            if let Some(pair) = point.tags.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+                return Err(format!("the tag {} is given twice", excerpt(&pair[0].0)));
+            }
+        }
+        self.skip_blanks();
+        if matches!(self.rest, [] | [b'\n', ..]) {
+            return Err("there is no field, such as value=1".into());
+        }
+        while point.fields.is_empty() || self.accept(b',') {
+            let name = self.parse_key("field", point)?;
+            let value = self
+                .parse_value()
+                .map_err(|reason| format!("field {}: {reason}", excerpt(&name)))?;
+            point.fields.push((name, value));
+        }
+        self.skip_blanks();
+        let time = self.take_word()?;
+        let invalid_time = |_| format!("the timestamp {} is not a 64-bit integer", excerpt(time));
+        point.time = (!time.is_empty()).then(|| time.parse().map_err(invalid_time)).transpose()?;
+        self.skip_blanks();
+        if matches!(self.rest, [] | [b'\n', ..]) {
+            Ok(())
+        } else {
+            Err("there is text after the timestamp".into())
+        }
+    }
+
+    /// Parses the name of a tag or a field, and the `=` after it.
+    fn parse_key(&mut self, kind: &str, point: &Point<'_>) -> Parsed<Cow<'a, str>> {
+        if point.tags.len() + point.fields.len() >= MAX_COLUMNS {
+            return Err(format!("a line must have at most {MAX_COLUMNS} tags and fields"));
+        }
+        let name = self.parse_name("the name of a tag or a field", true)?;
+        if self.accept(b'=') {
+            Ok(name)
+        } else {
+            Err(format!("the {kind} {} has no '=' and value", excerpt(&name)))
+        }
+    }
+
+    /// Parses text up to an unescaped comma or space, or with `is_key` an equals sign.
+    fn parse_name(&mut self, what: &str, is_key: bool) -> Parsed<Cow<'a, str>> {
+        let (mut end, mut is_escaped) = (0, false);
+        loop {
+            match self.rest[end..] {
+                [b'\\', b',' | b' ' | b'=', ..] => (end, is_escaped) = (end + 2, true),
+                [] | [b',' | b' ' | b'\n', ..] => break,
+                [b'=', ..] if is_key => break,
+                _ => end += 1,
+            }
+        }
+        let text = self.take(end)?;
+        if text.is_empty() {
+            return Err(format!("{what} is empty"));
+        }
+        Ok(if is_escaped { unescape(text, &[',', ' ', '=']).into() } else { text.into() })
+    }
+
+    fn parse_value(&mut self) -> Parsed<FieldValue<'a>> {
+        if self.accept(b'"') {
+            return self.parse_string().map(FieldValue::String);
+        }
+        let text = self.take_word()?;
+        let value = match (text, text.strip_suffix(['i', 'u'])) {
+            ("t" | "T" | "true" | "True" | "TRUE", _) => Some(FieldValue::Bool(true)),
+            ("f" | "F" | "false" | "False" | "FALSE", _) => Some(FieldValue::Bool(false)),
+            (_, Some(digits)) => digits
+                .parse()
+                .ok()
+                .filter(|n| *n >= 0 || text.ends_with('i'))
+                .map(FieldValue::Integer),
+            (_, None) => {
+                text.parse().ok().filter(|number: &f64| number.is_finite()).map(FieldValue::Float)
+            }
+        };
+        value.ok_or_else(|| {
+            format!("{} is not a finite number, an integer below 2^63 such as 7i, a boolean or a string in double quotes", excerpt(text))
+        })
+    }
+
+    /// Parses a string after its opening quote. It may contain line breaks.
+    fn parse_string(&mut self) -> Parsed<Cow<'a, str>> {
+        let (mut end, mut is_escaped) = (0, false);
+        loop {
+            match self.rest[end..] {
+                [b'"', ..] => break,
+                [b'\\', b'"' | b'\\', ..] => (end, is_escaped) = (end + 2, true),
+                [b'\n', ..] if !self.has_open_string => {
+                    (end, self.number) = (end + 1, self.number + 1)
+                }
+                [] | [b'\n', ..] => return Err("the string has no closing quote".into()),
+                _ => end += 1,
+            }
+        }
+        let text = self.take(end)?;
+        self.accept(b'"');
+        Ok(if is_escaped { unescape(text, &['"', '\\']).into() } else { text.into() })
+    }
+
+    fn take_word(&mut self) -> Parsed<&'a str> {
+        let end =
+            self.rest.iter().position(|byte| matches!(byte, b',' | b' ' | b'\t' | b'\r' | b'\n'));
+        self.take(end.unwrap_or(self.rest.len()))
+    }
+
+    fn take(&mut self, bytes: usize) -> Parsed<&'a str> {
+        let (text, rest) = self.rest.split_at(bytes);
+        self.rest = rest;
+        str::from_utf8(text).map_err(|_| "the line is not valid UTF-8".into())
+    }
+}
+
+/// Removes the backslash before each of these characters.
+fn unescape(text: &str, escaped: &[char]) -> String {
+    let (mut plain, mut characters) = (String::with_capacity(text.len()), text.chars().peekable());
+    while let Some(character) = characters.next() {
+        plain.push(
+            characters
+                .next_if(|next| character == '\\' && escaped.contains(next))
+                .unwrap_or(character),
+        );
+    }
+    plain
+}
+
+/// Quotes the start of a text for an error message.
+pub(super) fn excerpt(text: &str) -> String {
+    const MAX_CHARACTERS: usize = 60;
+    let start: String = text.chars().take(MAX_CHARACTERS).collect();
+    format!("'{}{}'", start.escape_debug(), if start.len() < text.len() { "..." } else { "" })
+}
+
+/// Parses any input, and checks that the line numbers increase and that every series key parses to the same tags.
+///
+/// # Panics
+/// The parser has violated one of these rules.
+pub fn fuzz_line_protocol(body: &[u8]) {
+    let (mut lines, mut point, mut last) = (Lines::new(body), Point::default(), 0);
+    while let Some((number, parsed)) = lines.next_into(&mut point) {
+        assert!(std::mem::replace(&mut last, number) < number);
+        let line = format!("m{} v=1", point.series());
+        if parsed.is_ok() && !line.contains("\\\\") {
+            let mut again = Point::default();
+            assert_eq!(
+                Lines::new(line.as_bytes()).next_into(&mut again),
+                Some((1, Ok(()))),
+                "{line}"
+            );
+            assert_eq!(again.tags, point.tags);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::FieldValue::{Bool, Float, Integer, String as Text};
+    use super::*;
+
+    fn parse(body: &[u8]) -> Vec<(usize, Parsed<Point<'_>>)> {
+        let (mut lines, mut point) = (Lines::new(body), Point::default());
+        std::iter::from_fn(|| {
+            lines
+                .next_into(&mut point)
+                .map(|(number, parsed)| (number, parsed.map(|()| point.clone())))
+        })
+        .collect()
+    }
+
+    #[test]
+    fn escapes_types_comments_and_line_endings() {
+        let body = "\u{feff}# comment\r\n\r\n my\\ cpu,z=1,a\\=b=c\\,d\\x  f=-1e3,i=-7i,u=7u,b=T,s=\"a \\\"b\\\"\n\\\\\" -5\r\nm v=1";
+        let [(3, Ok(first)), (5, Ok(second))] = &parse(body.as_bytes())[..] else {
+            panic!("{:?}", parse(body.as_bytes()))
+        };
+        assert_eq!((&*first.measurement, first.time, second.time), ("my cpu", Some(-5), None));
+        assert_eq!(first.tags, [("a=b".into(), "c,d\\x".into()), ("z".into(), "1".into())]);
+        let values: Vec<_> = first.fields.iter().map(|(_, value)| value.clone()).collect();
+        assert_eq!(
+            values,
+            [Float(-1000.0), Integer(-7), Integer(7), Bool(true), Text("a \"b\"\n\\".into())]
+        );
+        assert_eq!([first.series(), second.series()], [r"my\ cpu,a\=b=c\,d\\x,z=1", "m"]);
+    }
+
+    #[test]
+    fn an_invalid_line_has_its_reason_and_spares_the_next() {
+        let wide = format!("m {}", vec!["v=1"; MAX_COLUMNS + 1].join(","));
+        for (line, reason) in [
+            (&b"m"[..], "there is no field"),
+            (b",a=b v=1", "the measurement is empty"),
+            (b"m,a v=1", "the tag 'a' has no '='"),
+            (b"m,a= v=1", "a tag value is empty"),
+            (b"m,a=1,a=2 v=1", "the tag 'a' is given twice"),
+            (b"m v=", "field 'v': '' is not a finite number"),
+            (b"m v=NaN", "'NaN' is not a finite number"),
+            (b"m v=-1u", "'-1u' is not"),
+            (b"m v=9223372036854775808u", "an integer below 2^63"),
+            (b"m v=\"open", "is not a 64-bit integer"),
+            (b"m v=1 1.5", "the timestamp '1.5'"),
+            (b"m v=1 1 2", "text after the timestamp"),
+            (b"m v=\"\xff\"", "not valid UTF-8"),
+            (wide.as_bytes(), "at most 1024 tags and fields"),
+        ] {
+            let body = [line, b"\nnext v=\"x\" 1\n"].concat();
+            let [(1, Err(error)), (2, Ok(next))] = &parse(&body)[..] else {
+                panic!("{:?}", parse(&body))
+            };
+            assert!(error.contains(reason) && next.measurement == "next", "{error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_mix_of_separators_is_parsed_or_rejected(body in "([ ,=\"\\\\\n\r#]|a|b=1|c=\"|2i|é){0,40}") {
+            fuzz_line_protocol(body.as_bytes());
+        }
+
+        #[test]
+        fn strings_round_trip(text in "([\"\\\\\n ,=]|.){0,20}") {
+            let body = format!("m s=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
+            let parsed = parse(body.as_bytes());
+            prop_assert_eq!(&parsed[0].1.as_ref().unwrap().fields[0].1, &Text(text.into()));
+        }
+    }
+}
