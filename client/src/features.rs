@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +34,8 @@ pub struct Features {
     plan: FeaturePlan,
     /// The table of each step.
     tables: Vec<Arc<TableHandle>>,
+    /// Whether the stored times of the indexes without a declared unit have been found to be in ms.
+    are_units_checked: AtomicBool,
 }
 
 /// The input of one result.
@@ -100,7 +103,7 @@ impl Features {
             .iter()
             .map(|(source, _)| Ok(find(&source.table.name)?.0.clone()))
             .collect::<Result<_, Refusal>>()?;
-        Ok(Self { plan, tables })
+        Ok(Self { plan, tables, are_units_checked: AtomicBool::new(false) })
     }
 
     /// Returns the fields that an entity may have, as the columns of a table.
@@ -153,6 +156,7 @@ impl Features {
         meter: Option<&Meter<'_>>,
     ) -> Result<Vec<T>, Refusal> {
         let entities = self.convert(entities)?;
+        self.check_units().await?;
         let (steps, output) = (self.plan.steps.len(), &self.plan.output);
         let concurrency = if meter.is_some() { MAX_METERED_SCANS } else { MAX_CONCURRENT_SCANS }
             .min(entities.len() * steps)
@@ -190,16 +194,37 @@ impl Features {
             .collect()
     }
 
+    /// Rejects an index whose `bigint` times have no declared unit and are not in ms, where a window would cover other rows.
+    async fn check_units(&self) -> Result<(), Refusal> {
+        if !self.are_units_checked.load(Ordering::Relaxed) {
+            for ((source, _), table) in self.plan.steps.iter().zip(&self.tables) {
+                table.time_unit(Some(&source.index), &[]).await?;
+            }
+            self.are_units_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the fields that form the keys.
+    pub fn key_fields(&self) -> impl Iterator<Item = &str> {
+        self.plan
+            .steps
+            .iter()
+            .flat_map(|(source, _)| &source.key)
+            .map(|at| self.plan.input.columns[*at].name.as_str())
+    }
+
     fn convert<'e, E: Serialize + ?Sized + 'e>(
         &self,
         entities: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<Entity>, Refusal> {
         let now = Duration::from_millis(now());
         let convert = |entity: &E| {
-            let (Fields::Columns(values), _) = fields::serialize_row(&self.plan.input, entity)?
+            let (Fields::Columns(mut values), _) = fields::serialize_row(&self.plan.input, entity)?
             else {
                 return Err(Code::Malformed.into());
             };
+            self.plan.set_missing_time(&mut values, now);
             let (time, event) =
                 (self.plan.time_of(&values)?.unwrap_or(now), self.plan.event_of(&values));
             Ok::<_, Refusal>(Entity { values, time, event })

@@ -57,6 +57,12 @@ impl Features {
             .collect()
     }
 
+    /// The names of the fields that form the keys.
+    #[getter]
+    fn key_fields(&self) -> Vec<&str> {
+        self.features.key_fields().collect()
+    }
+
     /// The name of the field that has an entity's time.
     #[getter]
     fn time_field(&self) -> &str {

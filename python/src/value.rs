@@ -289,9 +289,9 @@ pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<GivenKey> {
 pub(crate) fn bind(filter: &str, values: Vec<Bound<'_, PyAny>>) -> PyResult<String> {
     let literal = |object: Bound<'_, PyAny>| match Value::from_python(&object)? {
         Value::Float(number) => Ok(number.to_string()),
-        Value::Bytes(_) => {
-            Err(PyTypeError::new_err("a filter value must not be bytes: pass a string"))
-        }
+        Value::Bytes(_) => Err(PyTypeError::new_err(
+            "a filter value must not be bytes or a list: pass each value for its own ?",
+        )),
         value => value.into_key_text()?.ok_or_else(|| {
             PyValueError::new_err("cannot compare with None: write 'COLUMN is null'")
         }),

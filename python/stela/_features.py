@@ -47,6 +47,8 @@ class Features(BlockingExecution):
 
     def get_all(self, entities: Iterable[Any]) -> Aggregates:
         """Compute the features of up to 10,000 entities in one call. The result has one row for each, in order."""
+        if _frames.is_frame(entities):
+            raise TypeError("get_all takes a list of entities: pass a DataFrame to training_set")
         rows = self._features.get_all(entities, self._blocking)
         return self._then(rows, lambda rows: Aggregates(rows, self._features.fields))
 
@@ -58,6 +60,8 @@ class Features(BlockingExecution):
         inputs, time = dict(self._features.inputs), self._features.time_field
         if time not in entities.columns or entities[time].isna().any():
             raise ValueError(f"every row needs a time in column {time!r}, or it would see later rows")
+        if missing := [name for name in self._features.key_fields if name not in entities.columns]:
+            raise ValueError(f"the DataFrame lacks the key column {missing[0]!r}")
         if clashes := [name for name in self.fields if name in entities.columns]:
             raise ValueError(f"the DataFrame already has the column {clashes[0]!r}: drop or rename it")
         known = entities[[name for name in entities.columns if name in inputs]].reset_index(drop=True)

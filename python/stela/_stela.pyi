@@ -45,6 +45,7 @@ def connect(
 class Features:
     inputs: list[tuple[str, str]]
     fields: list[tuple[str, str]]
+    key_fields: list[str]
     time_field: str
     def get_all(self, entities: Any, blocking: bool) -> Any: ...
     def get_columns(self, names: list[str], columns: list[Any]) -> Any: ...

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_types::code::Refusal;
-use stela_types::row::{self, Value};
+use stela_types::row::{self, Field, Value};
 use stela_types::schema::{Column, ColumnType, Table, TimeUnit};
 
 use super::{FeatureDefinition, LookupDefinition, WindowDefinition};
@@ -130,6 +130,15 @@ impl FeaturePlan {
             )));
         }
         Ok(plan)
+    }
+
+    /// Gives an entity without a time this one.
+    pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
+        let (at, unit) = self.time;
+        if entity[at] == Value::Null {
+            let time = Field::Whole(i64::try_from(unit.floor(now)).unwrap_or(i64::MAX));
+            entity[at] = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
+        }
     }
 
     /// Returns the time of an entity since 1970, or `None` if it has none.
