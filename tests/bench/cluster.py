@@ -1,5 +1,6 @@
 """Starts a local cluster for the benchmark scripts in this directory."""
 
+import os
 import pathlib
 import random
 import secrets
@@ -29,6 +30,12 @@ def run(command: list[str], stdin: str = "") -> str:
     if result.returncode != 0:
         sys.exit(f"{' '.join(command)}: {result.stderr.strip()}")
     return result.stdout
+
+
+def cpu_seconds(pids: list[int]) -> float:
+    """Returns the user and system time of these processes."""
+    stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    return sum(int(ticks) for stat in stats for ticks in stat[11:13]) / os.sysconf("SC_CLK_TCK")
 
 
 def free_port() -> int:
