@@ -175,7 +175,8 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
     for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
         let service = method.parent_service().full_name().to_owned();
         let is_tablet_service =
-            ["stela.tablet.Tablet", "stela.replication.Replication"].contains(&service.as_str());
+            ["stela.tablet.Tablet", "stela.replication.Replication", "stela.standby.Source"]
+                .contains(&service.as_str());
         let mut client = tonic::client::Grpc::new(if is_tablet_service {
             tablet.clone()
         } else {
@@ -187,7 +188,13 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
         request.set_timeout(Duration::from_secs(2));
         let codec = ProstCodec::<(), ()>::default();
         let reply = client.server_streaming(request, path, codec).await;
-        if !reply.is_err_and(|status| status.code() == tonic::Code::PermissionDenied) {
+        // The calls between clusters accept only a replication secret, so a user's password does not authenticate.
+        let denial = if service.starts_with("stela.standby.") {
+            tonic::Code::Unauthenticated
+        } else {
+            tonic::Code::PermissionDenied
+        };
+        if !reply.is_err_and(|status| status.code() == denial) {
             allowed.push(method.name().to_owned());
         }
     }
@@ -196,7 +203,7 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
 }
 
 /// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
-const READER_METHODS: [&str; 11] = [
+const READER_METHODS: [&str; 12] = [
     "Aggregate",
     "Changes",
     "Cluster",
@@ -207,6 +214,7 @@ const READER_METHODS: [&str; 11] = [
     "Session",
     "ShowDb",
     "ShowQuotas",
+    "ShowReplication",
     "Traverse",
 ];
 
