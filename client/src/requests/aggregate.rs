@@ -256,20 +256,6 @@ impl<'a, T> AggregateRows<'a, T> {
         Ok(stored.into_iter().map(source).collect())
     }
 
-    /// Rejects a function that compares consecutive values if a group could mix the rows of several keys.
-    fn check_one_key_per_group(&self, function: Function, index: &Index) -> Result<(), Refusal> {
-        let is_one_key = self.keys.as_ref().is_some_and(|keys| keys.len() <= 1);
-        match index.columns.iter().find(|column| !is_one_key && !self.text.by.contains(column)) {
-            Some(column) => Err(Refusal::new(
-                Code::InvalidParameter,
-                format!(
-                    "{function} compares the rows of one key: select one key, or add by={column}"
-                ),
-            )),
-            None => Ok(()),
-        }
-    }
-
     /// Fetches and merges the partial aggregates of one source, page by page.
     async fn aggregate_source(
         &self,
@@ -326,10 +312,9 @@ impl<'a, T> AggregateRows<'a, T> {
             .table
             .require_level(query.level(), "these aggregates and bucket options")
             .await?;
-        if let Some((function, index)) =
-            query.series_function().zip(schema.indexes.get(index as usize))
-        {
-            self.check_one_key_per_group(function, index)?;
+        let has_several_keys = self.keys.as_ref().is_none_or(|keys| keys.len() > 1);
+        if let Some(index) = schema.indexes.get(index as usize).filter(|_| has_several_keys) {
+            query.check_several_keys(&index.columns)?;
         }
         let mut answer = QueryResult::new(&query, &schema.columns);
         let gather = |source| self.aggregate_source(&schema, index, source);

@@ -90,12 +90,27 @@ impl Query {
         self.has_buckets() || self.series_function().is_some()
     }
 
-    /// Returns a function that compares consecutive values, and therefore needs each group to have only one key.
-    #[must_use]
-    pub fn series_function(&self) -> Option<Function> {
+    /// Returns a function that compares consecutive values, if the query has one.
+    fn series_function(&self) -> Option<Function> {
         let mut functions = self.aggregates.iter().map(|aggregate| aggregate.function);
         functions
             .find(|function| matches!(function.definition().accumulator, Accumulator::Series(_)))
+    }
+
+    /// Checks that the query can run on several keys of an index with these key columns.
+    ///
+    /// # Errors
+    /// A function compares consecutive values, and a group could mix the rows of several keys.
+    pub fn check_several_keys(&self, key_columns: &[String]) -> Result<(), Refusal> {
+        let groups = &self.result_columns[..self.group_by.len()];
+        let ungrouped =
+            key_columns.iter().find(|name| groups.iter().all(|group| group.name != **name));
+        match self.series_function().zip(ungrouped) {
+            Some((function, column)) => Err(invalid_parameter(format!(
+                "{function} compares the rows of one key: select one key, or add by={column}"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns the format level at which all tablets understand the query.

@@ -1,7 +1,7 @@
 //! The state of the functions that compare consecutive values of one key: `delta`, `increase`, `rate` and `twa`.
 //!
 //! **Invariant**: two states that are merged cover time ranges that at most touch. That holds for the rows of one key,
-//! so the client rejects these functions for a group with several keys.
+//! so clients and tablets reject these functions for a group with several keys.
 
 use stela_types::schema::TimeUnit;
 

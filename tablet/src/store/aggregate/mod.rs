@@ -111,6 +111,9 @@ impl Store {
         let (table, number) = (self.table.clone(), index as usize);
         let unit = table.indexes[number].retention().unit;
         let query = Query::from_wire(query, &table.columns)?.in_unit(unit);
+        if range.key.is_none() {
+            query.check_several_keys(&table.indexes[number].columns)?;
+        }
         let has_unknown_unit =
             query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]);
         let (cursor, QueryRange { start, end, .. }) = (Cursor::parse(range.cursor)?, range);
