@@ -46,7 +46,8 @@ def database(cluster: Cluster, client: stela.Client) -> Iterator[None]:
     for form in [f"q=CREATE+DATABASE+%22{DB}%22", f'q=CREATE DATABASE "{DB}"']:
         assert send(cluster, "/query", form).status == 200
     yield
-    for table in client.tables(db=DB):
+    # The list of a database also has the tables that belong to none.
+    for table in set(client.tables(db=DB)) - set(client.tables()):
         client.drop_table(table, db=DB)
     client.drop_db(DB)
 
