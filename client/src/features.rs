@@ -126,7 +126,7 @@ impl Features {
     }
 
     /// Computes the features of an entity: a struct or a map with its keys, and optionally its time and the other
-    /// columns of the current event. Without a time, the features are computed for now.
+    /// columns of the current event. Without a time, the current time is used.
     ///
     /// # Errors
     /// Fails if the entity has an unknown field or an invalid value, if a read fails, or if the result cannot be

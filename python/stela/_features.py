@@ -41,7 +41,7 @@ class Features(BlockingExecution):
         """Compute the features of an entity.
 
         The entity is a mapping or a dataclass with its keys, and optionally its time and the other columns of the
-        current event. Without a time, the features are computed for now.
+        current event. Without a time, the current time is used.
         """
         return self._then(self._features.get_all([entity], self._blocking), lambda rows: rows[0])
 

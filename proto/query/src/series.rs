@@ -19,7 +19,7 @@ pub(crate) enum Change {
 pub(crate) struct Sample {
     pub(crate) time: u64,
     pub(crate) value: f64,
-    /// What `value` lacks of an integer above 2^53, so that the difference of two large counters stays exact.
+    /// The rounding error of `value` for an integer above 2^53. It keeps the difference of large counters exact.
     pub(crate) remainder: f64,
 }
 

@@ -17,7 +17,7 @@ pub(super) enum FieldValue<'a> {
     String(Cow<'a, str>),
 }
 
-/// One line. Its buffers are reused for the next one.
+/// The point that a line describes. The parser reuses its buffers for the next line.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Point<'a> {
     pub(super) measurement: Cow<'a, str>,

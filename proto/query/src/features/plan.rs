@@ -33,7 +33,7 @@ pub struct FeaturePlan {
     event_columns: Option<usize>,
 }
 
-/// One key of an index.
+/// The index key whose rows a window or a lookup reads.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Source {
     /// The table as it was when the plan was made.
@@ -46,7 +46,7 @@ pub struct Source {
     pub key: Vec<usize>,
 }
 
-/// What is computed from the rows of a [`Source`].
+/// A computation over the rows of a [`Source`].
 #[derive(Debug)]
 pub enum Step {
     /// Windows, which share one pass.
