@@ -17,7 +17,8 @@ use stela_types::schema::limits::ADDED_COLUMNS as MAX_ADDED_COLUMNS;
 use super::super::TablePath;
 use super::super::threads::Disconnected;
 use super::super::upstream::Upstream;
-use super::line::{Lines, Point, excerpt};
+use super::error::{DropReason, Excerpt, SyntaxError};
+use super::line::{Lines, Point};
 use super::mapping::{Mismatch, NeededColumns, Target, check_names, stela_name};
 
 /// The pending rows are sent once they take this much memory, in which each row has an overhead.
@@ -50,9 +51,39 @@ pub(super) struct Report {
     pub(super) stored: usize,
     pub(super) dropped: usize,
     /// The number and the reason of the first lines that were dropped.
-    pub(super) reasons: Vec<(usize, String)>,
+    pub(super) reasons: Vec<(usize, DropReason)>,
     /// Whether a line was dropped because the caller may not create its table or column.
     pub(super) is_forbidden: bool,
+}
+
+impl Report {
+    fn add_dropped(&mut self, line: usize, reason: DropReason) {
+        self.dropped += 1;
+        self.is_forbidden |= reason.is_forbidden();
+        if self.reasons.len() < MAX_REPORTED_LINES {
+            self.reasons.push((line, reason));
+        }
+    }
+}
+
+/// The reason why a line is not stored.
+enum LineError {
+    /// The line is dropped, and the request continues.
+    Dropped(DropReason),
+    /// The cluster has failed, and so does the request.
+    Cluster(Refusal),
+}
+
+impl From<DropReason> for LineError {
+    fn from(reason: DropReason) -> Self {
+        Self::Dropped(reason)
+    }
+}
+
+impl From<Refusal> for LineError {
+    fn from(error: Refusal) -> Self {
+        Self::Cluster(error)
+    }
 }
 
 /// The state of one measurement in a request.
@@ -98,15 +129,16 @@ impl<'a> Ingestion<'a> {
         let (mut lines, mut point) = (Lines::new(self.body), Point::default());
         while let Some((number, parsed)) = lines.next_into(&mut point) {
             let added = match parsed.and_then(|()| time_of(&point, self.to.precision_ns)) {
-                Ok(time) => self.add(&point, time.unwrap_or(self.now)).await?,
-                Err(reason) => Err(format!("unable to parse: {reason}")),
+                Ok(time) => self.add(&point, time.unwrap_or(self.now)).await,
+                Err(error) => Err(DropReason::Syntax(error).into()),
             };
-            if let Err(reason) = added {
-                self.report.dropped += 1;
-                self.report.reasons.extend(
-                    (self.report.dropped <= MAX_REPORTED_LINES).then_some((number, reason)),
-                );
-                tokio::task::coop::consume_budget().await;
+            match added {
+                Ok(()) => {}
+                Err(LineError::Dropped(reason)) => {
+                    self.report.add_dropped(number, reason);
+                    tokio::task::coop::consume_budget().await;
+                }
+                Err(LineError::Cluster(error)) => return Err(error),
             }
             if self.pending_bytes >= BATCH_BYTES {
                 self.flush().await?;
@@ -115,19 +147,13 @@ impl<'a> Ingestion<'a> {
         self.flush().await
     }
 
-    /// Adds a point to the pending rows. The inner error is the reason why it is dropped.
-    async fn add(
-        &mut self,
-        point: &Point<'_>,
-        time: Duration,
-    ) -> Result<Result<(), String>, Refusal> {
+    /// Adds a point to the pending rows.
+    async fn add(&mut self, point: &Point<'_>, time: Duration) -> Result<(), LineError> {
         let name = stela_name(&point.measurement);
         for _ in 0..MAX_STEPS_PER_LINE {
             let Some(measurement) = self.measurements.get_mut(&*name) else {
                 if self.measurements.len() >= MAX_MEASUREMENTS {
-                    return Ok(Err(format!(
-                        "a request must have at most {MAX_MEASUREMENTS} measurements"
-                    )));
+                    return Err(DropReason::TooManyMeasurements(MAX_MEASUREMENTS).into());
                 }
                 let target =
                     self.to.target(self.to.upstream.table(&self.to.path(&name)).await).await?;
@@ -141,36 +167,21 @@ impl<'a> Ingestion<'a> {
                         + row.value.len()
                         + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
                     measurement.pending.push(row);
-                    return Ok(Ok(()));
+                    return Ok(());
                 }
                 // The table may have been altered or recreated since it was cached.
                 Some(Err(_)) if !measurement.is_fresh => {
                     Box::pin(self.reopen(&name)).await?;
                     continue;
                 }
-                Some(Err(Mismatch::Invalid(reason))) => return Ok(Err(reason)),
+                Some(Err(Mismatch::Invalid(reason))) => return Err(reason.into()),
                 Some(Err(Mismatch::MissingColumns(columns))) => columns,
-                None => match check_names(point) {
-                    Ok(()) => Vec::new(),
-                    Err(reason) => return Ok(Err(reason)),
-                },
+                None => check_names(point).map(|()| Vec::new())?,
             };
-            if let Err(error) = Box::pin(self.create(&name, &missing)).await? {
-                self.report.is_forbidden |= error.code == Code::NotAllowed;
-                let column =
-                    missing.first().map(|(column, _)| format!("column {} of ", excerpt(column)));
-                return Ok(Err(format!(
-                    "cannot create {}table {}: {}",
-                    column.unwrap_or_default(),
-                    excerpt(&name),
-                    error.text
-                )));
-            }
+            Box::pin(self.create(&name, &missing)).await?;
         }
-        Err(Refusal::new(
-            Code::Busy,
-            format!("table {} is being changed concurrently", excerpt(&name)),
-        ))
+        let text = format!("table {} is being changed concurrently", Excerpt::of(&name));
+        Err(Refusal::new(Code::Busy, text).into())
     }
 
     /// Replaces the table of a measurement with its current definition.
@@ -184,22 +195,31 @@ impl<'a> Ingestion<'a> {
     }
 
     /// Adds these columns to the table of a measurement. Without a table, creates one with the columns of all lines,
-    /// because it can gain only a few later. The inner error is a permanent one.
+    /// because it can gain only a few later.
     async fn create(
         &mut self,
         name: &str,
         columns: &[(String, ColumnType)],
-    ) -> Result<Result<(), Refusal>, Refusal> {
+    ) -> Result<(), LineError> {
+        let not_created = |cause| {
+            let table = Excerpt::of(name);
+            LineError::Dropped(match columns.first() {
+                Some((column, _)) => {
+                    DropReason::ColumnNotCreated { table, column: Excerpt::of(column), cause }
+                }
+                None => DropReason::TableNotCreated { table, cause },
+            })
+        };
         let measurement = self.measurements.entry(name.to_owned()).or_default();
         let created = match (&measurement.creation_error, &measurement.target) {
-            (Some(error), _) => return Ok(Err(error.clone())),
+            (Some(error), _) => return Err(not_created(error.clone())),
             (None, Some(Target { table, .. }))
                 if table.schema().added_columns as usize + columns.len() > MAX_ADDED_COLUMNS =>
             {
                 let text = format!(
                     "a table can gain only {MAX_ADDED_COLUMNS} columns; create one with all columns by hand"
                 );
-                return Ok(Err(Refusal::new(Code::TooManyColumns, text)));
+                return Err(not_created(Refusal::new(Code::TooManyColumns, text)));
             }
             (None, Some(target)) => self.to.add_columns(&target.table, columns).await,
             (None, None) => {
@@ -209,12 +229,11 @@ impl<'a> Ingestion<'a> {
                 self.to.create_table(name, &needed.remove(name).unwrap_or_default()).await
             }
         };
-        match &created {
-            Err(error) if super::is_temporary(error.code) => return Err(error.clone()),
-            Err(error) => measurement.creation_error = Some(error.clone()),
-            Ok(()) => self.reopen(name).await?,
+        match created {
+            Ok(()) => Ok(self.reopen(name).await?),
+            Err(error) if super::is_temporary(error.code) => Err(error.into()),
+            Err(error) => Err(not_created(measurement.creation_error.insert(error).clone())),
         }
-        Ok(created)
     }
 
     /// Sends the pending rows. A failure does not abort the other tables' puts, which could leave a row in only some indexes.
@@ -314,15 +333,12 @@ pub(super) fn ignore(expected: Code, error: Refusal) -> Result<(), Refusal> {
 }
 
 /// Returns the time of a point since 1970, if it has one.
-fn time_of(point: &Point<'_>, precision_ns: u64) -> Result<Option<Duration>, String> {
+fn time_of(point: &Point<'_>, precision_ns: u64) -> Result<Option<Duration>, SyntaxError> {
     let Some(time) = point.time else { return Ok(None) };
-    let nanos = u64::try_from(time)
-        .map_err(|_| format!("the timestamp {time} is before 1970"))?
-        .checked_mul(precision_ns);
+    let nanos =
+        u64::try_from(time).map_err(|_| SyntaxError::TimeTooEarly(time))?.checked_mul(precision_ns);
     let since_1970 = nanos.map(Duration::from_nanos).filter(|time| time.as_secs() <= MAX_SECONDS);
-    since_1970.map(Some).ok_or_else(|| {
-        format!("the timestamp {time} is after the year 2262: check the parameter 'precision'")
-    })
+    since_1970.map(Some).ok_or(SyntaxError::TimeTooLate(time))
 }
 
 /// Returns the columns that the valid lines of a body need, by table.

@@ -4,6 +4,8 @@
 
 use std::borrow::Cow;
 
+use super::error::{Excerpt, SyntaxError};
+
 /// The limit for the tags and fields of one line together.
 pub(super) const MAX_COLUMNS: usize = 1024;
 
@@ -68,7 +70,7 @@ pub(super) struct Lines<'a> {
     has_open_string: bool,
 }
 
-type Parsed<T> = Result<T, String>;
+type Parsed<T> = Result<T, SyntaxError>;
 
 impl<'a> Lines<'a> {
     pub(super) fn new(body: &'a [u8]) -> Self {
@@ -82,7 +84,7 @@ impl<'a> Lines<'a> {
     /// Parses the next line into `point`, and returns its number with the outcome. Empty lines and comments are skipped.
     pub(super) fn next_into(&mut self, point: &mut Point<'a>) -> Option<(usize, Parsed<()>)> {
         loop {
-            self.skip_blanks();
+            self.skip_whitespace();
             match self.rest.first()? {
                 b'#' | b'\n' => self.skip_line(),
                 _ => break,
@@ -98,7 +100,7 @@ impl<'a> Lines<'a> {
         Some((number, parsed))
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let [b' ' | b'\t' | b'\r', rest @ ..] = self.rest {
             self.rest = rest;
         }
@@ -124,47 +126,41 @@ impl<'a> Lines<'a> {
         if !point.tags.is_sorted_by(|a, b| a.0 < b.0) {
             point.tags.sort();
             if let Some(pair) = point.tags.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-                return Err(format!("the tag {} is given twice", excerpt(&pair[0].0)));
+                return Err(SyntaxError::DuplicateTag(Excerpt::of(&pair[0].0)));
             }
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         if matches!(self.rest, [] | [b'\n', ..]) {
-            return Err("there is no field, such as value=1".into());
+            return Err(SyntaxError::NoField);
         }
         while point.fields.is_empty() || self.accept(b',') {
             let name = self.parse_key("field", point)?;
-            let value = self
-                .parse_value()
-                .map_err(|reason| format!("field {}: {reason}", excerpt(&name)))?;
+            let value = self.parse_value(&name)?;
             point.fields.push((name, value));
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         let time = self.take_word()?;
-        let invalid_time = |_| format!("the timestamp {} is not a 64-bit integer", excerpt(time));
+        let invalid_time = |_| SyntaxError::InvalidTime(Excerpt::of(time));
         point.time = (!time.is_empty()).then(|| time.parse().map_err(invalid_time)).transpose()?;
-        self.skip_blanks();
-        if matches!(self.rest, [] | [b'\n', ..]) {
-            Ok(())
-        } else {
-            Err("there is text after the timestamp".into())
-        }
+        self.skip_whitespace();
+        if matches!(self.rest, [] | [b'\n', ..]) { Ok(()) } else { Err(SyntaxError::TrailingText) }
     }
 
     /// Parses the name of a tag or a field, and the `=` after it.
-    fn parse_key(&mut self, kind: &str, point: &Point<'_>) -> Parsed<Cow<'a, str>> {
+    fn parse_key(&mut self, kind: &'static str, point: &Point<'_>) -> Parsed<Cow<'a, str>> {
         if point.tags.len() + point.fields.len() >= MAX_COLUMNS {
-            return Err(format!("a line must have at most {MAX_COLUMNS} tags and fields"));
+            return Err(SyntaxError::TooManyColumns(MAX_COLUMNS));
         }
         let name = self.parse_name("the name of a tag or a field", true)?;
         if self.accept(b'=') {
             Ok(name)
         } else {
-            Err(format!("the {kind} {} has no '=' and value", excerpt(&name)))
+            Err(SyntaxError::NoValue { kind, name: Excerpt::of(&name) })
         }
     }
 
     /// Parses text up to an unescaped comma or space, or with `is_key` an equals sign.
-    fn parse_name(&mut self, what: &str, is_key: bool) -> Parsed<Cow<'a, str>> {
+    fn parse_name(&mut self, what: &'static str, is_key: bool) -> Parsed<Cow<'a, str>> {
         let (mut end, mut is_escaped) = (0, false);
         loop {
             match self.rest[end..] {
@@ -176,14 +172,15 @@ impl<'a> Lines<'a> {
         }
         let text = self.take(end)?;
         if text.is_empty() {
-            return Err(format!("{what} is empty"));
+            return Err(SyntaxError::Empty(what));
         }
         Ok(if is_escaped { unescape(text, &[',', ' ', '=']).into() } else { text.into() })
     }
 
-    fn parse_value(&mut self) -> Parsed<FieldValue<'a>> {
+    /// Parses the value of the field `name`.
+    fn parse_value(&mut self, name: &str) -> Parsed<FieldValue<'a>> {
         if self.accept(b'"') {
-            return self.parse_string().map(FieldValue::String);
+            return self.parse_string(name).map(FieldValue::String);
         }
         let text = self.take_word()?;
         let value = match (text, text.strip_suffix(['i', 'u'])) {
@@ -198,13 +195,14 @@ impl<'a> Lines<'a> {
                 text.parse().ok().filter(|number: &f64| number.is_finite()).map(FieldValue::Float)
             }
         };
-        value.ok_or_else(|| {
-            format!("{} is not a finite number, an integer below 2^63 such as 7i, a boolean or a string in double quotes", excerpt(text))
+        value.ok_or_else(|| SyntaxError::InvalidValue {
+            name: Excerpt::of(name),
+            value: Excerpt::of(text),
         })
     }
 
     /// Parses a string after its opening quote. It may contain line breaks.
-    fn parse_string(&mut self) -> Parsed<Cow<'a, str>> {
+    fn parse_string(&mut self, name: &str) -> Parsed<Cow<'a, str>> {
         let (mut end, mut is_escaped) = (0, false);
         loop {
             match self.rest[end..] {
@@ -213,7 +211,7 @@ impl<'a> Lines<'a> {
                 [b'\n', ..] if !self.has_open_string => {
                     (end, self.number) = (end + 1, self.number + 1)
                 }
-                [] | [b'\n', ..] => return Err("the string has no closing quote".into()),
+                [] | [b'\n', ..] => return Err(SyntaxError::UnclosedString(Excerpt::of(name))),
                 _ => end += 1,
             }
         }
@@ -231,7 +229,7 @@ impl<'a> Lines<'a> {
     fn take(&mut self, bytes: usize) -> Parsed<&'a str> {
         let (text, rest) = self.rest.split_at(bytes);
         self.rest = rest;
-        str::from_utf8(text).map_err(|_| "the line is not valid UTF-8".into())
+        str::from_utf8(text).map_err(|_| SyntaxError::NotUtf8)
     }
 }
 
@@ -246,13 +244,6 @@ fn unescape(text: &str, escaped: &[char]) -> String {
         );
     }
     plain
-}
-
-/// Quotes the start of a text for an error message.
-pub(super) fn excerpt(text: &str) -> String {
-    const MAX_CHARACTERS: usize = 60;
-    let start: String = text.chars().take(MAX_CHARACTERS).collect();
-    format!("'{}{}'", start.escape_debug(), if start.len() < text.len() { "..." } else { "" })
 }
 
 /// Parses any input, and checks that the line numbers increase and that every series key parses to the same tags.
@@ -310,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_line_has_its_reason_and_spares_the_next() {
+    fn an_invalid_line_reports_its_reason_and_the_next_line_is_parsed() {
         let wide = format!("m {}", vec!["v=1"; MAX_COLUMNS + 1].join(","));
         for (line, reason) in [
             (&b"m"[..], "there is no field"),
@@ -332,7 +323,7 @@ mod tests {
             let [(1, Err(error)), (2, Ok(next))] = &parse(&body)[..] else {
                 panic!("{:?}", parse(&body))
             };
-            assert!(error.contains(reason) && next.measurement == "next", "{error}");
+            assert!(error.to_string().contains(reason) && next.measurement == "next", "{error}");
         }
     }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use stela_client::{ColumnType, NewTable, Row, TableHandle, TimeUnit, Value};
 use stela_types::schema::check_name;
 
-use super::line::{FieldValue, Point, excerpt};
+use super::error::{DropReason, Excerpt};
+use super::line::{FieldValue, Point};
 
 /// The key column and the time column of a table that is created automatically.
 const SERIES_COLUMN: &str = "_series";
@@ -96,41 +97,25 @@ impl NeededColumns {
 }
 
 /// Checks that the tags and fields of a point can be separate columns.
-pub(super) fn check_names(point: &Point<'_>) -> Result<(), String> {
+pub(super) fn check_names(point: &Point<'_>) -> Result<(), DropReason> {
     let mut seen = BTreeSet::new();
     for name in columns_of(point).map(|(name, _)| stela_name(name)) {
         if [SERIES_COLUMN, TIME_COLUMN].contains(&&*name) {
-            return Err(reserved(&name));
+            return Err(DropReason::ReservedName(Excerpt::of(&name)));
         }
-        check_name("column", &name)
-            .map_err(|_| format!("the name {} is too long", excerpt(&name)))?;
+        check_name("column", &name).map_err(|_| DropReason::NameTooLong(Excerpt::of(&name)))?;
         if let Some(name) = seen.replace(name) {
-            return Err(given_twice(&name));
+            return Err(DropReason::DuplicateName(Excerpt::of(&name)));
         }
     }
     Ok(())
-}
-
-fn reserved(name: &str) -> String {
-    format!(
-        "{} is reserved for the series or the time, and cannot be a tag or a field",
-        excerpt(name)
-    )
-}
-
-fn given_twice(name: &str) -> String {
-    format!("{} is given twice, as a tag or a field", excerpt(name))
-}
-
-fn type_name(kind: ColumnType) -> String {
-    if kind == ColumnType::Varchar { "string".to_owned() } else { kind.to_string().to_lowercase() }
 }
 
 /// The reason why a point is not a row.
 pub(super) enum Mismatch {
     /// The point fits the table, except that it lacks these columns.
     MissingColumns(Vec<(String, ColumnType)>),
-    Invalid(String),
+    Invalid(DropReason),
 }
 
 /// An open table, and the positions of its columns.
@@ -173,21 +158,20 @@ impl Target {
                     .column(&stela_name(name))
                     .is_some_and(|at| at < self.values.len())
                 {
-                    return Err(Mismatch::Invalid(reserved(name)));
+                    return Err(Mismatch::Invalid(DropReason::ReservedName(Excerpt::of(name))));
                 }
                 missing.push((stela_name(name).into_owned(), value.kind()));
                 continue;
             };
             let converted = value.to_column(kind).ok_or_else(|| {
-                Mismatch::Invalid(format!(
-                    "field type conflict: {} is a {}, which does not fit its {} column",
-                    excerpt(name),
-                    type_name(value.kind()),
-                    type_name(kind)
-                ))
+                Mismatch::Invalid(DropReason::TypeConflict {
+                    name: Excerpt::of(name),
+                    given: value.kind(),
+                    expected: kind,
+                })
             })?;
             if std::mem::replace(&mut self.values[at], converted) != Value::Null {
-                return Err(Mismatch::Invalid(given_twice(name)));
+                return Err(Mismatch::Invalid(DropReason::DuplicateName(Excerpt::of(name))));
             }
         }
         if !missing.is_empty() {
@@ -206,6 +190,8 @@ impl Target {
             };
         }
         let millis = TimeUnit::Milliseconds.floor(time);
-        self.table.checked_row(&self.values, millis).map_err(|error| Mismatch::Invalid(error.text))
+        self.table
+            .checked_row(&self.values, millis)
+            .map_err(|error| Mismatch::Invalid(DropReason::InvalidRow(error)))
     }
 }

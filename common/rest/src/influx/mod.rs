@@ -3,6 +3,7 @@
 //!
 //! `line` parses line protocol, `mapping` converts its points to rows, and `ingest` stores them.
 
+mod error;
 mod ingest;
 mod line;
 mod mapping;
@@ -19,6 +20,7 @@ use stela_common::guard::Caller;
 use stela_common::guard::influx::{InfluxApi, parameter};
 use stela_types::access::Role;
 
+use self::error::Excerpt;
 use self::ingest::{BATCH_BYTES, Destination, Ingestion, ROW_OVERHEAD_BYTES, Report};
 pub use self::line::fuzz_line_protocol;
 use super::Gateway;
@@ -67,7 +69,7 @@ pub(super) async fn write(
             StatusCode::NOT_FOUND,
             &format!(
                 "database not found: {}; create it with CREATE DATABASE at /query",
-                line::excerpt(&db)
+                Excerpt::of(&db)
             ),
         ),
         Ok((Err(error), Report { stored, .. })) => {
@@ -96,7 +98,7 @@ fn precision_ns(name: &str) -> Result<u64, Failure> {
         _ => {
             return Err(Failure::invalid(format!(
                 "invalid precision {}: use ns, us, ms, s, m or h",
-                line::excerpt(name)
+                Excerpt::of(name)
             )));
         }
     })

@@ -1,0 +1,97 @@
+//! The reasons why a line of a request is not stored. Their messages are part of the response.
+
+use std::fmt;
+
+use stela_client::{Code, ColumnType, Refusal};
+
+/// The start of a string from the request, which is displayed in quotes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Excerpt(Box<str>);
+
+impl Excerpt {
+    pub(super) fn of(text: &str) -> Self {
+        const MAX_CHARACTERS: usize = 60;
+        let start: String = text.chars().take(MAX_CHARACTERS).collect();
+        let ellipsis = if start.len() < text.len() { "..." } else { "" };
+        Self(format!("'{}{ellipsis}'", start.escape_debug()).into())
+    }
+}
+
+impl fmt::Display for Excerpt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The reason why a line is not valid line protocol.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum SyntaxError {
+    #[error("the line is not valid UTF-8")]
+    NotUtf8,
+    #[error("{0} is empty")]
+    Empty(&'static str),
+    #[error("the {kind} {name} has no '=' and value")]
+    NoValue { kind: &'static str, name: Excerpt },
+    #[error("the tag {0} is given twice")]
+    DuplicateTag(Excerpt),
+    #[error("there is no field, such as value=1")]
+    NoField,
+    #[error("a line must have at most {0} tags and fields")]
+    TooManyColumns(usize),
+    #[error(
+        "field {name}: {value} is not a finite number, an integer below 2^63 such as 7i, a boolean or a string in double quotes"
+    )]
+    InvalidValue { name: Excerpt, value: Excerpt },
+    #[error("field {0}: the string has no closing quote")]
+    UnclosedString(Excerpt),
+    #[error("the timestamp {0} is not a 64-bit integer")]
+    InvalidTime(Excerpt),
+    #[error("the timestamp {0} is before 1970")]
+    TimeTooEarly(i64),
+    #[error("the timestamp {0} is after the year 2262: check the parameter 'precision'")]
+    TimeTooLate(i64),
+    #[error("there is text after the timestamp")]
+    TrailingText,
+}
+
+/// The reason why a line is dropped. Sending the line again does not help.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DropReason {
+    #[error("unable to parse: {0}")]
+    Syntax(#[from] SyntaxError),
+    #[error("a request must have at most {0} measurements")]
+    TooManyMeasurements(usize),
+    #[error("{0} is reserved for the series or the time, and cannot be a tag or a field")]
+    ReservedName(Excerpt),
+    #[error("the name {0} is too long")]
+    NameTooLong(Excerpt),
+    #[error("{0} is given twice, as a tag or a field")]
+    DuplicateName(Excerpt),
+    #[error(
+        "field type conflict: {name} is a {}, which does not fit its {} column",
+        type_name(*.given),
+        type_name(*.expected)
+    )]
+    TypeConflict { name: Excerpt, given: ColumnType, expected: ColumnType },
+    #[error("{}", .0.text)]
+    InvalidRow(Refusal),
+    #[error("cannot create table {table}: {}", .cause.text)]
+    TableNotCreated { table: Excerpt, cause: Refusal },
+    #[error("cannot create column {column} of table {table}: {}", .cause.text)]
+    ColumnNotCreated { table: Excerpt, column: Excerpt, cause: Refusal },
+}
+
+impl DropReason {
+    /// Returns whether the caller lacks the role to create the table or the column.
+    pub(super) fn is_forbidden(&self) -> bool {
+        matches!(
+            self,
+            Self::TableNotCreated { cause, .. } | Self::ColumnNotCreated { cause, .. }
+                if cause.code == Code::NotAllowed
+        )
+    }
+}
+
+fn type_name(kind: ColumnType) -> String {
+    if kind == ColumnType::Varchar { "string".to_owned() } else { kind.to_string().to_lowercase() }
+}
