@@ -65,16 +65,20 @@ impl Escapes {
     /// Joins column values into a key. A value of `None` is null.
     fn join<T: AsRef<[u8]>>(self, texts: impl Iterator<Item = Option<T>>) -> Bytes {
         let mut key = Vec::new();
+        self.join_into(texts, &mut key);
+        key.into()
+    }
+
+    fn join_into<T: AsRef<[u8]>>(self, texts: impl Iterator<Item = Option<T>>, key: &mut Vec<u8>) {
         for (at, text) in texts.enumerate() {
             if at > 0 {
                 key.push(b'|');
             }
             match text {
-                Some(text) => self.write(text.as_ref(), &mut key),
+                Some(text) => self.write(text.as_ref(), key),
                 None => key.extend_from_slice(NULL),
             }
         }
-        key.into()
     }
 }
 
@@ -180,6 +184,11 @@ impl Table {
     #[must_use]
     pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
         index.escapes().join(self.key_columns(index, values).map(key_text))
+    }
+
+    /// Appends the [key](Self::key) of a row to `out`.
+    pub fn write_key(&self, index: &Index, values: &[Value], out: &mut Vec<u8>) {
+        index.escapes().join_into(self.key_columns(index, values).map(key_text), out);
     }
 
     /// Returns the escaped key of a row, even if the index is unescaped. Rows that differ in their key columns never

@@ -18,6 +18,8 @@ use crate::schema::{Column, ColumnType};
 const FORMAT: u8 = 2;
 /// The legacy format, which does not record the number of columns.
 const LEGACY_FORMAT: u8 = 1;
+/// The size of the format and the number of columns.
+const HEADER_BYTES: usize = 3;
 
 /// A value of a column.
 #[derive(Clone, PartialEq, Debug)]
@@ -78,6 +80,7 @@ impl<'a> From<&'a Value> for Field<'a> {
 
 impl Field<'_> {
     /// Converts the field to an owned value of type `kind`. Returns `None` if it does not fit that type.
+    #[inline]
     #[must_use]
     pub fn value(self, kind: ColumnType) -> Option<Value> {
         Some(match (self, kind) {
@@ -194,6 +197,18 @@ impl Value {
         }
     }
 
+    /// Returns the size of the value in an encoded row.
+    fn encoded_len(&self) -> usize {
+        match self {
+            Self::Null => 0,
+            Self::Bool(_) => 1,
+            Self::SmallInt(_) => 2,
+            Self::Int(_) | Self::Float(_) | Self::Date(_) => 4,
+            Self::BigInt(_) | Self::Double(_) | Self::Timestamp(_) => 8,
+            Self::Varchar(text) => 4 + text.len(),
+        }
+    }
+
     fn kind(&self) -> Option<ColumnType> {
         Some(match self {
             Self::Null => return None,
@@ -220,12 +235,26 @@ fn is_non_finite_literal(text: &str) -> bool {
 /// # Errors
 /// [`RowError::Count`], [`RowError::Null`], [`RowError::Kind`].
 pub fn encode(columns: &[Column], values: &[Value]) -> Result<Vec<u8>, RowError> {
+    let value_bytes: usize = values.iter().map(Value::encoded_len).sum();
+    let mut out = Vec::with_capacity(HEADER_BYTES + values.len().div_ceil(8) + value_bytes);
+    encode_into(columns, values, &mut out).map(|()| out)
+}
+
+/// Like [`encode`], but appends the row to `out`. After an error, `out` may end with a part of the row.
+///
+/// # Errors
+/// See [`encode`].
+pub fn encode_into(
+    columns: &[Column],
+    values: &[Value],
+    out: &mut Vec<u8>,
+) -> Result<(), RowError> {
     if columns.len() != values.len() {
         return Err(RowError::Count { got: values.len(), want: columns.len() });
     }
     let count = u16::try_from(columns.len())
         .map_err(|_| RowError::Count { got: values.len(), want: usize::from(u16::MAX) })?;
-    let mut out = vec![FORMAT];
+    out.push(FORMAT);
     out.extend(count.to_le_bytes());
     let nulls = out.len();
     out.resize(nulls + columns.len().div_ceil(8), 0);
@@ -248,7 +277,7 @@ pub fn encode(columns: &[Column], values: &[Value]) -> Result<Vec<u8>, RowError>
             }
         }
     }
-    Ok(out)
+    Ok(())
 }
 
 /// Returns the number of columns that the table had when the row was written, or `None` if the row does not record it.
@@ -265,35 +294,54 @@ pub fn columns_of(row: &[u8]) -> Option<usize> {
 /// # Errors
 /// [`RowError::Bytes`], [`RowError::Newer`].
 pub fn decode(columns: &[Column], bytes: &[u8]) -> Result<Vec<Value>, RowError> {
-    let mut rest = bytes;
-    let [format, next] = array(&mut rest)?;
-    match format {
-        FORMAT => {
-            let [high] = array(&mut rest)?;
-            decode_columns(columns, u16::from_le_bytes([next, high]).into(), rest)
-        }
-        LEGACY_FORMAT => {
-            decode_legacy(columns, rest).map(|(_, values)| values).ok_or(RowError::Bytes)
-        }
-        newer if newer > FORMAT => Err(RowError::Newer(newer)),
-        _ => Err(RowError::Bytes),
-    }
+    let mut values = Vec::with_capacity(columns.len());
+    decode_with(columns, bytes, |column, field| {
+        values.push(field.value(column.kind).ok_or(RowError::Bytes)?);
+        Ok(())
+    })?;
+    Ok(values)
 }
 
-/// Decodes a row in the legacy format. Returns the inferred number of columns and the values.
-fn decode_legacy(columns: &[Column], rest: &[u8]) -> Option<(usize, Vec<Value>)> {
+/// Validates a row like [`decode`], but passes each column and its field to `visit` instead of copying them.
+///
+/// # Errors
+/// [`RowError::Bytes`], [`RowError::Newer`], or the error of `visit`.
+#[inline]
+pub fn decode_with<'a>(
+    columns: &[Column],
+    bytes: &'a [u8],
+    visit: impl FnMut(&Column, Field<'a>) -> Result<(), RowError>,
+) -> Result<(), RowError> {
+    let mut rest = bytes;
+    let [format, next] = array(&mut rest)?;
+    let count = match format {
+        FORMAT => {
+            let [high] = array(&mut rest)?;
+            u16::from_le_bytes([next, high]).into()
+        }
+        LEGACY_FORMAT => legacy_column_count(columns, rest).ok_or(RowError::Bytes)?,
+        newer if newer > FORMAT => return Err(RowError::Newer(newer)),
+        _ => return Err(RowError::Bytes),
+    };
+    decode_columns(columns, count, rest, visit)
+}
+
+/// Infers the number of columns of a row in the legacy format.
+fn legacy_column_count(columns: &[Column], rest: &[u8]) -> Option<usize> {
     // Try the highest number of columns first, which is correct unless columns were added after the row was written.
     let min_count = usize::from(!columns.is_empty());
-    let fits = |count| Some((count, decode_columns(columns, count, rest).ok()?));
-    (min_count..=columns.len()).rev().find_map(fits)
+    let fits = |count: &usize| decode_columns(columns, *count, rest, |_, _| Ok(())).is_ok();
+    (min_count..=columns.len()).rev().find(fits)
 }
 
 /// Decodes a row that was written with `count` columns.
-fn decode_columns(
+#[inline]
+fn decode_columns<'a>(
     columns: &[Column],
     count: usize,
-    mut rest: &[u8],
-) -> Result<Vec<Value>, RowError> {
+    mut rest: &'a [u8],
+    mut visit: impl FnMut(&Column, Field<'a>) -> Result<(), RowError>,
+) -> Result<(), RowError> {
     let (known, added) = columns.split_at(count.min(columns.len()));
     if (known.is_empty() && !columns.is_empty()) || added.iter().any(|c| c.not_null) {
         return Err(RowError::Bytes);
@@ -303,17 +351,14 @@ fn decode_columns(
     if nulls.last().is_some_and(|last| u32::from(*last) >> (8 - padding_bits) != 0) {
         return Err(RowError::Bytes);
     }
-    let mut values = Vec::with_capacity(columns.len());
     for (at, column) in known.iter().enumerate() {
-        let field = read_field(column.kind, is_null(nulls, at), &mut rest)?;
-        values.push(field.value(column.kind).ok_or(RowError::Bytes)?);
+        visit(column, read_field(column.kind, is_null(nulls, at), &mut rest)?)?;
     }
     // Unknown columns may hold any bytes, so they cannot be checked.
     if count <= columns.len() && !rest.is_empty() {
         return Err(RowError::Bytes);
     }
-    values.resize(columns.len(), Value::Null);
-    Ok(values)
+    added.iter().try_for_each(|column| visit(column, Field::Null))
 }
 
 #[inline]
@@ -374,7 +419,7 @@ fn visit_fields<'a>(
     let (count, mut rest) = match bytes {
         [FORMAT, low, high, rest @ ..] => (u16::from_le_bytes([*low, *high]).into(), rest),
         [LEGACY_FORMAT, _, rest @ ..] => {
-            (decode_legacy(columns, rest).ok_or(RowError::Bytes)?.0, rest)
+            (legacy_column_count(columns, rest).ok_or(RowError::Bytes)?, rest)
         }
         [newer, _, _, ..] if *newer > FORMAT => return Err(RowError::Newer(*newer)),
         _ => return Err(RowError::Bytes),

@@ -1,13 +1,14 @@
 //! Validates a write completely before anything changes, and encodes it as the body of a log entry.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
-use stela_types::row::{self, Value};
-use stela_types::schema::{Index, Table, limits};
+use stela_types::row::{self, Field, Value};
+use stela_types::schema::{ColumnType, Index, Table, limits};
 use stela_types::wire::Malformed;
 
 use super::entry::{Expected, PutCondition, RowSelector, Writer, hash};
@@ -58,15 +59,16 @@ pub fn put(
         (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
         (Format::Plain, ..) => return Err(old_data_format_error()),
     };
+    let mut integers = Vec::new();
     for (at, row) in request.rows.iter().enumerate() {
         if row.value.len() > limits::VALUE {
             return Err(too_large("a value", row.value.len(), limits::VALUE));
         }
-        let values = if table.has_schema() {
-            decode_row(table, &row.value).map_err(|e| failed(&e))?
-        } else {
-            Vec::new()
-        };
+        if table.has_schema() {
+            check_row(table, &row.value, &mut integers).map_err(|e| failed(&e))?;
+        }
+        // Few puts need a copy of the values.
+        let values = LazyCell::new(|| row::decode(&table.columns, &row.value).unwrap_or_default());
         let mut seen = [false; limits::INDEXES];
         let all = match replaces {
             true => Cow::Owned(complete_dimensions(table, row, &values)),
@@ -99,12 +101,13 @@ pub fn put(
                 Some(seen) if !*seen => *seen = true,
                 _ => return Err(Code::InvalidDimension.into()),
             }
-            check_escapes(table, dimension, &values)?;
+            if table.indexes[usize::from(index)].may_have_escapes(&dimension.key) {
+                check_escapes(table, dimension, &values)?;
+            }
             let ts = match times.get(usize::from(index)).copied().flatten() {
                 None => row.time,
-                Some(column) => {
-                    timestamp_of(values.get(column)).map_err(|reason| failed(&reason))?
-                }
+                Some(column) => timestamp_of(integers.get(column).copied().flatten())
+                    .map_err(|reason| failed(&reason))?,
             };
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
@@ -215,18 +218,14 @@ pub fn delete(
     Ok(writer.finish())
 }
 
-/// Rejects a row key from a client that does not escape keys as the index requires. Keys that cannot need escapes are
-/// not compared.
+/// Rejects a row key from a client that does not escape keys as the index requires.
 fn check_escapes(
     table: &Table,
     dimension: &pb::Dimension,
     values: &[Value],
 ) -> Result<(), Refusal> {
     match table.indexes.get(dimension.index as usize) {
-        Some(index)
-            if index.may_have_escapes(&dimension.key)
-                && table.key(index, values) != dimension.key =>
-        {
+        Some(index) if table.key(index, values) != dimension.key => {
             Err(missing_escapes_error(index))
         }
         _ => Ok(()),
@@ -316,22 +315,29 @@ fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refu
     }
 }
 
-fn decode_row(table: &Table, value: &[u8]) -> Result<Vec<Value>, row::RowError> {
-    let values = row::decode(&table.columns, value)?;
-    let null = table.columns.iter().zip(&values).find(|(c, v)| c.not_null && **v == Value::Null);
-    match null {
-        Some((column, _)) => Err(row::RowError::Null(column.name.clone())),
-        None => Ok(values),
-    }
+/// Validates an encoded row. Sets `integers` to the value of each column that could be a timestamp.
+fn check_row(
+    table: &Table,
+    value: &[u8],
+    integers: &mut Vec<Option<i64>>,
+) -> Result<(), row::RowError> {
+    integers.clear();
+    let mut null = None;
+    row::decode_with(&table.columns, value, |column, field| {
+        if column.not_null && field == Field::Null {
+            null.get_or_insert_with(|| column.name.clone());
+        }
+        integers.push(match (column.kind, field) {
+            (ColumnType::BigInt | ColumnType::Timestamp, Field::Whole(integer)) => Some(integer),
+            _ => None,
+        });
+        Ok(())
+    })?;
+    null.map_or(Ok(()), |column| Err(row::RowError::Null(column)))
 }
 
-fn timestamp_of(value: Option<&Value>) -> Result<u64, &'static str> {
-    match value {
-        Some(Value::BigInt(ts) | Value::Timestamp(ts)) => {
-            u64::try_from(*ts).map_err(|_| "ts is negative")
-        }
-        _ => Err("get ts failed"),
-    }
+fn timestamp_of(integer: Option<i64>) -> Result<u64, &'static str> {
+    u64::try_from(integer.ok_or("get ts failed")?).map_err(|_| "ts is negative")
 }
 
 #[cfg(test)]
