@@ -20,28 +20,6 @@ use super::{
 };
 
 impl TableHandle {
-    /// Like [`row`](Self::row), and applies the checks of a put, so that one invalid row does not fail a whole batch.
-    /// Trailing nulls of added columns are omitted, so equal rows have equal bytes however many columns a writer knows.
-    ///
-    /// # Errors
-    /// Fails if the values do not match the columns, a key is empty, a time is invalid, or the row is too large.
-    pub fn checked_row(&self, values: &[row::Value], time: u64) -> Result<Row, Refusal> {
-        super::fields::check_time(time)?;
-        super::fields::check_index_times(self.schema(), values)?;
-        let schema = self.schema();
-        let used =
-            values.iter().rposition(|value| *value != row::Value::Null).map_or(0, |last| last + 1);
-        let width = used.max(schema.first_columns()).min(values.len()).min(schema.columns.len());
-        let value = row::encode(&schema.columns[..width], &values[..width])
-            .map_err(|e| Refusal::new(Code::PutFailed, e.to_string()))?;
-        let keys = schema
-            .live_indexes()
-            .filter_map(|(at, index)| Some((u32::try_from(at).ok()?, schema.key(index, values))));
-        let row = Row { time, dimensions: keys.collect(), value: value.into() };
-        let row = super::requests::reject_empty_keys(self, row)?;
-        super::write::check_row_limits(&row).map(|_| row)
-    }
-
     /// Normalizes a key given as a string, formatting each value as its column stores it.
     ///
     /// # Errors

@@ -72,6 +72,8 @@ mod read;
 mod request_ids;
 mod requests;
 mod routing;
+#[cfg(feature = "internals")]
+mod row_builder;
 pub mod secure;
 mod session;
 mod site;
@@ -107,6 +109,8 @@ pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
 pub use self::request_ids::{extend_idempotency_key, with_idempotency_key};
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
+#[cfg(feature = "internals")]
+pub use self::row_builder::RowBuilder;
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};

@@ -491,15 +491,25 @@ fn split_by_partition(
         (mode != PutMode::Always && added).then_some(index)
     };
     let mut parts: BTreeMap<(u32, PutMode), Vec<pb::Row>> = BTreeMap::new();
+    let group_of = |(index, key): &(u32, Bytes)| {
+        let mode = mode(*index);
+        (table.partition_of(key), mode, separate_index(*index, mode))
+    };
+    let to_wire = |(index, key)| pb::Dimension { index, key };
     for Row { time, dimensions, value } in rows {
-        let mut groups: Vec<(DimensionGroup, Vec<pb::Dimension>)> = Vec::with_capacity(1);
-        for (index, key) in dimensions {
-            let mode = mode(index);
-            let group = (table.partition_of(&key), mode, separate_index(index, mode));
-            let dimension = pb::Dimension { index, key };
+        if let [only] = &dimensions[..] {
+            // This row needs no copy, and its list of dimensions is converted in place.
+            let (pid, mode, _) = group_of(only);
+            let dimensions = dimensions.into_iter().map(to_wire).collect();
+            parts.entry((pid, mode)).or_default().push(pb::Row { time, dimensions, value });
+            continue;
+        }
+        let mut groups: Vec<(DimensionGroup, Vec<pb::Dimension>)> = Vec::new();
+        for dimension in dimensions {
+            let group = group_of(&dimension);
             match groups.iter_mut().find(|(p, _)| *p == group) {
-                Some((_, there)) => there.push(dimension),
-                None => groups.push((group, vec![dimension])),
+                Some((_, there)) => there.push(to_wire(dimension)),
+                None => groups.push((group, vec![to_wire(dimension)])),
             }
         }
         for ((pid, mode, _), dimensions) in groups {

@@ -19,7 +19,7 @@ use super::super::threads::Disconnected;
 use super::super::upstream::Upstream;
 use super::error::{DropReason, Excerpt, SyntaxError};
 use super::line::{Lines, Point};
-use super::mapping::{Mismatch, NeededColumns, Target, check_names, stela_name};
+use super::mapping::{Mismatch, NeededColumns, RowBuffers, Target, check_names, stela_name};
 
 /// The pending rows are sent once they take this much memory, in which each row has an overhead.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
@@ -106,6 +106,7 @@ pub(super) struct Ingestion<'a> {
     measurements: BTreeMap<String, Measurement>,
     /// The columns of all lines, which are collected only if a table or a column is missing.
     needed: Option<BTreeMap<String, NeededColumns>>,
+    buffers: RowBuffers,
     pending_bytes: usize,
     pub(super) report: Report,
 }
@@ -119,6 +120,7 @@ impl<'a> Ingestion<'a> {
             now,
             measurements: BTreeMap::new(),
             needed: None,
+            buffers: RowBuffers::default(),
             pending_bytes: 0,
             report: Report::default(),
         }
@@ -161,7 +163,8 @@ impl<'a> Ingestion<'a> {
                     .insert(name.to_string(), Measurement { target, ..Measurement::default() });
                 continue;
             };
-            let missing = match measurement.target.as_mut().map(|target| target.row(point, time)) {
+            let row = |target: &mut Target| target.row(point, time, &mut self.buffers);
+            let missing = match measurement.target.as_mut().map(row) {
                 Some(Ok(row)) => {
                     self.pending_bytes += ROW_OVERHEAD_BYTES
                         + row.value.len()

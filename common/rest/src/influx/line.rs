@@ -28,22 +28,23 @@ pub(super) struct Point<'a> {
     pub(super) fields: Vec<(Cow<'a, str>, FieldValue<'a>)>,
     /// The timestamp in the precision of the request.
     pub(super) time: Option<i64>,
+    /// The start of the line, if it equals the series key, as it does with most collectors.
+    verbatim_series: Option<&'a str>,
 }
 
 impl Point<'_> {
-    /// Returns the series key, which is the measurement and the sorted tags in line protocol.
-    pub(super) fn series(&self) -> String {
-        let length: usize =
-            self.tags.iter().map(|(name, value)| name.len() + value.len() + 2).sum();
-        let mut key = String::with_capacity(self.measurement.len() + length);
-        push_escaped(&mut key, &self.measurement);
+    /// Appends the series key, which is the measurement and the sorted tags in line protocol.
+    pub(super) fn write_series(&self, key: &mut String) {
+        if let Some(series) = self.verbatim_series {
+            return key.push_str(series);
+        }
+        push_escaped(key, &self.measurement);
         for (name, value) in &self.tags {
             key.push(',');
-            push_escaped(&mut key, name);
+            push_escaped(key, name);
             key.push('=');
-            push_escaped(&mut key, value);
+            push_escaped(key, value);
         }
-        key
     }
 }
 
@@ -64,10 +65,14 @@ fn push_escaped(to: &mut String, text: &str) {
 /// The lines of a body.
 pub(super) struct Lines<'a> {
     rest: &'a [u8],
+    /// The whole body, if it is valid UTF-8. Otherwise, each name and value is validated separately.
+    text: Option<&'a str>,
     /// The number of the line at which `rest` starts.
     number: usize,
     /// Whether a string has been found to have no end, in which case no later one can span lines either.
     has_open_string: bool,
+    /// Whether the current line has a name or a tag value with a character that a series key escapes.
+    has_special_character: bool,
 }
 
 type Parsed<T> = Result<T, SyntaxError>;
@@ -76,8 +81,10 @@ impl<'a> Lines<'a> {
     pub(super) fn new(body: &'a [u8]) -> Self {
         Self {
             rest: body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body),
+            text: str::from_utf8(body).ok(),
             number: 1,
             has_open_string: false,
+            has_special_character: false,
         }
     }
 
@@ -118,12 +125,17 @@ impl<'a> Lines<'a> {
     fn parse_point(&mut self, point: &mut Point<'a>) -> Parsed<()> {
         point.tags.clear();
         point.fields.clear();
+        let start = self.rest;
+        self.has_special_character = false;
         point.measurement = self.parse_name("the measurement", false)?;
         while self.accept(b',') {
             let name = self.parse_key("tag", point)?;
             point.tags.push((name, self.parse_name("a tag value", false)?));
         }
-        if !point.tags.is_sorted_by(|a, b| a.0 < b.0) {
+        let is_sorted = point.tags.is_sorted_by(|a, b| a.0 < b.0);
+        let is_verbatim = is_sorted && !self.has_special_character;
+        point.verbatim_series = is_verbatim.then(|| self.text_since(start)).transpose()?;
+        if !is_sorted {
             point.tags.sort();
             if let Some(pair) = point.tags.windows(2).find(|pair| pair[0].0 == pair[1].0) {
                 return Err(SyntaxError::DuplicateTag(Excerpt::of(&pair[0].0)));
@@ -147,6 +159,7 @@ impl<'a> Lines<'a> {
     }
 
     /// Parses the name of a tag or a field, and the `=` after it.
+    #[inline]
     fn parse_key(&mut self, kind: &'static str, point: &Point<'_>) -> Parsed<Cow<'a, str>> {
         if point.tags.len() + point.fields.len() >= MAX_COLUMNS {
             return Err(SyntaxError::TooManyColumns(MAX_COLUMNS));
@@ -160,15 +173,18 @@ impl<'a> Lines<'a> {
     }
 
     /// Parses text up to an unescaped comma or space, or with `is_key` an equals sign.
+    #[inline]
     fn parse_name(&mut self, what: &'static str, is_key: bool) -> Parsed<Cow<'a, str>> {
         let (mut end, mut is_escaped) = (0, false);
         loop {
+            end += length_before(&self.rest[end..], &NAME_DELIMITERS);
             match self.rest[end..] {
                 [b'\\', b',' | b' ' | b'=', ..] => (end, is_escaped) = (end + 2, true),
                 [] | [b',' | b' ' | b'\n', ..] => break,
                 [b'=', ..] if is_key => break,
                 _ => end += 1,
             }
+            self.has_special_character = true;
         }
         let text = self.take(end)?;
         if text.is_empty() {
@@ -220,17 +236,47 @@ impl<'a> Lines<'a> {
         Ok(if is_escaped { unescape(text, &['"', '\\']).into() } else { text.into() })
     }
 
+    #[inline]
     fn take_word(&mut self) -> Parsed<&'a str> {
-        let end =
-            self.rest.iter().position(|byte| matches!(byte, b',' | b' ' | b'\t' | b'\r' | b'\n'));
-        self.take(end.unwrap_or(self.rest.len()))
+        self.take(length_before(self.rest, &WORD_DELIMITERS))
     }
 
+    #[inline]
     fn take(&mut self, bytes: usize) -> Parsed<&'a str> {
-        let (text, rest) = self.rest.split_at(bytes);
-        self.rest = rest;
-        str::from_utf8(text).map_err(|_| SyntaxError::NotUtf8)
+        let start = self.rest;
+        self.rest = &start[bytes..];
+        self.text_since(start)
     }
+
+    /// Returns the text that was consumed since `rest` had the value `start`.
+    #[inline]
+    fn text_since(&self, start: &'a [u8]) -> Parsed<&'a str> {
+        let text = match self.text {
+            Some(all) => all.get(all.len() - start.len()..all.len() - self.rest.len()),
+            None => str::from_utf8(&start[..start.len() - self.rest.len()]).ok(),
+        };
+        text.ok_or(SyntaxError::NotUtf8)
+    }
+}
+
+/// A set of bytes, as a lookup table.
+type ByteSet = [bool; 256];
+
+static NAME_DELIMITERS: ByteSet = byte_set(b", =\\\n");
+static WORD_DELIMITERS: ByteSet = byte_set(b", \t\r\n");
+
+const fn byte_set(mut members: &[u8]) -> ByteSet {
+    let mut set = [false; 256];
+    while let [member, others @ ..] = members {
+        (set[*member as usize], members) = (true, others);
+    }
+    set
+}
+
+/// Returns the number of bytes before the first delimiter.
+#[inline]
+fn length_before(bytes: &[u8], delimiters: &ByteSet) -> usize {
+    bytes.iter().position(|byte| delimiters[usize::from(*byte)]).unwrap_or(bytes.len())
 }
 
 /// Removes the backslash before each of these characters.
@@ -246,7 +292,8 @@ fn unescape(text: &str, escaped: &[char]) -> String {
     plain
 }
 
-/// Parses any input, and checks that the line numbers increase and that every series key parses to the same tags.
+/// Parses any input, and checks that the line numbers increase and that every series key is canonical and parses to the
+/// same tags.
 ///
 /// # Panics
 /// The parser has violated one of these rules.
@@ -254,8 +301,13 @@ pub fn fuzz_line_protocol(body: &[u8]) {
     let (mut lines, mut point, mut last) = (Lines::new(body), Point::default(), 0);
     while let Some((number, parsed)) = lines.next_into(&mut point) {
         assert!(std::mem::replace(&mut last, number) < number);
-        let line = format!("m{} v=1", point.series());
-        if parsed.is_ok() && !line.contains("\\\\") {
+        if parsed.is_err() {
+            continue;
+        }
+        let series = series_of(&point);
+        assert_eq!(series, series_of(&Point { verbatim_series: None, ..point.clone() }));
+        let line = format!("m{series} v=1");
+        if !line.contains("\\\\") {
             let mut again = Point::default();
             assert_eq!(
                 Lines::new(line.as_bytes()).next_into(&mut again),
@@ -265,6 +317,12 @@ pub fn fuzz_line_protocol(body: &[u8]) {
             assert_eq!(again.tags, point.tags);
         }
     }
+}
+
+fn series_of(point: &Point<'_>) -> String {
+    let mut series = String::new();
+    point.write_series(&mut series);
+    series
 }
 
 #[cfg(test)]
@@ -297,7 +355,7 @@ mod tests {
             values,
             [Float(-1000.0), Integer(-7), Integer(7), Bool(true), Text("a \"b\"\n\\".into())]
         );
-        assert_eq!([first.series(), second.series()], [r"my\ cpu,a\=b=c\,d\\x,z=1", "m"]);
+        assert_eq!([series_of(first), series_of(second)], [r"my\ cpu,a\=b=c\,d\\x,z=1", "m"]);
     }
 
     #[test]

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_client::{ColumnType, NewTable, Row, TableHandle, TimeUnit, Value};
+use stela_client::{ColumnType, NewTable, Row, RowBuilder, TableHandle, TimeUnit, Value};
+use stela_types::row::Field;
 use stela_types::schema::check_name;
 
 use super::error::{DropReason, Excerpt};
@@ -21,41 +22,28 @@ pub(super) fn stela_name(name: &str) -> Cow<'_, str> {
     if name.contains(is_forbidden) { name.replace(is_forbidden, "_").into() } else { name.into() }
 }
 
-impl FieldValue<'_> {
-    fn kind(&self) -> ColumnType {
-        match self {
-            Self::Float(_) => ColumnType::Double,
-            Self::Integer(_) => ColumnType::BigInt,
-            Self::Bool(_) => ColumnType::Bool,
-            Self::String(_) => ColumnType::Varchar,
-        }
-    }
-
-    /// Converts the value for a column, which may be narrower in a table that was created by hand.
-    fn to_column(&self, kind: ColumnType) -> Option<Value> {
-        Some(match (self, kind) {
-            (Self::Float(number), ColumnType::Double) => Value::Double(*number),
-            (Self::Float(number), ColumnType::Float) => {
-                Value::Float(Some(*number as f32).filter(|n| n.is_finite())?)
-            }
-            (Self::Integer(number), ColumnType::BigInt) => Value::BigInt(*number),
-            (Self::Integer(number), ColumnType::Timestamp) => Value::Timestamp(*number),
-            (Self::Integer(number), ColumnType::Int) => Value::Int((*number).try_into().ok()?),
-            (Self::Integer(number), ColumnType::SmallInt) => {
-                Value::SmallInt((*number).try_into().ok()?)
-            }
-            (Self::Bool(truth), ColumnType::Bool) => Value::Bool(*truth),
-            (Self::String(text), ColumnType::Varchar) => Value::Varchar(text.to_string()),
-            _ => return None,
-        })
+/// Returns the type of a new column for a tag or a field.
+fn column_type(value: Field<'_>) -> ColumnType {
+    match value {
+        Field::Real(_) => ColumnType::Double,
+        Field::Whole(_) => ColumnType::BigInt,
+        Field::Bool(_) => ColumnType::Bool,
+        Field::Text(_) | Field::Null => ColumnType::Varchar,
     }
 }
 
 /// Returns the tags, as strings, and the fields of a point.
-fn columns_of<'p>(point: &'p Point<'_>) -> impl Iterator<Item = (&'p str, FieldValue<'p>)> {
-    let tags =
-        point.tags.iter().map(|(name, value)| (&**name, FieldValue::String(Cow::Borrowed(value))));
-    tags.chain(point.fields.iter().map(|(name, value)| (&**name, value.clone())))
+fn columns_of<'p>(point: &'p Point<'_>) -> impl Iterator<Item = (&'p str, Field<'p>)> {
+    let tags = point.tags.iter().map(|(name, value)| (&**name, Field::Text(value)));
+    tags.chain(point.fields.iter().map(|(name, value)| {
+        let field = match value {
+            FieldValue::Float(number) => Field::Real(*number),
+            FieldValue::Integer(number) => Field::Whole(*number),
+            FieldValue::Bool(truth) => Field::Bool(*truth),
+            FieldValue::String(text) => Field::Text(text),
+        };
+        (&**name, field)
+    }))
 }
 
 /// The columns that the points of one measurement need, each with the type of its first value.
@@ -68,10 +56,10 @@ pub(super) struct NeededColumns {
 impl NeededColumns {
     /// Adds the new columns of a point, unless the point will be rejected for a name or a type.
     pub(super) fn add(&mut self, point: &Point<'_>) {
-        let conflicts = |(name, value): (&str, FieldValue<'_>)| {
+        let conflicts = |(name, value): (&str, Field<'_>)| {
             self.positions
                 .get(&*stela_name(name))
-                .is_some_and(|at| self.columns[*at].1 != value.kind())
+                .is_some_and(|at| self.columns[*at].1 != column_type(value))
         };
         if columns_of(point).any(conflicts) || check_names(point).is_err() {
             return;
@@ -79,7 +67,7 @@ impl NeededColumns {
         for (name, value) in columns_of(point).map(|(name, value)| (stela_name(name), value)) {
             if !self.positions.contains_key(&*name) {
                 self.positions.insert(name.to_string(), self.columns.len());
-                self.columns.push((name.into_owned(), value.kind()));
+                self.columns.push((name.into_owned(), column_type(value)));
             }
         }
     }
@@ -121,77 +109,137 @@ pub(super) enum Mismatch {
 /// An open table, and the positions of its columns.
 pub(super) struct Target {
     pub(super) table: Arc<TableHandle>,
-    /// The columns that a tag or a field may fill.
-    columns: BTreeMap<String, (usize, ColumnType)>,
+    /// The number of columns when the table was opened.
+    width: usize,
+    /// The positions of the columns that a tag or a field may fill.
+    positions: BTreeMap<String, usize>,
+    /// The positions of the previous point's tags and fields. The next point usually has the same ones.
+    recent_positions: Vec<usize>,
     series: Option<usize>,
     /// The time column of the first index, and its unit.
-    time: Option<(usize, ColumnType, TimeUnit)>,
-    /// The buffer for a row's values.
-    values: Vec<Value>,
+    time: Option<(usize, TimeUnit)>,
 }
 
 impl Target {
     pub(super) fn new(table: Arc<TableHandle>) -> Self {
         let schema = table.schema();
         let time = schema.live_indexes().next().and_then(|(_, index)| {
-            let at = schema.column(index.ts.as_ref()?)?;
-            Some((at, schema.columns[at].kind, index.time_unit.unwrap_or_default()))
+            Some((schema.column(index.ts.as_ref()?)?, index.time_unit.unwrap_or_default()))
         });
         let series = schema.column(SERIES_COLUMN);
-        let is_free = |at: usize| Some(at) != series && time.is_none_or(|(time, ..)| time != at);
+        let is_free = |at: usize| Some(at) != series && time.is_none_or(|(time, _)| time != at);
         let columns = schema.columns.iter().enumerate().filter(|(at, _)| is_free(*at));
-        let columns =
-            columns.map(|(at, column)| (column.name.clone(), (at, column.kind))).collect();
-        Self { values: vec![Value::Null; schema.columns.len()], columns, series, time, table }
+        let positions = columns.map(|(at, column)| (column.name.clone(), at)).collect();
+        Self {
+            width: schema.columns.len(),
+            positions,
+            recent_positions: Vec::new(),
+            series,
+            time,
+            table,
+        }
+    }
+
+    /// Returns the positions of the columns that no tag or field may fill.
+    fn reserved_positions(&self) -> impl Iterator<Item = usize> {
+        self.series.into_iter().chain(self.time.map(|(at, _)| at))
     }
 
     /// Converts a point that has this time since 1970.
-    pub(super) fn row(&mut self, point: &Point<'_>, time: Duration) -> Result<Row, Mismatch> {
-        self.values.fill(Value::Null);
+    pub(super) fn row(
+        &mut self,
+        point: &Point<'_>,
+        time: Duration,
+        buffers: &mut RowBuffers,
+    ) -> Result<Row, Mismatch> {
+        let columns = &self.table.schema().columns[..self.width];
+        buffers.reset(columns.len());
         let mut missing = Vec::new();
-        for (name, value) in columns_of(point) {
-            let found = self.columns.get(name).or_else(|| self.columns.get(&*stela_name(name)));
-            let Some(&(at, kind)) = found else {
-                if self
-                    .table
-                    .schema()
-                    .column(&stela_name(name))
-                    .is_some_and(|at| at < self.values.len())
-                {
-                    return Err(Mismatch::Invalid(DropReason::ReservedName(Excerpt::of(name))));
-                }
-                missing.push((stela_name(name).into_owned(), value.kind()));
+        for (number, (name, value)) in columns_of(point).enumerate() {
+            let recent = self.recent_positions.get(number).filter(|at| columns[**at].name == name);
+            let at = if let Some(at) = recent {
+                *at
+            } else if let Some(at) = self.positions.get(&*stela_name(name)) {
+                self.recent_positions.truncate(number);
+                self.recent_positions.push(*at);
+                *at
+            } else if self.reserved_positions().any(|at| columns[at].name == stela_name(name)) {
+                return Err(Mismatch::Invalid(DropReason::ReservedName(Excerpt::of(name))));
+            } else {
+                missing.push((stela_name(name).into_owned(), column_type(value)));
                 continue;
             };
-            let converted = value.to_column(kind).ok_or_else(|| {
-                Mismatch::Invalid(DropReason::TypeConflict {
-                    name: Excerpt::of(name),
-                    given: value.kind(),
-                    expected: kind,
-                })
-            })?;
-            if std::mem::replace(&mut self.values[at], converted) != Value::Null {
+            if !matches!(buffers.values[at], Value::Null) {
                 return Err(Mismatch::Invalid(DropReason::DuplicateName(Excerpt::of(name))));
             }
+            let expected = columns[at].kind;
+            buffers.values[at] = buffers.convert(value, expected).ok_or_else(|| {
+                let (name, given) = (Excerpt::of(name), column_type(value));
+                Mismatch::Invalid(DropReason::TypeConflict { name, given, expected })
+            })?;
         }
         if !missing.is_empty() {
             return Err(check_names(point)
                 .map_or_else(Mismatch::Invalid, |()| Mismatch::MissingColumns(missing)));
         }
         if let Some(at) = self.series {
-            self.values[at] = Value::Varchar(point.series());
-        }
-        if let Some((at, kind, unit)) = self.time {
-            let time = i64::try_from(unit.floor(time)).unwrap_or(i64::MAX);
-            self.values[at] = if kind == ColumnType::Timestamp {
-                Value::Timestamp(time)
-            } else {
-                Value::BigInt(time)
-            };
+            let mut series = buffers.empty_string();
+            point.write_series(&mut series);
+            buffers.values[at] = Value::Varchar(series);
         }
         let millis = TimeUnit::Milliseconds.floor(time);
-        self.table
-            .checked_row(&self.values, millis)
-            .map_err(|error| Mismatch::Invalid(DropReason::InvalidRow(error)))
+        if let Some((at, unit)) = self.time {
+            let time = if unit == TimeUnit::Milliseconds { millis } else { unit.floor(time) };
+            let time = i64::try_from(time).unwrap_or(i64::MAX);
+            buffers.values[at] = match columns[at].kind {
+                ColumnType::Timestamp => Value::Timestamp(time),
+                _ => Value::BigInt(time),
+            };
+        }
+        let row = buffers.builder.build(&self.table, &buffers.values, millis);
+        row.map_err(|error| Mismatch::Invalid(DropReason::InvalidRow(error)))
+    }
+}
+
+/// The memory that the points of a request reuse while they are converted.
+#[derive(Default)]
+pub(super) struct RowBuffers {
+    values: Vec<Value>,
+    /// The short strings of earlier rows.
+    spare_strings: Vec<String>,
+    builder: RowBuilder,
+}
+
+impl RowBuffers {
+    /// Starts a row in which all columns are null.
+    fn reset(&mut self, columns: usize) {
+        const MAX_SPARE_STRING_BYTES: usize = 256;
+        for value in &mut self.values {
+            if let Value::Varchar(text) = std::mem::replace(value, Value::Null)
+                && text.capacity() <= MAX_SPARE_STRING_BYTES
+            {
+                self.spare_strings.push(text);
+            }
+        }
+        self.values.resize_with(columns, || Value::Null);
+    }
+
+    fn empty_string(&mut self) -> String {
+        let mut text = self.spare_strings.pop().unwrap_or_default();
+        text.clear();
+        text
+    }
+
+    /// Converts a value for a column, which may be narrower in a table that was created by hand.
+    #[inline]
+    fn convert(&mut self, value: Field<'_>, kind: ColumnType) -> Option<Value> {
+        match (value, kind) {
+            (Field::Text(text), ColumnType::Varchar) => {
+                Some(Value::Varchar(self.empty_string() + text))
+            }
+            (Field::Real(number), ColumnType::Float) if (number as f32).is_infinite() => None,
+            (_, ColumnType::Date) => None,
+            _ => value.value(kind),
+        }
     }
 }
