@@ -28,7 +28,7 @@ const MAX_OVERFULL_KEYS: usize = 1024;
 /// The progress of an entry that is applied in several steps.
 #[derive(Debug, Default)]
 pub(super) struct EntryProgress {
-    /// Whether a put is waiting for the disk between two of its rows.
+    /// Whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     is_put_interrupted: bool,
     /// The number of finished rows of a put, or items of another entry.
     pub(super) items: usize,
@@ -94,8 +94,8 @@ impl Store {
         self.progress.is_some()
     }
 
-    /// Returns whether a put is waiting for the disk between two of its rows. Reads must wait too, because a put is
-    /// atomic.
+    /// Returns whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
+    /// Reads must wait too, because a put is atomic.
     #[must_use]
     pub fn is_put_interrupted(&self) -> bool {
         self.progress.as_ref().is_some_and(|progress| progress.is_put_interrupted)
@@ -127,6 +127,7 @@ impl Store {
         let mut progress = self.progress.take().map(|progress| *progress).unwrap_or_default();
         let finished = |is_done| if is_done { Applied::Done } else { Applied::Partly };
         self.skipped_rows.clear();
+        progress.is_put_interrupted = false;
         let outcome = match entry.content() {
             Content::Rows(rows) => self.put_rows(step, at, rows, &mut progress),
             Content::Deletes(deletes) => {
@@ -139,10 +140,11 @@ impl Store {
             }
         };
         let is_put = matches!(entry.content(), Content::Rows(_));
-        progress.is_put_interrupted = is_put && outcome.is_err() && progress.items > 0;
+        progress.is_put_interrupted |= is_put && outcome.is_err() && progress.items > 0;
         match outcome {
             Ok(Applied::Partly) => {}
             Ok(applied) => {
+                self.same_time_rows = None;
                 if !is_put || self.has_removed_rows {
                     self.account_for_removals();
                 }
@@ -150,7 +152,10 @@ impl Store {
                 return Ok(applied);
             }
             Err(ReadError::NotResident(read)) => self.pending_read = Some(read),
-            Err(corrupt) => return Err(corrupt.into()),
+            Err(corrupt) => {
+                self.same_time_rows = None;
+                return Err(corrupt.into());
+            }
         }
         self.progress = Some(Box::new(progress));
         Ok(Applied::Partly)
@@ -173,13 +178,21 @@ impl Store {
         let terms = rows.terms();
         let needs_lookups = terms.is_some() || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
+        let mut values_read = 0;
         for (done, row) in rows.skip(progress.items).enumerate() {
             if done == limit {
                 return Ok(Applied::Partly);
             }
             let exists = match (rows.when(), row.ttl, row.dimensions.clone().next()) {
                 (PutCondition::Absent(now), Some(ttl), Some(first)) => {
-                    self.contains_live_row(step, &first, row.value, &ttl, now)?
+                    self.expire_key(step, first.index, first.key, &ttl, now)?;
+                    let Some(exists) =
+                        self.find_duplicate(step, &first, row.value, &mut values_read)?
+                    else {
+                        progress.is_put_interrupted = progress.items > 0;
+                        return Ok(Applied::Partly);
+                    };
+                    exists
                 }
                 _ => false,
             };
@@ -209,6 +222,9 @@ impl Store {
         let position = if row.checksummed { at } else { at | NO_CHECKSUM };
         for dimension in row.dimensions {
             let (index, point) = (dimension.index, RowPointer { ts: dimension.ts, position });
+            if let Some(known) = &mut self.same_time_rows {
+                known.on_insert(&dimension, row.value);
+            }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
             if let Some(hash) =
                 self.indexes[index].insert(dimension.key, point, self.row_limits[index])
@@ -232,6 +248,9 @@ impl Store {
     /// Removes rows of a key, without reading anything.
     pub(super) fn remove(&mut self, index: usize, key: &[u8], removal: Removal) {
         self.has_removed_rows |= !removal.is_empty();
+        if let Some(known) = self.same_time_rows.as_mut().filter(|_| !removal.is_empty()) {
+            known.on_remove(index, key);
+        }
         removal.apply(key, &mut self.indexes[index], &mut self.runs[index]);
     }
 

@@ -38,19 +38,6 @@ impl Store {
         }
     }
 
-    /// Returns whether the row exists and has not expired at the wall-clock time `now`.
-    pub(super) fn contains_live_row(
-        &mut self,
-        step: Step<'_>,
-        dimension: &Dimension<'_>,
-        value: &[u8],
-        ttl: &Retention,
-        now: u64,
-    ) -> Result<bool, ReadError> {
-        self.expire_key(step, dimension.index, dimension.key, ttl, now)?;
-        self.contains_row(step, dimension, value)
-    }
-
     /// Returns whether a row with this key, timestamp and value is stored, even if it has expired.
     pub(super) fn contains_row(
         &self,

@@ -20,8 +20,8 @@
 //!
 //! **Modules**
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
-//!   entries in the log. `apply` applies them, with `condition`, `replace`, `delete`, `twins` and `expire`.
-//!   [`markers`] tracks the entries that replication between clusters adds.
+//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `twins` and
+//!   `expire`. [`markers`] tracks the entries that replication between clusters adds.
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
 //! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
@@ -53,6 +53,7 @@ pub mod query;
 pub mod recover;
 mod replace;
 pub mod replay;
+mod same_time;
 pub(crate) mod size;
 mod size_estimate;
 pub mod traverse;
@@ -80,6 +81,7 @@ pub use self::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use self::index::Index;
 use self::key_count::KeyOverlap;
 use self::markers::Markers;
+use self::same_time::SameTimeRows;
 use self::size_estimate::SizeEstimate;
 use crate::config::Format;
 use crate::snapshot::{IndexRuns, Snapshot};
@@ -113,6 +115,8 @@ pub struct Store {
     overfull_keys: Vec<(usize, u64)>,
     /// The progress of a partly applied entry.
     progress: Option<Box<EntryProgress>>,
+    /// The rows with equal timestamps that the partly applied entry has read.
+    same_time_rows: Option<Box<SameTimeRows>>,
     pending_read: Option<Box<PendingRead>>,
     skipped_rows: Vec<std::ops::Range<u32>>,
 }
@@ -136,6 +140,7 @@ impl Store {
             key_overlap: KeyOverlap::default(),
             has_removed_rows: false,
             progress: None,
+            same_time_rows: None,
             pending_read: None,
             skipped_rows: Vec::new(),
         };

@@ -131,6 +131,54 @@ fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
     assert_eq!((store.stored(0, b"a"), store.stored(1, b"b0")), (Ok(1), Ok(1)));
 }
 
+/// Applies a put-if-absent of rows with the key `a`, the time 1 and these numbers. Returns the number of steps.
+fn put_same_time_rows(
+    scene: &mut LogFixture,
+    store: &mut Store,
+    numbers: impl Iterator<Item = u64>,
+) -> usize {
+    let rows = numbers.map(|n| row(store.table(), "a", &format!("b{n}"), 1)).collect();
+    let request = pb::PutRequest { rows, if_absent: true, ..Default::default() };
+    let body = store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let at = scene.entry(1, 0, body.clone());
+    apply_in_steps(scene, store, &body, at, |_| ())
+}
+
+/// Regression test: each row was compared with all others of its timestamp, which blocked the tablet for minutes.
+#[test]
+fn a_put_if_absent_reads_the_rows_with_its_timestamp_once() {
+    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(by_two_columns())));
+    // A step reads at most 8,192 stored values, so few steps mean few reads.
+    assert_eq!(put_same_time_rows(&mut scene, &mut store, (0..9000).chain(0..1000)), 5);
+    assert_eq!(store.take_skipped_rows().pop(), Some(9000..10_000));
+    assert_eq!(put_same_time_rows(&mut scene, &mut store, 8000..10_000), 3);
+    assert_eq!(store.take_skipped_rows().pop(), Some(0..1000));
+    assert_eq!(store.stored(0, b"a"), Ok(10_000));
+}
+
+#[test]
+fn reads_wait_while_a_short_put_searches_for_duplicates() {
+    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut store = Store::new(Arc::new(table.clone()));
+    put_same_time_rows(&mut scene, &mut store, 0..5000);
+    let rows = vec![row(&table, "other", "b", 1), row(&table, "a", "b", 1)];
+    let request = pb::PutRequest { rows, if_absent: true, ..Default::default() };
+    let body = store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let at = scene.entry(1, 0, body.clone());
+    let is_atomic =
+        |store: &Store| assert_eq!(store.is_put_interrupted(), store.is_partly_applied());
+    assert_eq!(apply_in_steps(&scene, &mut store, &body, at, is_atomic), 2);
+}
+
+#[test]
+fn a_row_that_expires_during_a_put_if_absent_is_stored_again() {
+    let mut table = by_two_columns();
+    table.indexes[0].ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 20 };
+    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(table)));
+    put_same_time_rows(&mut scene, &mut store, (0..30).chain([25, 0]));
+    assert_eq!(store.take_skipped_rows().pop(), Some(30..31));
+}
+
 #[test]
 fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     let (mut scene, table) = (large_log(), by_two_columns());
