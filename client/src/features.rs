@@ -188,6 +188,10 @@ impl Features {
                 .map_or(Ok(()), |meter| meter(2 * result_growth + working_bytes - earlier_bytes))?;
             results.push(values);
         }
+        // A scan finds its index by name, and learns of a new definition while it runs.
+        for ((source, _), table) in self.plan.steps.iter().zip(&self.tables) {
+            source.check_unchanged(&table.routes.definition())?;
+        }
         results
             .into_iter()
             .map(|values| Ok(fields::deserialize_values(output, 0, values)?))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stela_types::code::Refusal;
 use stela_types::row::{self, Field, Value};
-use stela_types::schema::{Column, ColumnType, Table, TimeUnit};
+use stela_types::schema::{Column, ColumnType, Index, Table, TimeUnit};
 
 use super::{FeatureDefinition, LookupDefinition, WindowDefinition};
 use crate::parse::column_number;
@@ -31,6 +31,8 @@ pub struct FeaturePlan {
     pub time: (usize, TimeUnit),
     /// The number of the main table's columns, if an entity is an event.
     event_columns: Option<usize>,
+    /// The column of the main table that has the event's time, and its unit.
+    event_time: Option<(usize, TimeUnit)>,
 }
 
 /// The index key whose rows a window or a lookup reads.
@@ -79,6 +81,27 @@ pub struct Lookup {
 }
 
 impl Source {
+    fn definition_in<'t>(&self, table: &'t Table) -> Option<&'t Index> {
+        table.live_indexes().map(|(_, index)| index).find(|index| index.name == self.index)
+    }
+
+    /// Checks that the index has the same key and time in a newer definition of the table.
+    ///
+    /// # Errors
+    /// The index has been replaced since the plan was made.
+    pub fn check_unchanged(&self, newer: &Table) -> Result<(), Refusal> {
+        let [planned, current] = [&*self.table, newer].map(|table| {
+            self.definition_in(table).map(|index| (&index.columns, &index.ts, index.time_unit))
+        });
+        if planned == current {
+            return Ok(());
+        }
+        Err(invalid_parameter(format!(
+            "index {} of table {} has changed: open the feature definition again",
+            self.index, self.table.name
+        )))
+    }
+
     /// Returns the oldest time of the index that is at most `range` before `time`.
     #[must_use]
     pub fn start(&self, time: Duration, range: Option<Duration>) -> u64 {
@@ -108,8 +131,14 @@ impl FeaturePlan {
             steps: Vec::new(),
             time: Default::default(),
             event_columns: definition.current_event.then_some(main.columns.len()),
+            event_time: None,
         };
         plan.time = plan.add_time_field(&main, definition.time.as_deref())?;
+        plan.event_time =
+            Some(plan.time).filter(|(at, _)| *at < main.columns.len()).or_else(|| {
+                let (_, index) = main.live_indexes().next()?;
+                Some((main.column(index.ts.as_ref()?)?, index.time_unit.unwrap_or_default()))
+            });
         let named = |kind: &str, name: &str, error: Refusal| {
             Refusal::new(error.code, format!("{kind} '{name}': {}", error.text))
         };
@@ -132,12 +161,18 @@ impl FeaturePlan {
         Ok(plan)
     }
 
-    /// Gives an entity without a time this one.
+    /// Gives an entity without a time this one. If its time is not a column of the main table, the event's time column
+    /// gets that time too.
     pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
-        let (at, unit) = self.time;
-        if entity[at] == Value::Null {
-            let time = Field::Whole(i64::try_from(unit.floor(now)).unwrap_or(i64::MAX));
-            entity[at] = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
+        let set_if_null = |entity: &mut [Value], (at, unit): (usize, TimeUnit), time: Duration| {
+            if entity[at] == Value::Null {
+                let time = Field::Whole(i64::try_from(unit.floor(time)).unwrap_or(i64::MAX));
+                entity[at] = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
+            }
+        };
+        set_if_null(entity, self.time, now);
+        if let (Some(column), Ok(Some(time))) = (self.event_time, self.time_of(entity)) {
+            set_if_null(entity, column, time);
         }
     }
 
@@ -280,6 +315,9 @@ impl FeaturePlan {
         };
         let query = text.to_query(&table.columns, None)?.in_unit(source.unit);
         let includes_event = self.event_columns.is_some() && table.name == self.input.name;
+        if includes_event {
+            self.check_event_time(&source)?;
+        }
         let window = Window {
             first_field: self.add_outputs(&window.name, query.result_columns.iter())?,
             range: window.range.as_deref().map(parse_range).transpose()?,
@@ -294,6 +332,18 @@ impl FeaturePlan {
             _ => self.steps.push((source, Step::Windows(vec![window]))),
         }
         Ok(())
+    }
+
+    /// Rejects an index in which the event would have another time. Once it is stored, it would count twice.
+    fn check_event_time(&self, source: &Source) -> Result<(), Refusal> {
+        let of_event = self.event_time.map(|(at, _)| &self.input.columns[at].name);
+        match source.definition_in(&source.table).and_then(|index| index.ts.as_ref()) {
+            Some(of_index) if Some(of_index) != of_event => Err(invalid_parameter(format!(
+                "index {} is ordered by {of_index}, which is not the time of the current event: use a separate definition with \"time\": \"{of_index}\"",
+                source.index
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn add_lookup(&mut self, lookup: &LookupDefinition, table: &Arc<Table>) -> Result<(), Refusal> {

@@ -51,6 +51,18 @@ fn windows_of_one_key_share_a_step_and_fields_keep_their_order() {
 }
 
 #[test]
+fn the_event_has_the_time_by_which_its_windows_are_ordered() {
+    let windows = json!([{"name": "w", "rows": 5, "aggregates": ["count(*)"]}]);
+    let with_time = |time: &str| {
+        plan(&json!({"table": "payments", "time": time, "current_event": true, "windows": windows}))
+    };
+    assert!(with_time("n").unwrap_err().contains("index card is ordered by at"));
+    let mut entity = [Value::Null, Value::Null, Value::Null, Value::Timestamp(7)];
+    with_time("when").unwrap().set_missing_time(&mut entity, Duration::from_secs(9));
+    assert_eq!(entity[1], Value::Timestamp(7));
+}
+
+#[test]
 fn invalid_definitions_name_the_cause() {
     for (change, copies, expected) in [
         (json!({"rows": null}), 1, "window 'w': give a 'range'"),
