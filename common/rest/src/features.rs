@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use super::format::Format;
 use super::json::{InputRow, OutputRow};
 use super::manage::without_stored;
 use super::memory::{Memory, Meter};
-use super::reply::Result;
+use super::reply::{Failure, Result};
 use super::{Gateway, TablePath};
 
 #[derive(Deserialize)]
@@ -23,25 +23,54 @@ struct FeatureRequest {
     entities: Vec<Value>,
 }
 
+/// The form of a response.
+#[derive(Clone, Copy)]
+struct Output {
+    format: Format,
+    numbers_as_text: bool,
+}
+
+impl Output {
+    /// Applies the parameters of the URL to the format that the headers ask for.
+    fn parse(format: Format, parameters: &[(String, String)]) -> Result<Self> {
+        let mut output = Self { format, numbers_as_text: false };
+        for (name, value) in parameters {
+            match (name.as_str(), value.as_str()) {
+                ("format", "csv") => output.format = Format::Csv,
+                ("format", "json") => output.format = Format::Json,
+                ("numbers", "text") => output.numbers_as_text = true,
+                _ => {
+                    return Err(Failure::invalid(format!(
+                        "invalid parameter {name}={value}: use format=csv, format=json or numbers=text"
+                    )));
+                }
+            }
+        }
+        Ok(output)
+    }
+}
+
 /// `POST /dbs/{db}/features`
 pub(super) async fn compute(
     State(gateway): State<Arc<Gateway>>,
     Path(TablePath { db, .. }): Path<TablePath>,
+    Query(parameters): Query<Vec<(String, String)>>,
     format: Format,
     memory: Memory,
     request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
         let FeatureRequest { definition, entities } = body::parse_value(&bytes)?;
+        let output = Output::parse(format, &parameters)?;
         let path = |table: &str| TablePath { db: db.clone(), table: table.to_owned() };
         let paths: Vec<TablePath> = definition.tables()?.into_iter().map(path).collect();
         let cached = try_join_all(paths.iter().map(|path| gateway.regular.table(path))).await?;
-        match respond(&definition, &cached, &entities, format, &memory).await {
+        match respond(&definition, &cached, &entities, output, &memory).await {
             // A table may have been altered or recreated since it was cached.
             Err(failure) if failure.may_be_stale_schema() => {
                 let fresh =
                     try_join_all(paths.iter().map(|path| gateway.regular.open(path))).await?;
-                respond(&definition, &fresh, &entities, format, &memory).await
+                respond(&definition, &fresh, &entities, output, &memory).await
             }
             outcome => outcome,
         }
@@ -54,7 +83,7 @@ async fn respond(
     definition: &FeatureDefinition,
     tables: &[Arc<TableHandle>],
     entities: &[Value],
-    format: Format,
+    output: Output,
     memory: &Memory,
 ) -> Result {
     let features = &Features::new(definition, tables)?;
@@ -63,9 +92,12 @@ async fn respond(
     let run = |meter: Arc<Meter>| async move {
         let rows: Vec<OutputRow> =
             features.get_all_metered(entities, &|bytes| meter.add(bytes)).await?;
-        Ok(format.respond(
+        let convert = |row: OutputRow| {
+            if output.numbers_as_text { row.with_numbers_as_text(features.output()) } else { row }
+        };
+        Ok(output.format.respond(
             features.output().columns.iter().map(|column| column.name.as_str()),
-            &rows,
+            rows.into_iter().map(convert),
             None,
         ))
     };
