@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from . import _frames
 from ._aggregates import Aggregates
 from ._execution import BlockingExecution
+from ._stela import Error
 
 if TYPE_CHECKING:
     import pandas
@@ -23,6 +26,16 @@ MAX_ENTITIES_PER_CALL = 1000
 def definition_json(definition: Mapping[str, Any] | str) -> str:
     """Return a definition as JSON."""
     return definition if isinstance(definition, str) else json.dumps(dict(definition))
+
+
+@contextlib.contextmanager
+def _numbering_entities_after(earlier: int) -> Iterator[None]:
+    """Make the error of a call name an entity by its position among those of all calls."""
+    try:
+        yield
+    except Error as error:
+        error.args = (re.sub(r"^entity (\d+)", lambda found: f"entity {earlier + int(found[1])}", str(error)),)
+        raise
 
 
 class Features(BlockingExecution):
@@ -57,6 +70,8 @@ class Features(BlockingExecution):
 
         Every row must have a time. Naive times are interpreted as UTC. Other columns, such as a label, are kept.
         """
+        if not hasattr(entities, "iloc"):
+            raise TypeError(f"training_set takes a pandas DataFrame, not a {type(entities).__name__}")
         inputs, time = dict(self._features.inputs), self._features.time_field
         if time not in entities.columns or entities[time].isna().any():
             raise ValueError(f"every row needs a time in column {time!r}, or it would see later rows")
@@ -69,7 +84,8 @@ class Features(BlockingExecution):
         rows = Aggregates([], self._features.fields)
         for start in range(0, len(known), size):
             for names, columns, _ in _frames.batches(known.iloc[start : start + size], inputs, None):
-                rows += self._features.get_columns(names, columns)
+                with _numbering_entities_after(len(rows)):
+                    rows += self._features.get_columns(names, columns)
         computed = rows.to_pandas()
         computed.index = entities.index
         return entities.assign(**{name: computed[name].array for name in computed.columns})

@@ -44,6 +44,26 @@ def test_training_rows_equal_what_was_served(client: stela.Client, readings: ste
         features.training_set(labeled.drop(columns="sensor"))
 
 
+def test_a_training_set_names_its_invalid_row(client: stela.Client, readings: stela.Table) -> None:
+    features = client.features(definition(readings))
+    with pytest.raises(stela.Error, match="entity 1002: "):
+        features.training_set(pd.DataFrame([event(0)] * 1001 + [event(10)]))
+    with pytest.raises(TypeError, match="takes a pandas DataFrame, not a list"):
+        features.training_set([event(0)])  # type: ignore[arg-type]
+
+
+def test_a_replaced_index_is_not_read_with_the_old_key(client: stela.Client) -> None:
+    columns = {"a": "string", "b": "string", "c": "string", "at": "timestamp"}
+    table = client.create_table("reindexed", columns, [stela.Index("a", "at"), stela.Index("b", "at", name="other")])
+    window = {"name": "w", "index": "other", "rows": 5, "aggregates": ["count(*)"]}
+    features = client.features({"table": table.name, "windows": [window]})
+    table.drop_index("other")
+    table.add_index(stela.Index("c", "at", name="other"))
+    with pytest.raises(stela.Error, match="index other of table reindexed has changed"):
+        features.get({"b": "x"})
+    client.drop_table(table.name)
+
+
 def test_all_clients_agree(client: stela.Client, cluster: Cluster, readings: stela.Table) -> None:
     readings.put_all(map(event, range(3)))
     expected = client.features(definition(readings)).get(event(3))
@@ -54,8 +74,10 @@ def test_all_clients_agree(client: stela.Client, cluster: Cluster, readings: ste
 
     assert asyncio.run(get()) == expected
     entity = event(3) | {"at": "2026-03-01T01:03:00+01:00"}
-    answer = http(cluster, "POST", "/features", {"definition": definition(readings), "entities": [entity]})
-    assert answer["rows"] == [expected]
+    request = {"definition": definition(readings), "entities": [entity]}
+    assert http(cluster, "POST", "/features", request)["rows"] == [expected]
+    assert http(cluster, "POST", "/features?numbers=text", request)["rows"][0]["recent_sum_count"] == "1110"
+    assert "use format=csv" in http(cluster, "POST", "/features?format=xml", request)["msg"]
 
 
 def test_a_window_spans_pages_and_time_units(client: stela.Client) -> None:
