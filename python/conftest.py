@@ -42,6 +42,12 @@ def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[
         return json.load(error)
 
 
+def ns_client(nameservers: str, command: str) -> str:
+    """Run a command of ``ns_client`` and return its output."""
+    arguments = [STELA, "ns-client", f"--nameservers={nameservers}", f"--cmd={command}"]
+    return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
+
+
 def wait_until(condition: Callable[[], bool]) -> None:
     """Wait until the condition holds. An error of the cluster counts as not yet."""
     deadline = time.monotonic() + 60

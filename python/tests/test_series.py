@@ -43,6 +43,12 @@ def test_rate_is_per_second_in_any_time_unit(client: stela.Client) -> None:
     client.drop_table(table.name)
 
 
+def test_an_integer_is_filled_with_a_float_that_has_no_fraction(readings: stela.Table) -> None:
+    readings.put_all({"sensor": "roof", "at": START + timedelta(days=n), "count": 1} for n in (0, 2))
+    found = readings.aggregate("roof", every="1d", offset="0s", fill=0.0, sum="count")
+    assert [row["sum_count"] for row in found] == [1, 0, 1]
+
+
 @pytest.mark.parametrize(("fill", "middle"), [(True, None), ("previous", 1), ("linear", 2), (0, 0), (-1.5, -1.5)])
 def test_gaps_are_filled(readings: stela.Table, fill: bool | str | float, middle: float | None) -> None:
     readings.put_all({"sensor": "roof", "at": START + timedelta(days=n), "celsius": n + 1} for n in (0, 2))

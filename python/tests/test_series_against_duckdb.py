@@ -7,13 +7,12 @@ number of queries, and ``STELA_SEED`` the random seed.
 import math
 import os
 import random
-import subprocess
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import duckdb
 import pyarrow
-from conftest import STELA, Cluster, wait_until
+from conftest import Cluster, ns_client, wait_until
 
 import stela
 
@@ -39,12 +38,12 @@ FUNCTIONS = {
     "bottom3": {f"bottom{n}": f"min(value, 3)[{n}]" for n in (1, 2, 3)},
     "lag1": {"lag1": "list(value order by ts desc, id desc)[2]"},
 }
-#: The SQL of each ``fill``, in terms of the nearest results with a value.
+#: The SQL of each ``fill``, in terms of the time and the value of the nearest results.
 FILLS = {
     True: "null",
     0: "0",
-    "previous": "result_before",
-    "linear": "result_before + (result_after - result_before) * epoch(time - since) / epoch(until - since)",
+    "previous": "earlier[2]",
+    "linear": "earlier[2] + (later[2] - earlier[2]) * epoch(time - earlier[1]) / epoch(later[1] - earlier[1])",
 }
 
 
@@ -57,6 +56,8 @@ def random_query(rng: random.Random) -> tuple[dict[str, Any], dict[str, str]]:
     parameters = {function: column, "by": "sensor", "where": where, "fill": fill}
     parameters |= {"every": f"{hours}h", "zone": zone, "wall_clock": True, "start": BEGIN, "end": BEGIN + STEPS * STEP}
     bucket = f"timezone('{zone}', time_bucket(interval {hours} hours, timezone('{zone}', ts)))"
+    # The fields of a ranking are filled together, where the first is null.
+    first = next(iter(FUNCTIONS[function].values()))
     return parameters, {
         f"{name}_{column}": f"""
         with matching as (select id, sensor, ts, {column} as value, {bucket} as time from stored where {where}),
@@ -65,27 +66,17 @@ def random_query(rng: random.Random) -> tuple[dict[str, Any], dict[str, str]]:
                 lag(value ignore nulls) over w as before,
                 lag(if(value is null, null, ts) ignore nulls) over w as time_before
             from matching window w as (partition by sensor, time order by ts, id)),
-        results as (select sensor, time, ({sql})::double as result from steps group by all),
+        results as (select sensor, time,
+            if(({first}) is null, null, row(time, ({sql})::double)) as known
+            from steps group by sensor, time),
         buckets as (select distinct sensor, {bucket} as time from (select distinct sensor from matching), all_times),
         neighbors as (
-            select *, if(result is null, null, time) as known,
-                lag(result ignore nulls) over w as result_before, lag(known ignore nulls) over w as since,
-                lead(result ignore nulls) over w as result_after, lead(known ignore nulls) over w as until
+            select *, lag(known ignore nulls) over w as earlier, lead(known ignore nulls) over w as later
             from buckets left join results using (sensor, time) window w as (partition by sensor order by time))
-        select sensor, time, coalesce(result, {FILLS[fill]}) as result from neighbors order by sensor, time"""
+        select sensor, time, if(known is null, {FILLS[fill]}, known[2]) as result
+        from neighbors order by sensor, time"""
         for name, sql in FUNCTIONS[function].items()
     }
-
-
-def flush(cluster: Cluster) -> None:
-    """Write the memtable of the table's only partition to a run."""
-
-    def run(command: str) -> str:
-        arguments = [STELA, "ns-client", f"--nameservers={cluster.nameservers}", f"--cmd={command}"]
-        return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
-
-    run(f"makesnapshot {TABLE} 0")
-    wait_until(lambda: "kDone" in run(f"showopstatus {TABLE}"))
 
 
 def test_series_match_duckdb(client: stela.Client, cluster: Cluster) -> None:
@@ -99,7 +90,8 @@ def test_series_match_duckdb(client: stela.Client, cluster: Cluster) -> None:
     columns = {"id": "int", "sensor": "string", "ts": "timestamp", "n": "int", "x": "double"}
     table = client.create_table(TABLE, columns, stela.Index("sensor", "ts"), partitions=1)
     table.put_all(rows[:600])
-    flush(cluster)
+    ns_client(cluster.nameservers, f"makesnapshot {TABLE} 0")
+    wait_until(lambda: "kDone" in ns_client(cluster.nameservers, f"showopstatus {TABLE}"))
     table.put_all(rows[600:])
     peer = duckdb.connect()
     peer.execute("set TimeZone = 'UTC'; set threads = 1")
@@ -112,5 +104,6 @@ def test_series_match_duckdb(client: stela.Client, cluster: Cluster) -> None:
             for one, other in zip(found, pyarrow.table(peer.sql(sql)).to_pylist(), strict=True):
                 values = one[field], other["result"]
                 is_equal = values == (None, None) if None in values else math.isclose(*values, abs_tol=1e-12)
-                assert is_equal and (one["sensor"], one["time"]) == (other["sensor"], other["time"]), (parameters, one, other)
+                assert (one["sensor"], one["time"]) == (other["sensor"], other["time"]), parameters
+                assert is_equal, (parameters, one, other)
     client.drop_table(table.name)

@@ -2,7 +2,7 @@
 
 use stela_types::code::Refusal;
 use stela_types::row::{Field, Value};
-use stela_types::schema::ColumnType;
+use stela_types::schema::{Column, ColumnType};
 
 use super::aggregator::{GroupKey, values_bytes};
 use super::memory::check_memory;
@@ -17,8 +17,17 @@ type Row = (u64, Vec<Value>);
 pub struct GapFill {
     /// The number of leading values that form a row's group.
     group_columns: usize,
-    /// The type of each aggregate field, and its rule.
-    fields: Vec<(ColumnType, Method)>,
+    fields: Vec<FieldRule>,
+}
+
+/// The rule for one field of an aggregate.
+#[derive(Clone, PartialEq, Debug)]
+struct FieldRule {
+    kind: ColumnType,
+    method: Method,
+    /// The number of earlier fields of the same aggregate, such as 1 for `top2`. The fields are filled together, and only
+    /// if the first is null, so that they stay in order.
+    rank: usize,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -33,10 +42,10 @@ impl GapFill {
     pub(crate) fn parse(text: &str, query: &Query) -> Result<Self, Refusal> {
         let group_columns = query.group_by.len();
         let functions = query.aggregates.iter().flat_map(|aggregate| {
-            std::iter::repeat_n(aggregate.function, aggregate.function.field_names().len())
+            (0..aggregate.function.field_names().len()).map(|rank| (aggregate.function, rank))
         });
         let fields = query.result_columns[group_columns..].iter().zip(functions).map(
-            |(column, function)| {
+            |(column, (function, rank))| {
                 let method = match text {
                     // A count is never null, so the constant need not be an integer.
                     _ if matches!(function, Function::Count | Function::Distinct)
@@ -46,16 +55,14 @@ impl GapFill {
                     }
                     "previous" => Method::Previous,
                     "linear" => Method::Linear,
-                    _ => Method::Constant(parse_literal(text.to_owned(), column).map_err(
-                        |error| {
-                            invalid_parameter(format!(
-                                "fill must be true, false, previous, linear or a constant: {}",
-                                error.text
-                            ))
-                        },
-                    )?),
+                    _ => Method::Constant(parse_constant(text, column).map_err(|error| {
+                        invalid_parameter(format!(
+                            "fill must be true, false, previous, linear or a constant: {}",
+                            error.text
+                        ))
+                    })?),
                 };
-                Ok((column.kind, method))
+                Ok(FieldRule { kind: column.kind, method, rank })
             },
         );
         Ok(Self { group_columns, fields: fields.collect::<Result<_, Refusal>>()? })
@@ -69,9 +76,11 @@ impl GapFill {
         let group = |(_, values): &Row| GroupKey(values[..self.group_columns].to_vec());
         let mut added_bytes = 0;
         for rows in rows.chunk_by_mut(|one, other| group(one) == group(other)) {
-            for (field, (kind, method)) in (self.group_columns..).zip(&self.fields) {
+            // The first field of an aggregate is filled last, because it marks the gaps.
+            for (number, FieldRule { kind, method, rank }) in self.fields.iter().enumerate().rev() {
+                let field = self.group_columns + number;
                 let known: Vec<usize> =
-                    (0..rows.len()).filter(|at| rows[*at].1[field] != Value::Null).collect();
+                    (0..rows.len()).filter(|at| rows[*at].1[field - rank] != Value::Null).collect();
                 for at in 0..rows.len() {
                     let Err(next) = known.binary_search(&at) else { continue };
                     let sample = |at: &usize| (rows[*at].0, &rows[*at].1[field]);
@@ -92,6 +101,14 @@ impl GapFill {
         }
         Ok(added_bytes)
     }
+}
+
+/// Parses a constant. An integer may be written like `0.0`, because one constant fills all fields.
+fn parse_constant(text: &str, column: &Column) -> Result<Value, Refusal> {
+    parse_literal(text.to_owned(), column).or_else(|error| match text.strip_suffix(".0") {
+        Some(integer) => parse_literal(integer.to_owned(), column),
+        None => Err(error),
+    })
 }
 
 /// Returns the value at `time` on the line between two samples. Integers are rounded, and other types have no result.

@@ -167,15 +167,20 @@ fn start_of_month(month: i64) -> i64 {
     midnight(first_day_of_month(month.max(0)))
 }
 
-/// Parses a date, which is local, or an RFC 3339 time. Returns its local time.
+/// Parses a date, which is local, or an RFC 3339 time, whose `+` a URL may have turned into a space. Returns its local time.
 fn parse_origin(text: &str, zone: Zone<'_>) -> Option<i64> {
-    let time = DateTime::parse_from_rfc3339(text).ok().map(|time| time.timestamp_millis());
+    let with_plus = || text.rsplit_once(' ').map(|(time, offset)| format!("{time}+{offset}"));
+    let parse = |text: &str| DateTime::parse_from_rfc3339(text).ok();
+    let time = parse(text).or_else(|| parse(&with_plus()?)).map(|time| time.timestamp_millis());
     let date = || text.parse::<NaiveDate>().ok().filter(|date| (0..10_000).contains(&date.year()));
     time.map(|time| time + zone.offset(time)).or_else(|| date().map(midnight))
 }
 
 fn parse_offset(text: &str) -> Option<i64> {
     let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
+    if matches!(text.strip_prefix('0'), Some("" | "ms" | "s" | "m" | "h" | "d" | "w")) {
+        return Some(0);
+    }
     let length = parse_length(text).filter(|length| !matches!(length, BucketLength::Months(_)))?;
     Some(sign * span(length))
 }
