@@ -15,7 +15,7 @@ const QUOTABLE_ARGS: [&str; 8] =
 fn extra_quotable_args(before: &[Cow<'_, str>]) -> &'static [&'static str] {
     let by_name = before.get(1).is_some_and(|word| word.starts_with("table_name="));
     match before.first().map_or("", AsRef::as_ref) {
-        "agg" => &["where", "--where"],
+        "agg" => &["where", "--where", "param", "--param", "fill", "--fill", "origin", "--origin"],
         "scan" | "count" if by_name => &["where", "--where"],
         "scan" | "count" | "get" => &["--where"],
         _ => &[],
@@ -212,6 +212,7 @@ mod tests {
             ("get 'New York' 0", &["New York", "0"]),
             (r"get New\ York\ City 0", &["New York City", "0"]),
             (r#"get key="New York" ts=0"#, &["key=New York", "ts=0"]),
+            (r#"agg t param="New York" fill='n a'"#, &["t", "param=New York", "fill=n a"]),
             (r#"put "" 'a\n' "a\n\t\"\\\x1b\u{e9}\q""#, &["", r"a\n", "a\n\t\"\\\u{1b}\u{e9}\\q"]),
             (r#"put 'it's' "say "hi"""#, &["it's", "say \"hi\""]),
             // These words contain quotes but are not quoted.
