@@ -125,7 +125,10 @@ impl Client {
     ) -> Result<Traversed, Refusal> {
         let filter = table.row_filter(conditions, None).await?;
         let selection = Selection { newest, filter: filter.as_ref() };
-        self.traverse_page(table, pid, table.first_index(), limit, cursor, selection).await
+        let page =
+            self.traverse_page(table, pid, table.first_index(), limit, cursor, selection).await?;
+        table.refresh_if_wider(page.rows.iter().map(|(_, _, value)| value)).await;
+        Ok(page)
     }
 
     /// Backfills an index with existing rows, like [`put_if_absent`](Self::put_if_absent). Each row carries only its
