@@ -2,16 +2,18 @@
 
 import gzip
 import json
+import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 from email.message import Message
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from conftest import Cluster
+from conftest import STELA, Cluster, ns_client, small_cluster, wait_until
 
 import stela
 
@@ -125,10 +127,45 @@ def test_a_dropped_line_changes_no_table(cluster: Cluster, client: stela.Client)
     }
 
 
+def test_many_points_of_one_millisecond_are_all_stored_once(cluster: Cluster, client: stela.Client) -> None:
+    body = "\n".join(f"burst v={n}i {SECONDS}" for n in range(10_000))
+    assert [send(cluster, WRITE, body).status for _ in range(2)] == [204, 204]
+    assert client.table("burst", db=DB).count("burst") == 10_000
+
+
+def test_a_table_that_cannot_be_created_yet_does_not_block_the_others(tmp_path: Path) -> None:
+    with small_cluster(tmp_path / "cluster") as address:
+        single, client = Cluster(address, {}), stela.connect(address)
+        client.create_db(DB)
+        columns = {"_series": "string", "time": "timestamp", "v": "double"}
+        old = client.create_table("old", columns, stela.Index("_series", "time"), db=DB, replicas=1)
+        # A second tablet joins and fails, so a new table lacks a tablet for one of its default replicas.
+        flags = [f"--endpoint={address.split(':')[0]}:9528", f"--nameservers={address}", f"--db_root_path={tmp_path}/2"]
+        with subprocess.Popen(
+            [STELA, "tablet", *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        ) as second:
+            try:
+                wait_until(lambda: ns_client(address, "showtablet").count("Healthy") == 2)
+            finally:
+                second.kill()
+        wait_until(lambda: ns_client(address, "showtablet").count("Healthy") == 1)
+        response = send(single, WRITE, "old v=1 1\nnew v=1 1\nold v=2 2")
+        assert response.status == 503 and "cannot create table 'new'" in response.text, response
+        assert old.count("old") == 2
+
+
 def test_dropping_a_table_resolves_a_type_conflict_immediately(cluster: Cluster, client: stela.Client) -> None:
     assert send(cluster, WRITE, "retyped v=1").status == 204
     client.drop_table("retyped", db=DB)
     assert send(cluster, WRITE, "retyped v=1i").status == 204
+
+
+def test_a_server_reads_the_column_that_another_has_just_added(cluster: Cluster) -> None:
+    other = Cluster(cluster.nameservers.split(",")[1], {})
+    for server, body in [(other, "widened v=1 1"), (cluster, "widened v=1 1"), (other, "widened w=2 2")]:
+        assert send(server, WRITE, body).status == 204
+    rows = json.loads(send(cluster, f"/dbs/{DB}/tables/widened/rows").text)["rows"]
+    assert [row.get("w") for row in rows] == [2, None]
 
 
 def test_concurrent_writers_extend_one_table(cluster: Cluster, client: stela.Client) -> None:

@@ -159,7 +159,7 @@ impl RowParams {
             let instant = || Instant::parse(value);
             let number = || {
                 value.parse::<u64>().ok().or(instant().map(|_| 0)).ok_or_else(|| {
-                    invalid(if value.contains(':') {
+                    invalid(if value.contains(':') || value.matches('-').count() == 2 {
                         "not an RFC 3339 time with a zone, after 1970"
                     } else {
                         "no time in ms since 1970"

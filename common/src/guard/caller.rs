@@ -230,7 +230,7 @@ impl SessionAuthorizer {
     }
 }
 
-fn login_required() -> Refusal {
+pub(super) fn login_required() -> Refusal {
     let text = "log in: give --user with --password_file, or --token_file";
     Refusal::new(Code::NotAllowed, text)
 }

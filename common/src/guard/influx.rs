@@ -14,6 +14,9 @@ use serde_json::json;
 use super::Route;
 use crate::http::json_response;
 
+/// The message for a request without credentials.
+pub(super) const LOGIN_HINT: &str = "log in: use basic authentication, the parameters u and p, or the header 'Authorization: Token TOKEN'";
+
 /// A version of InfluxDB's HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InfluxApi {

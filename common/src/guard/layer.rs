@@ -13,9 +13,9 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use tonic::transport::server::TcpConnectInfo;
 
-use super::caller::ANONYMOUS;
+use super::caller::{ANONYMOUS, login_required};
 use super::connection::ConnectionAuth;
-use super::influx::InfluxApi;
+use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, revocable, routes};
 use crate::budget::{self, Account, BodyError, Charge};
@@ -439,6 +439,7 @@ fn error_response(info: &RequestInfo, status: StatusCode, refusal: Refusal) -> R
         return status.into_http::<Body>();
     }
     let mut response = match info.influx {
+        Some(api) if refusal == login_required() => api.error(status, LOGIN_HINT),
         Some(api) => api.error(status, &refusal.text),
         None => rejected((status, refusal)),
     };

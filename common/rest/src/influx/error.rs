@@ -32,6 +32,8 @@ pub(super) enum SyntaxError {
     Empty(&'static str),
     #[error("the {kind} {name} has no '=' and value")]
     NoValue { kind: &'static str, name: Excerpt },
+    #[error("the value of the tag {0} must escape '=' as '\\=', and must not end with a backslash")]
+    EqualsInTagValue(Excerpt),
     #[error("the tag {0} is given twice")]
     DuplicateTag(Excerpt),
     #[error("there is no field, such as value=1")]

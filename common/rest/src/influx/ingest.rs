@@ -2,7 +2,8 @@
 //!
 //! **Invariants**
 //! * Every valid line is stored, whatever the others contain.
-//! * Repeating a request stores no duplicates, because a row that exists with the same content is skipped.
+//! * Repeating a request stores no duplicates of points with a timestamp, because a row that exists with the same content
+//!   is skipped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use super::error::{DropReason, Excerpt, SyntaxError};
 use super::line::{Lines, Point};
 use super::mapping::{Mismatch, NeededColumns, RowBuffers, Target, check_names, stela_name};
 
-/// The pending rows are sent once they take this much memory, in which each row has an overhead.
-pub(super) const BATCH_BYTES: usize = 1 << 20;
+/// The pending rows are sent once they take this much memory, in which each row has an overhead. The 5,000 short lines
+/// that InfluxDB recommends per request then need only one round of syncs.
+pub(super) const BATCH_BYTES: usize = 2 << 20;
 pub(super) const ROW_OVERHEAD_BYTES: usize = 256;
 const MAX_CONCURRENT_TABLES: usize = 8;
 /// Limits for the measurements of a request, and for the columns that they need together.
@@ -70,6 +72,8 @@ impl Report {
 enum LineError {
     /// The line is dropped, and the request continues.
     Dropped(DropReason),
+    /// The line's table cannot be created or changed at present. The request stores the other lines, and then fails.
+    Postponed(Refusal),
     /// The cluster has failed, and so does the request.
     Cluster(Refusal),
 }
@@ -128,7 +132,7 @@ impl<'a> Ingestion<'a> {
 
     /// Stores all valid lines. An error means that the cluster has failed, after storing any number of them.
     pub(super) async fn run(&mut self) -> Result<(), Refusal> {
-        let (mut lines, mut point) = (Lines::new(self.body), Point::default());
+        let (mut lines, mut point, mut postponed) = (Lines::new(self.body), Point::default(), None);
         while let Some((number, parsed)) = lines.next_into(&mut point) {
             let added = match parsed.and_then(|()| time_of(&point, self.to.precision_ns)) {
                 Ok(time) => self.add(&point, time.unwrap_or(self.now)).await,
@@ -140,13 +144,18 @@ impl<'a> Ingestion<'a> {
                     self.report.add_dropped(number, reason);
                     tokio::task::coop::consume_budget().await;
                 }
+                Err(LineError::Postponed(error)) => {
+                    postponed.get_or_insert(error);
+                    tokio::task::coop::consume_budget().await;
+                }
                 Err(LineError::Cluster(error)) => return Err(error),
             }
             if self.pending_bytes >= BATCH_BYTES {
                 self.flush().await?;
             }
         }
-        self.flush().await
+        self.flush().await?;
+        postponed.map_or(Ok(()), Err)
     }
 
     /// Adds a point to the pending rows.
@@ -204,14 +213,17 @@ impl<'a> Ingestion<'a> {
         name: &str,
         columns: &[(String, ColumnType)],
     ) -> Result<(), LineError> {
-        let not_created = |cause| {
-            let table = Excerpt::of(name);
-            LineError::Dropped(match columns.first() {
-                Some((column, _)) => {
-                    DropReason::ColumnNotCreated { table, column: Excerpt::of(column), cause }
-                }
+        let not_created = |cause: Refusal| {
+            let (table, code) = (Excerpt::of(name), cause.code);
+            let reason = match columns.first().map(|(column, _)| Excerpt::of(column)) {
+                Some(column) => DropReason::ColumnNotCreated { table, column, cause },
                 None => DropReason::TableNotCreated { table, cause },
-            })
+            };
+            if super::is_temporary(code) {
+                LineError::Postponed(Refusal::new(code, reason.to_string()))
+            } else {
+                LineError::Dropped(reason)
+            }
         };
         let measurement = self.measurements.entry(name.to_owned()).or_default();
         let created = match (&measurement.creation_error, &measurement.target) {
@@ -234,7 +246,13 @@ impl<'a> Ingestion<'a> {
         };
         match created {
             Ok(()) => Ok(self.reopen(name).await?),
-            Err(error) if super::is_temporary(error.code) => Err(error.into()),
+            // Other tables remain writable while tablets are missing or this one has a running operation.
+            Err(error)
+                if super::is_temporary(error.code)
+                    && !matches!(error.code, Code::TooFewTablets | Code::OpExists) =>
+            {
+                Err(error.into())
+            }
             Err(error) => Err(not_created(measurement.creation_error.insert(error).clone())),
         }
     }

@@ -130,7 +130,11 @@ impl<'a> Lines<'a> {
         point.measurement = self.parse_name("the measurement", false)?;
         while self.accept(b',') {
             let name = self.parse_key("tag", point)?;
-            point.tags.push((name, self.parse_name("a tag value", false)?));
+            let value = self.parse_name("a tag value", true)?;
+            if self.accept(b'=') {
+                return Err(SyntaxError::EqualsInTagValue(Excerpt::of(&name)));
+            }
+            point.tags.push((name, value));
         }
         let is_sorted = point.tags.is_sorted_by(|a, b| a.0 < b.0);
         let is_verbatim = is_sorted && !self.has_special_character;
@@ -172,16 +176,16 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Parses text up to an unescaped comma or space, or with `is_key` an equals sign.
+    /// Parses text up to an unescaped comma or space, or with `ends_at_equals` an equals sign.
     #[inline]
-    fn parse_name(&mut self, what: &'static str, is_key: bool) -> Parsed<Cow<'a, str>> {
+    fn parse_name(&mut self, what: &'static str, ends_at_equals: bool) -> Parsed<Cow<'a, str>> {
         let (mut end, mut is_escaped) = (0, false);
         loop {
             end += length_before(&self.rest[end..], &NAME_DELIMITERS);
             match self.rest[end..] {
                 [b'\\', b',' | b' ' | b'=', ..] => (end, is_escaped) = (end + 2, true),
                 [] | [b',' | b' ' | b'\n', ..] => break,
-                [b'=', ..] if is_key => break,
+                [b'=', ..] if ends_at_equals => break,
                 _ => end += 1,
             }
             self.has_special_character = true;
@@ -366,6 +370,7 @@ mod tests {
             (b",a=b v=1", "the measurement is empty"),
             (b"m,a v=1", "the tag 'a' has no '='"),
             (b"m,a= v=1", "a tag value is empty"),
+            (br"m,a=C:\,b=1 v=1", "the value of the tag 'a' must escape '='"),
             (b"m,a=1,a=2 v=1", "the tag 'a' is given twice"),
             (b"m v=", "field 'v': '' is not a finite number"),
             (b"m v=NaN", "'NaN' is not a finite number"),

@@ -74,7 +74,7 @@ pub(super) async fn write(
         ),
         Ok((Err(error), Report { stored, .. })) => {
             let text = format!(
-                "{error}; at least {stored} points are stored, and repeating the request stores no duplicates"
+                "{error}; at least {stored} points are stored, and repeating the request stores no duplicates of points with a timestamp"
             );
             error_response(api, &Refusal::new(error.code, text))
         }
@@ -143,7 +143,7 @@ pub(super) async fn query(
         let statement =
             parameter(&uri, "q").or_else(|| form_parameter(&form, "q")).unwrap_or_default();
         let name = database_to_create(&statement)
-            .ok_or_else(|| Failure::invalid("only CREATE DATABASE name is supported: query rows through /dbs/DB/tables/TABLE/rows"))?;
+            .ok_or_else(|| Failure::invalid("only CREATE DATABASE name is supported, without spaces in the name and without a retention policy; set a TTL on each table, and query rows through /dbs/DB/tables/TABLE/rows"))?;
         let client = gateway.regular.client().await?;
         let require =
             |role, db| caller.as_ref().map_or(Ok(()), |caller| caller.require_role(role, db));
