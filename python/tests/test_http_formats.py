@@ -186,6 +186,21 @@ def test_a_table_created_by_hand_keeps_nanoseconds(cluster: Cluster, client: ste
     assert [row["v"] for row in found["rows"]] == [3]
 
 
+def test_times_in_a_url(cluster: Cluster, readings: stela.Table) -> None:
+    readings.put({"sensor": "roof", "at": datetime(2026, 3, 1, 12, tzinfo=timezone.utc)})
+    path = f"/tables/{readings.name}/rows?sensor=roof"
+    # The server receives the unencoded plus sign as a space.
+    [row] = json.loads(send(cluster, f"{path}&/count=true&every=1d&origin=2026-01-01T06:00:00+01:00").text)["rows"]
+    assert row["time"] == datetime(2026, 3, 1, 5, tzinfo=timezone.utc).timestamp() * 1000
+    assert "not an RFC 3339 time" in send(cluster, f"{path}&start=2026-03-01").text
+
+
+def test_features_come_as_csv(cluster: Cluster, readings: stela.Table) -> None:
+    definition = {"table": readings.name, "windows": [{"name": "w", "rows": 1, "aggregates": ["count(*)"]}]}
+    body = json.dumps({"definition": definition, "entities": [{"sensor": "roof"}]})
+    assert send(cluster, "/features?format=csv", body).text == "w_count\r\n0\r\n"
+
+
 def test_json_may_be_compressed_and_rows_come_as_csv(cluster: Cluster, readings: stela.Table) -> None:
     path = f"/tables/{readings.name}/rows"
     rows = [{"sensor": "=roof", "at": f"2026-03-01T0{hour}:00:00+01:00", "celsius": hour} for hour in (1, 2, 3)]

@@ -67,7 +67,7 @@ pub fn put(
         if table.has_schema() {
             check_row(table, &row.value, &mut integers).map_err(|e| failed(&e))?;
         }
-        // Few puts need a copy of the values.
+        // Only key escapes and `replace=time` need owned values, so decode them on first use.
         let values = LazyCell::new(|| row::decode(&table.columns, &row.value).unwrap_or_default());
         let mut seen = [false; limits::INDEXES];
         let all = match replaces {

@@ -161,8 +161,8 @@ impl FeaturePlan {
         Ok(plan)
     }
 
-    /// Gives an entity without a time this one. If its time is not a column of the main table, the event's time column
-    /// gets that time too.
+    /// Sets the entity's time to `now` if it is null. If the time is a separate field, also copies it to the main table's
+    /// time column, unless that has a value.
     pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
         let set_if_null = |entity: &mut [Value], (at, unit): (usize, TimeUnit), time: Duration| {
             if entity[at] == Value::Null {
