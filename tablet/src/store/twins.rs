@@ -21,8 +21,9 @@ use super::{Store, entry};
 
 /// The number of deleted rows that are decoded in one step.
 const ROWS_PER_STEP: usize = 256;
-/// The number of rows of other indexes that are examined in one step. Looking up a key counts as `KEY_COST` rows.
-const CANDIDATES_PER_STEP: usize = 2048;
+/// The number of rows of other indexes that are examined in one step, which blocks the shard for about a millisecond.
+/// Looking up a key counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
+const CANDIDATES_PER_STEP: usize = 1024;
 const KEY_COST: usize = 8;
 /// The work of finding a key in the runs and decoding its block, in examined rows.
 const RUN_LOOKUP_COST: usize = 64;
@@ -178,9 +179,10 @@ impl Store {
                 (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
             };
             self.remove(index, &key, removal);
-            cost += KEY_COST + examined;
             // A search by position has no runs to read.
-            search.batch_cost += examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
+            let key_cost = examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
+            cost += KEY_COST + key_cost;
+            search.batch_cost += key_cost;
             if search.current.as_ref().is_none_or(ValueSearch::is_done) {
                 search.current = None;
                 first.remove();

@@ -105,6 +105,22 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
     );
 }
 
+/// Regression test: a step searched over 200 keys, and so delayed the puts to other tables of the shard.
+#[test]
+fn a_step_of_a_deletion_searches_few_keys_of_another_index() {
+    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(by_two_columns())));
+    put_same_time_rows(&mut scene, &mut store, 0..1000);
+    let key = pb::Dimension { index: 0, key: Bytes::from_static(b"a") };
+    let body = deletion(&store, pb::DeleteRequest { dimensions: vec![key], ..Default::default() });
+    let at = scene.entry(1, 0, body.clone());
+    let remaining = std::cell::Cell::new(1000);
+    apply_in_steps(&scene, &mut store, &body, at, |store| {
+        let removed = remaining.replace(store.rows_in(1)) - store.rows_in(1);
+        assert!(removed <= 16, "one step removed the rows of {removed} keys");
+    });
+    assert_eq!(remaining.get(), 0);
+}
+
 /// Regression test: the deletion scanned all rows with the same timestamp for each row that it deleted.
 #[test]
 fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
