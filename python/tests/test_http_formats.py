@@ -127,6 +127,17 @@ def test_a_dropped_line_changes_no_table(cluster: Cluster, client: stela.Client)
     }
 
 
+def test_a_line_with_too_long_a_key_creates_no_table_or_column(cluster: Cluster, client: stela.Client) -> None:
+    too_long = f"long_key,tag={'x' * (64 << 10)} dropped=1 1"
+    assert "must have at most 65536: send long values as fields" in send(cluster, WRITE, too_long).text
+    with pytest.raises(stela.Error, match="long_key"):
+        client.table("long_key", db=DB)
+    # The first request creates the table, and the second one finds it.
+    for _ in range(2):
+        assert "stored=1 dropped=1" in send(cluster, WRITE, f"long_key v=1 1\n{too_long}").text
+        assert list(client.table("long_key", db=DB).fields) == ["_series", "time", "v"]
+
+
 def test_many_points_of_one_millisecond_are_all_stored_once(cluster: Cluster, client: stela.Client) -> None:
     body = "\n".join(f"burst v={n}i {SECONDS}" for n in range(10_000))
     assert [send(cluster, WRITE, body).status for _ in range(2)] == [204, 204]

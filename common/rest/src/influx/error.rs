@@ -67,6 +67,11 @@ pub(super) enum DropReason {
     ReservedName(Excerpt),
     #[error("the name {0} is too long")]
     NameTooLong(Excerpt),
+    #[error(
+        "the measurement and the tags have {0} bytes, but must have at most {max}: send long values as fields",
+        max = stela_types::schema::limits::KEY
+    )]
+    SeriesTooLong(usize),
     #[error("{0} is given twice, as a tag or a field")]
     DuplicateName(Excerpt),
     #[error(

@@ -20,7 +20,9 @@ use super::super::threads::Disconnected;
 use super::super::upstream::Upstream;
 use super::error::{DropReason, Excerpt, SyntaxError};
 use super::line::{Lines, Point};
-use super::mapping::{Mismatch, NeededColumns, RowBuffers, Target, check_names, stela_name};
+use super::mapping::{
+    Mismatch, NeededColumns, RowBuffers, Target, check_for_new_table, stela_name,
+};
 
 /// The pending rows are sent once they take this much memory, in which each row has an overhead. The 5,000 short lines
 /// that InfluxDB recommends per request then need only one round of syncs.
@@ -188,7 +190,7 @@ impl<'a> Ingestion<'a> {
                 }
                 Some(Err(Mismatch::Invalid(reason))) => return Err(reason.into()),
                 Some(Err(Mismatch::MissingColumns(columns))) => columns,
-                None => check_names(point).map(|()| Vec::new())?,
+                None => check_for_new_table(point).map(|()| Vec::new())?,
             };
             Box::pin(self.create(&name, &missing)).await?;
         }

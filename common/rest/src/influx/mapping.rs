@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use stela_client::{ColumnType, NewTable, Row, RowBuilder, TableHandle, TimeUnit, Value};
 use stela_types::row::Field;
-use stela_types::schema::check_name;
+use stela_types::schema::{check_name, limits};
 
 use super::error::{DropReason, Excerpt};
 use super::line::{FieldValue, Point};
@@ -54,14 +54,14 @@ pub(super) struct NeededColumns {
 }
 
 impl NeededColumns {
-    /// Adds the new columns of a point, unless the point will be rejected for a name or a type.
+    /// Adds the new columns of a point, unless the point will be rejected for a name, a type or its key.
     pub(super) fn add(&mut self, point: &Point<'_>) {
         let conflicts = |(name, value): (&str, Field<'_>)| {
             self.positions
                 .get(&*stela_name(name))
                 .is_some_and(|at| self.columns[*at].1 != column_type(value))
         };
-        if columns_of(point).any(conflicts) || check_names(point).is_err() {
+        if columns_of(point).any(conflicts) || check_for_new_table(point).is_err() {
             return;
         }
         for (name, value) in columns_of(point).map(|(name, value)| (stela_name(name), value)) {
@@ -84,8 +84,18 @@ impl NeededColumns {
     }
 }
 
+/// Checks that a table that is created automatically can store the point.
+pub(super) fn check_for_new_table(point: &Point<'_>) -> Result<(), DropReason> {
+    let mut series = String::new();
+    point.write_series(&mut series);
+    if series.len() > limits::KEY {
+        return Err(DropReason::SeriesTooLong(series.len()));
+    }
+    check_names(point)
+}
+
 /// Checks that the tags and fields of a point can be separate columns.
-pub(super) fn check_names(point: &Point<'_>) -> Result<(), DropReason> {
+fn check_names(point: &Point<'_>) -> Result<(), DropReason> {
     let mut seen = BTreeSet::new();
     for name in columns_of(point).map(|(name, _)| stela_name(name)) {
         if [SERIES_COLUMN, TIME_COLUMN].contains(&&*name) {
@@ -178,10 +188,6 @@ impl Target {
                 Mismatch::Invalid(DropReason::TypeConflict { name, given, expected })
             })?;
         }
-        if !missing.is_empty() {
-            return Err(check_names(point)
-                .map_or_else(Mismatch::Invalid, |()| Mismatch::MissingColumns(missing)));
-        }
         if let Some(at) = self.series {
             let mut series = buffers.empty_string();
             point.write_series(&mut series);
@@ -197,7 +203,13 @@ impl Target {
             };
         }
         let row = buffers.builder.build(&self.table, &buffers.values, millis);
-        row.map_err(|error| Mismatch::Invalid(DropReason::InvalidRow(error)))
+        // New columns cannot make an invalid row valid, so they are reported only for a valid one.
+        let row = row.map_err(|error| Mismatch::Invalid(DropReason::InvalidRow(error)))?;
+        if missing.is_empty() {
+            return Ok(row);
+        }
+        check_names(point).map_err(Mismatch::Invalid)?;
+        Err(Mismatch::MissingColumns(missing))
     }
 }
 
