@@ -116,8 +116,12 @@ impl Pass<'_> {
             .is_some_and(|(_, op)| op.kind == OpKind::ReAddReplica && !op.auto && op.version > gone)
     }
 
-    /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation.
+    /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation. If
+    /// this batch marks it offline, the index is not known yet, and follows all reports and operations.
     pub(super) fn gone_since(&self, partition: &Partition) -> Version {
+        if self.state.is_leader_running(partition) && !self.healthy.contains(&partition.leader) {
+            return Version(u64::MAX);
+        }
         self.state.tablets.get(&partition.leader).map_or(Version(0), |t| t.version)
     }
 

@@ -208,6 +208,47 @@ fn replica_that_lacks_committed_entries_is_distrusted_and_not_elected() {
     assert_eq!(why(&w, &o), "waits for b:1, c:1");
 }
 
+/// Regression test: a leader that died just after its first commits was distrusted for its last heartbeat.
+#[test]
+fn reports_from_before_the_loss_of_the_leader_distrust_no_replica() {
+    for (auto_failover, all_fail) in [("false", false), ("false", true), ("true", true)] {
+        let (mut w, key, [a, b, c]) = three_synced();
+        w.auto_failover(auto_failover);
+        let mut o = all_alive(&w);
+        o.committed.insert(key, (Epoch(1), Offset(15)));
+        for (tablet, offset) in [(a, 0), (b, 0), (c, 15)] {
+            report(&w, &mut o, tablet, (1, offset), offset == 0);
+            let seen = o.tablets.get_mut(&tablet).unwrap();
+            seen.refused = tablet == a || all_fail;
+            seen.alive = !seen.refused;
+        }
+        // The first pass declares the leader offline, and the second one finds it so.
+        for _ in 0..2 {
+            let commands = apply_plan(&mut w, &o);
+            assert!(!w.state.is_healthy(a));
+            assert_eq!([a, b, c].map(|t| w.of(key).doubt(t)), [None; 3], "{commands:?}");
+        }
+    }
+}
+
+/// With `auto_failover` off, only a recovery that is ordered after the loss of the leader asks for an election (R21).
+#[test]
+fn a_recovery_from_before_the_loss_of_the_leader_elects_no_leader() {
+    let (mut w, key, [a, ..]) = three_synced();
+    w.auto_failover("false");
+    w.done(alive(None, "b:1", false));
+    w.done(recover("b:1"));
+    let mut o = all_alive(&w);
+    while !apply_plan(&mut w, &o).is_empty() {}
+    assert!(w.state.current_op(w.of(key)).is_some_and(|(_, op)| op.kind == OpKind::ReAddReplica));
+    let seen = o.tablets.get_mut(&a).unwrap();
+    (seen.alive, seen.refused) = (false, true);
+    for _ in 0..2 {
+        assert_eq!(elected(&apply_plan(&mut w, &o)), []);
+        assert!(!w.state.is_healthy(a));
+    }
+}
+
 #[test]
 fn a_planned_switch_waits_for_a_current_report_of_its_target_until_it_is_overdue() {
     let (mut w, key, [a, b, c]) = three_synced();
