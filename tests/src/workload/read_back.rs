@@ -1,6 +1,9 @@
 //! Reads every row back.
 
-use anyhow::{Context, Result};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
 use stela_types::route;
 
@@ -11,6 +14,8 @@ use crate::history::{Answer, History, Op};
 
 /// The client number of these reads in the history.
 const READ_BACK_PROCESS: u64 = 1000;
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reads every key of these tables from the leader and from each replica, and records the results in the history.
 ///
@@ -26,11 +31,17 @@ pub async fn read_back(
         let handle = client.table(DB, table).await?;
         let rows = client.admin().show_table(DB, table, false).await?;
         let table_row = rows.tables.first().context("the nameserver does not list the table")?;
+        let mut applied_partitions = BTreeSet::new();
         for key in tally.keys.iter().filter(|(_, table)| **table == at).map(|(key, _)| key) {
             let pid = route::partition_of(key.as_bytes(), handle.schema().partition_num).0;
             let partition = table_row.partitions.iter().find(|p| p.pid == pid);
             let replicas =
                 &partition.context("the nameserver does not list the partition")?.replicas;
+            if applied_partitions.insert(pid) {
+                for replica in replicas {
+                    await_applied(client, &handle, key.as_bytes(), &replica.endpoint).await?;
+                }
+            }
             let endpoints = replicas.iter().map(|r| Some(r.endpoint.clone()));
             for at in std::iter::once(None).chain(endpoints) {
                 let context = || format!("key {key} at {at:?}");
@@ -48,6 +59,31 @@ pub async fn read_back(
         }
     }
     Ok(())
+}
+
+/// Waits until a replica has applied all entries that the leader of the key's partition has committed. A follower learns
+/// of a commit some milliseconds after the writer, and the nameserver's offsets may precede the last write.
+async fn await_applied(
+    client: &Client,
+    table: &TableHandle,
+    key: &[u8],
+    endpoint: &str,
+) -> Result<()> {
+    let (range, started) = (Range { limit: 1, ..Range::default() }, Instant::now());
+    let committed = client.scan(table, 0, key, range, ReadFrom::Leader).await?.commit;
+    loop {
+        let scanned = client.scan_at(endpoint, table, 0, key, range).await;
+        let applied = scanned.with_context(|| format!("the replica at {endpoint}"))?.commit;
+        if applied >= committed {
+            return Ok(());
+        }
+        ensure!(
+            started.elapsed() < APPLY_TIMEOUT,
+            "{endpoint} has applied only {applied} of {committed} entries of table {}",
+            table.name()
+        );
+        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns all rows of a key, newest first, from the replica `at`, or from the leader if `at` is `None`.
