@@ -23,6 +23,7 @@ pub use bulk::fill;
 pub use jobs::run_job;
 pub use level::{await_level, await_supported_level};
 pub use load::{Load, LoadOptions};
+pub(crate) use read_back::await_applied;
 pub use read_back::read_back;
 pub use replication::await_fully_replicated;
 pub use tables::{

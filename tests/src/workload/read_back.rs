@@ -63,7 +63,7 @@ pub async fn read_back(
 
 /// Waits until a replica has applied all entries that the leader of the key's partition has committed. A follower learns
 /// of a commit some milliseconds after the writer, and the nameserver's offsets may precede the last write.
-async fn await_applied(
+pub(crate) async fn await_applied(
     client: &Client,
     table: &TableHandle,
     key: &[u8],

@@ -21,13 +21,12 @@ use stela_client::ColumnType::{BigInt, Timestamp, Varchar};
 use stela_client::{Client, Code, NewTable, Range, Replace, TableHandle, Value, WriteError};
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
-use stela_proto::tablet::GetTableStatusRequest;
 use stela_types::schema::Index;
 use tokio::process::Command;
 
 use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, await_fully_replicated};
+use crate::workload::{DB, await_applied, await_fully_replicated};
 
 const TABLE: &str = "corrected";
 const WRITERS: usize = 8;
@@ -178,25 +177,6 @@ async fn add_index(client: &Client, name: &str, column: &str) -> Result<Duration
     Ok(started.elapsed())
 }
 
-/// Waits until every replica has applied the same entries. It asks the tablets, because the offsets at the nameserver
-/// come from heartbeats that may precede the last write.
-async fn await_equal_offsets(cluster: &Cluster, table: &TableHandle) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let mut offsets = BTreeSet::new();
-        for tablet in cluster.servers_with_role(Role::Tablet) {
-            let request = GetTableStatusRequest { tid: Some(table.schema().tid.0), pid: None };
-            let reply = cluster.tablet_at(tablet, 0)?.get_table_status(request).await?;
-            offsets.extend(reply.into_inner().rows.iter().map(|row| row.commit));
-        }
-        if offsets.len() == 1 {
-            return Ok(());
-        }
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "the replicas stay at the offsets {offsets:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Checks the stored rows against `written`, and compares them across all indexes and replicas. Returns the mismatches.
 async fn find_mismatches(
     cluster: &Cluster,
@@ -205,7 +185,6 @@ async fn find_mismatches(
     written: &BTreeMap<(String, u64), BTreeSet<u64>>,
 ) -> Result<Vec<String>> {
     await_fully_replicated(client, WAIT_TIMEOUT).await?;
-    await_equal_offsets(cluster, table).await?;
     let mut mismatches = Vec::new();
     let rows = scan_index(client, table, "by_sensor", None).await?;
     for (row_id, rows) in &rows {
@@ -226,6 +205,10 @@ async fn find_mismatches(
     let tablets = cluster.servers_with_role(Role::Tablet).into_iter();
     let endpoints = tablets.map(|at| Some(cluster.servers[at].endpoint.clone()));
     for endpoint in [None].into_iter().chain(endpoints) {
+        if let Some(endpoint) = &endpoint {
+            // The table has one partition, so any key selects it.
+            await_applied(client, table, b"sensor0", endpoint).await?;
+        }
         for index in ["by_sensor", "by_city", "by_site"] {
             let actual = scan_index(client, table, index, endpoint.as_deref()).await?;
             mismatches.extend(compare(&format!("{index} of {endpoint:?}"), &rows, &actual));
