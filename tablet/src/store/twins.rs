@@ -21,8 +21,8 @@ use super::{Store, entry};
 
 /// The number of deleted rows that are decoded in one step.
 const ROWS_PER_STEP: usize = 256;
-/// The number of rows of other indexes that are examined in one step, which blocks the shard for about a millisecond.
-/// Looking up a key counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
+/// The number of rows of other indexes that are examined in one step, during which the shard is locked. Looking up a key
+/// counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
 const CANDIDATES_PER_STEP: usize = 1024;
 const KEY_COST: usize = 8;
 /// The work of finding a key in the runs and decoding its block, in examined rows.

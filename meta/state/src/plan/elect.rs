@@ -117,7 +117,7 @@ impl Pass<'_> {
     }
 
     /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation. If
-    /// this batch marks it offline, the index is not known yet, and follows all reports and operations.
+    /// the current batch marks it offline, returns the maximum, so that no existing report or operation counts as later.
     pub(super) fn gone_since(&self, partition: &Partition) -> Version {
         if self.state.is_leader_running(partition) && !self.healthy.contains(&partition.leader) {
             return Version(u64::MAX);

@@ -2,8 +2,8 @@
 //! snapshot taken shortly before it stopped. A snapshot older than about a second is already detected at registration.
 //!
 //! Invariants: only a replica that had followed no leader when it last reported is checked. It may have caught up since,
-//! so the loss of the leader's tablet distrusts it only for a later report. Entries that an unclean election has discarded
-//! are ignored.
+//! so when the leader's tablet fails, only reports that were sent after the failure can mark a replica as untrusted.
+//! Entries that an unclean election has discarded are ignored.
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
