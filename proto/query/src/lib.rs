@@ -27,6 +27,8 @@ mod parse;
 mod partial;
 mod query;
 mod ranking;
+#[cfg(test)]
+mod released;
 mod result;
 mod series;
 #[cfg(test)]

@@ -34,6 +34,8 @@ mod footer;
 pub mod fuzz;
 mod policy;
 mod reader;
+#[cfg(test)]
+mod released;
 mod run;
 mod source;
 #[cfg(test)]

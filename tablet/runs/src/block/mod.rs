@@ -27,6 +27,8 @@
 mod column;
 mod decode;
 mod encode;
+#[cfg(test)]
+pub(crate) mod encodings;
 mod rows;
 mod staged;
 

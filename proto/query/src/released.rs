@@ -1,0 +1,74 @@
+//! Checks that queries and partial aggregates are sent as in released versions (`docs/internals/compatibility.md`). A
+//! client merges the partial aggregates of tablets that run other versions.
+
+use prost::Message as _;
+use stela_golden::{assert_golden_round_trip, since_level};
+use stela_proto::tablet as pb;
+use stela_types::row::{Value, encode};
+use stela_types::schema::{Column, ColumnType};
+
+use crate::{Aggregator, Query, QueryText};
+
+const FILE: &str = "queries.txt";
+const NOW: u64 = 1_700_000_000_000;
+/// A name and the parameters of each query.
+const QUERIES: [(&str, &str); 5] = [
+    ("variance", "variance=n&stddev=n&var_pop=n&stddev_pop=n"),
+    ("series", "delta=n&increase=n&rate=n&twa=n"),
+    ("ranked", "top2=n&bottom2=room&lag1=n"),
+    ("frequent", "mode=n&frequent2=room"),
+    ("wall_clock", "count=true&every=6h&wall_clock=true&origin=2023-11-14T01:00:00Z&offset=15m"),
+];
+
+fn columns() -> Vec<Column> {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    vec![column("n", ColumnType::Int), column("room", ColumnType::Varchar)]
+}
+
+/// Returns what `message` makes of each query, by the query's name.
+fn samples<M>(message: impl Fn(&Query) -> M) -> Vec<(String, M)> {
+    let sample = |(name, parameters): (&str, &str)| {
+        let mut text = QueryText::default();
+        for (parameter, value) in parameters.split('&').filter_map(|pair| pair.split_once('=')) {
+            text.set(parameter, value).unwrap();
+        }
+        (name.to_owned(), message(&text.to_query(&columns(), None).unwrap()))
+    };
+    QUERIES.into_iter().map(sample).collect()
+}
+
+/// Aggregates four rows, which are in one bucket and whose counter is reset once.
+fn aggregate(query: &Query) -> pb::Bucket {
+    let columns = columns();
+    let row = |(n, room): (i32, &str)| {
+        encode(&columns, &[Value::Int(n), Value::Varchar(room.into())]).unwrap()
+    };
+    let rows = [(6, "hall"), (2, "roof"), (6, "roof"), (4, "attic")].map(row);
+    let timed: Vec<(u64, &[u8])> =
+        (0..).zip(&rows).map(|(n, row)| (NOW - n * 1000, &row[..])).collect();
+
+    let mut aggregator = Aggregator::new(query, &columns);
+    aggregator.add(&timed).unwrap();
+    let buckets = Query::encode_partials(aggregator.finish().unwrap()).unwrap();
+    query.decode_partials(&buckets, &columns).unwrap();
+    let [bucket] = buckets.try_into().unwrap();
+    bucket
+}
+
+#[test]
+fn queries_match_the_released_encoding() {
+    let questions = since_level(4, |_| samples(|query| pb::Question::from(query)));
+    let read = |bytes: &[u8]| {
+        let message = pb::Question::decode(bytes).map_err(|e| e.to_string())?;
+        let query = Query::from_wire(&message, &columns()).map_err(|e| e.to_string())?;
+        Ok::<_, String>(pb::Question::from(&query))
+    };
+    assert_golden_round_trip(FILE, "Question", questions, pb::Question::encode_to_vec, read);
+}
+
+#[test]
+fn partial_aggregates_match_the_released_encoding() {
+    let buckets = since_level(4, |_| samples(aggregate));
+    let read = |bytes: &[u8]| pb::Bucket::decode(bytes);
+    assert_golden_round_trip(FILE, "Bucket", buckets, pb::Bucket::encode_to_vec, read);
+}
