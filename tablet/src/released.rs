@@ -2,6 +2,9 @@
 //! (`docs/internals/compatibility.md`). Log records are covered in the log's own tests, and the index checkpoint in
 //! [`checkpoint`](crate::store::checkpoint).
 
+mod links;
+mod manifests;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::Path;
@@ -13,12 +16,15 @@ use stela_common::log::Position;
 use stela_golden::variants;
 use stela_golden::{assert_golden_round_trip, since_level};
 use stela_proto::tablet as pb;
+use stela_standby::generation::{ClusterId, Generation, Lineage};
+use stela_standby::history::Marker;
 use stela_types::history::{Before, IndexBefore};
-use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, StreamId, TableId};
 use stela_types::level::Level;
 use stela_types::schema::{
-    Column, ColumnType, Hidden, Index, Options, Replace, Table, Ttl, TtlKind,
+    Column, ColumnType, Hidden, Index, Options, Replace, Table, TimeUnit, Ttl, TtlKind,
 };
+use stela_types::time_unit::Retention;
 use tempfile::tempdir;
 
 use crate::config::Format;
@@ -32,9 +38,11 @@ use crate::store::entry::{
     admitted_at,
 };
 use crate::store::list::RowPointer;
+use crate::store::markers::{MarkerEntry, Markers};
 use stela_shard::dedup::{Dedup, DedupSnapshot};
 
-const FILE: &str = "tablet.txt";
+pub(crate) const FILE: &str = "tablet.txt";
+pub(crate) const STREAM: StreamId = StreamId(u64::MAX - 2);
 const NOW: u64 = 1_700_000_000_000;
 const TTL: Ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 60, lat: 3 };
 
@@ -47,7 +55,9 @@ enum Body {
     Replace { when: PutCondition, rows: Vec<Row> },
     PlainDelete { parts: Vec<Part> },
     Delete { everywhere: bool, parts: Vec<Part> },
+    DeleteByValue { parts: Vec<Part> },
     Expiry { parts: Vec<entry::ExpiryRange> },
+    Marker(MarkerEntry),
 }
 
 /// A row's dimensions and value.
@@ -70,7 +80,9 @@ fn write(body: &Body) -> Vec<u8> {
         }
         Body::PlainDelete { .. } => Writer::plain_delete(session, seq),
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),
+        Body::DeleteByValue { .. } => Writer::delete_by_value(session, seq, NOW),
         Body::Expiry { .. } => Writer::expiry(NOW),
+        Body::Marker(marker) => Writer::marker(NOW, marker),
     };
     match body {
         Body::Put { rows, .. }
@@ -85,10 +97,13 @@ fn write(body: &Body) -> Vec<u8> {
                 to.value(value);
             }
         }
-        Body::PlainDelete { parts } | Body::Delete { parts, .. } => {
+        Body::PlainDelete { parts }
+        | Body::Delete { parts, .. }
+        | Body::DeleteByValue { parts } => {
             parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL.into()));
         }
         Body::Expiry { parts } => parts.iter().for_each(|part| to.expiry_range(part)),
+        Body::Marker(_) => {}
     }
     to.finish().to_vec()
 }
@@ -96,9 +111,8 @@ fn write(body: &Body) -> Vec<u8> {
 fn read(bytes: &[u8]) -> Result<Body, Malformed> {
     // Leak the bytes, because the result borrows keys from them.
     let entry = Entry::parse(Vec::leak(bytes.to_vec()))?;
-    // Expiry entries belong to no request.
-    let id =
-        if matches!(entry.content(), Content::Expiry(_)) { (0, 0) } else { (u64::MAX - 1, 300) };
+    let has_request = !matches!(entry.content(), Content::Expiry(_) | Content::Marker(_));
+    let id = if has_request { (u64::MAX - 1, 300) } else { (0, 0) };
     assert_eq!((entry.session(), entry.seq()), id);
     Ok(match entry.content() {
         Content::Rows(found) if found.terms().is_some() => {
@@ -136,6 +150,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
         }
         Content::Deletes(found) => {
             let (now, everywhere) = (found.now, found.everywhere);
+            let by_value = found.by_value;
             let ttl = if now == 0 { Ttl::default() } else { TTL };
             let part = |part: crate::store::entry::Delete<'static>| {
                 assert_eq!(part.ttl, ttl.into());
@@ -146,7 +161,10 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
                 0 => Body::PlainDelete { parts },
                 now => {
                     assert_eq!(now, NOW);
-                    Body::Delete { everywhere, parts }
+                    match by_value {
+                        true => Body::DeleteByValue { parts },
+                        false => Body::Delete { everywhere, parts },
+                    }
                 }
             }
         }
@@ -154,8 +172,40 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             assert_eq!(found.now, NOW);
             Body::Expiry { parts: found.collect() }
         }
-        Content::Marker(_) => panic!("no release has written a marker"),
+        Content::Marker(marker) => {
+            assert_eq!(admitted_at(bytes), NOW);
+            Body::Marker(marker)
+        }
     })
+}
+
+/// Returns a marker whose fields all differ.
+fn marker(offset: u64, is_seal: bool) -> MarkerEntry {
+    let lineage = Lineage { failovers: 2, first_primary: ClusterId(u64::MAX - 1) };
+    let generation = Generation { lineage, switchovers: 300, primary: ClusterId(1 << 60) };
+    let marker = Marker { generation, epoch: Epoch(4), is_seal };
+    MarkerEntry { stream: STREAM, offset: Offset(offset), marker }
+}
+
+/// Returns the markers of a partition at offset 9.
+pub(crate) fn markers(level: u32) -> Markers {
+    let mut markers = Markers::default();
+    if level >= 4 {
+        markers.push(marker(1, false));
+        markers.push(marker(7, true));
+    }
+    markers
+}
+
+/// Returns an expiry entry with each time unit, and with a TTL that keeps over 1,000 rows.
+fn expiry_with_units() -> Body {
+    use TimeUnit::{Microseconds, Milliseconds, Nanoseconds, Seconds};
+    let part = |(index, unit)| {
+        let ttl = Retention { ttl: Ttl { lat: 70_000, ..TTL }, unit };
+        entry::ExpiryRange { index, keys: 0..=u64::MAX, ttl }
+    };
+    let parts = (0..).zip([Seconds, Milliseconds, Microseconds, Nanoseconds]).map(part);
+    Body::Expiry { parts: parts.collect() }
 }
 
 #[test]
@@ -178,7 +228,7 @@ fn entries() {
     let row = Expected::Row { ts: NOW, hash: 1 << 60 };
     let part = |index, keys| entry::ExpiryRange { index, keys, ttl: TTL.into() };
     let all = |level| {
-        vec![
+        let mut samples = vec![
             ("", Body::Put { summed: true, now: if level >= 2 { NOW } else { 0 }, rows: rows() }),
             ("plain", Body::Put { summed: false, now: 0, rows: rows() }),
             ("", Body::PutIfAbsent { rows: rows() }),
@@ -205,10 +255,15 @@ fn entries() {
             ),
             ("newest", Body::Replace { when: PutCondition::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
-        ]
+            ("", Body::DeleteByValue { parts: vec![(0, RowSelector::Key(b"c1"))] }),
+            ("", Body::Marker(marker(1 << 33, false))),
+            ("seal", Body::Marker(marker(1 << 33, true))),
+        ];
+        samples.extend((level >= 4).then(|| ("units", expiry_with_units())));
+        samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
-    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; });
+    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };
@@ -239,7 +294,7 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
         dimensions: vec![dimension()],
         ..Default::default()
     };
-    let deleted = Store::new(Arc::new(with_schema))
+    let deleted = Store::new(Arc::new(with_schema.clone()))
         .delete(&deletion, Format::Summed, NOW, Level(level))
         .unwrap();
     let mut entries = vec![
@@ -256,6 +311,14 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
         let replacing = Store::new(Arc::new(Table { options: table(3).options, ..table(1) }));
         let entry = replacing.put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
         entries.push(("put_replacing", entry));
+    }
+    if level >= 4 {
+        let mut in_seconds = with_schema;
+        in_seconds.indexes[0].time_unit = Some(TimeUnit::Seconds);
+        let once = pb::DeleteRequest { seq: 0, once: true, ..deletion };
+        let entry =
+            Store::new(Arc::new(in_seconds)).delete(&once, Format::Summed, NOW, Level(level));
+        entries.push(("delete_once", entry.unwrap()));
     }
     let named = |(name, entry): (&str, Bytes)| (format!("{name}.{level}"), entry.to_vec());
     entries.into_iter().map(named).collect()
@@ -309,7 +372,7 @@ fn table(level: u32) -> Table {
         deleted: false,
         added: Default::default(),
         escaped: level >= 3,
-        time_unit: None,
+        time_unit: (level >= 4).then_some(TimeUnit::Microseconds),
     };
     let before = Before {
         until: NOW,
@@ -319,16 +382,21 @@ fn table(level: u32) -> Table {
         indexes: vec![IndexBefore { ttl: TTL, deleted: true, filling: true }],
     };
     let replace = if level >= 3 { Replace::Time } else { Replace::Nothing };
+    let mut options = Options { replace, ..Options::default() };
+    if level >= 4 {
+        options.min_insync_zones = 2;
+        options.leader_zone = "eu-1a".parse().unwrap();
+    }
     Table {
         tid: TableId(5),
-        stream: None,
+        stream: (level >= 4).then_some(STREAM),
         db: "db1".into(),
         name: "t1".into(),
         columns: Vec::new(),
         indexes: vec![index],
         partition_num: 8,
         replica_num: 3,
-        options: Options { replace, ..Options::default() },
+        options,
         created_index: 300,
         added_columns: 0,
         hidden: (level >= 2).then_some(Hidden::Dropped(NOW)),
@@ -347,7 +415,7 @@ fn the_files_beside_the_log() {
     };
     file("TABLET", identity, Files::create, |files| Ok(files.identity()?.unwrap()));
     let fences = |level| Fences {
-        cluster_id: Default::default(),
+        cluster_id: if level >= 4 { "fedcba9876543210".repeat(2) } else { String::new() },
         starts: vec![Incarnation(7), Incarnation(u64::MAX)],
         controller: 12,
         decision: 345,
@@ -393,12 +461,9 @@ pub(crate) fn requests(level: u32) -> DedupSnapshot {
     dedup.to_snapshot()
 }
 
-/// Format, header and keys with their rows.
-type Snapped = (u32, Header, Vec<(Vec<u8>, Vec<(u64, Vec<u8>)>)>);
-
-#[test]
-fn snapshots_of_partitions() {
-    let header = |level, corrupt: Option<&str>| Header {
+/// Returns the header of a snapshot at offset 9.
+fn header(level: u32, corrupt: Option<&str>) -> Header {
+    Header {
         id: u64::MAX - 1,
         key: PartitionKey::new(5, 7),
         created_index: 300,
@@ -410,8 +475,16 @@ fn snapshots_of_partitions() {
         replay_from: Position(1 << 40),
         uncleans: 1,
         corruption: corrupt.map(str::to_owned),
+        markers: markers(level),
         ..Default::default()
-    };
+    }
+}
+
+/// Format, header and keys with their rows.
+type Snapped = (u32, Header, Vec<(Vec<u8>, Vec<(u64, Vec<u8>)>)>);
+
+#[test]
+fn snapshots_of_partitions() {
     let keys = vec![
         (b"c1".to_vec(), vec![(NOW, b"new".to_vec()), (5, b"old".to_vec())]),
         (b"c2".to_vec(), vec![(7, Vec::new())]),

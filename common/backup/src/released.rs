@@ -54,8 +54,22 @@ impl Fixture {
     }
 }
 
+/// Returns a run that an earlier backup uploaded, and one of this backup.
+fn runs() -> Vec<BackupChunk> {
+    let run = |(folder, id): (&str, u64)| BackupChunk {
+        path: format!("{folder}/5_0_{id:016x}.run.zst"),
+        bytes: 1 << 33,
+        crc32c: 7,
+        content: 1 << 34,
+        run: Some(id),
+        ..BackupChunk::default()
+    };
+    [("20231113T221320Z-ffff", u64::MAX - 3), (NAME, 0xab)].map(run).to_vec()
+}
+
 fn partition(level: u32) -> PartitionBackup {
     let rows = BackupChunk {
+        runs: if level >= 4 { runs() } else { Vec::new() },
         path: format!("{NAME}/5_0_300_0a1b2c3d.snapshot.zst"),
         rows: true,
         bytes: 1 << 33,

@@ -13,6 +13,8 @@ mod compression;
 mod fetch;
 mod leader;
 mod progress;
+#[cfg(test)]
+mod released;
 mod reset;
 mod retention;
 mod sites;

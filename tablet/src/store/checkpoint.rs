@@ -371,7 +371,7 @@ mod tests {
     use stela_golden::assert_golden_round_trip;
 
     use super::*;
-    use crate::released::requests;
+    use crate::released::{markers, requests};
     use crate::store::list::RowPointer;
 
     /// Nothing depends on the file, but after a downgrade the old version should start as fast as before.
@@ -383,7 +383,7 @@ mod tests {
             key: PartitionKey::new(5, 7),
             snapshot: Some(u64::MAX - 1),
             replay_from: Position(70_000),
-            markers: Markers::default(),
+            markers: markers(level),
             installed: true,
             epoch: Epoch(6),
             epochs: [(Epoch(2), Offset(1)), (Epoch(4), Offset(8))].into_iter().collect(),

@@ -1,6 +1,7 @@
 //! Tests of a partition that is replicated between clusters: its markers, and the checksums that compare both sides.
 
 use stela_common::fs::Disk;
+use stela_golden::{assert_golden_round_trip, since_level};
 use stela_proto::common::ReplicationRole;
 use stela_proto::heartbeat::HeartbeatDown;
 use stela_standby::generation::{ClusterId, Generation};
@@ -84,6 +85,27 @@ async fn checksum_detects_a_different_key_time_or_value() {
         running.put(key, time, value).await;
         assert!(sums.insert(checksum(&running, &history(&running)).await.unwrap()));
     }
+}
+
+/// A primary and a standby of different versions compare this checksum.
+#[tokio::test]
+async fn checksum_equals_that_of_a_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start_primary(dir.path(), 1).await;
+    for (key, time, value) in [("k", 1, b"u"), ("k", 2, b"v"), ("l", 2, b"w"), ("k", 2, b"x")] {
+        running.put(key, time, value).await;
+    }
+    let (_, sum) = checksum(&running, &history(&running)).await.unwrap();
+
+    let samples = since_level(4, |_| vec![("index".into(), sum)]);
+    let read = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes);
+    assert_golden_round_trip(
+        "tablet.txt",
+        "Checksum",
+        samples,
+        |sum| sum.to_le_bytes().into(),
+        read,
+    );
 }
 
 #[tokio::test]
