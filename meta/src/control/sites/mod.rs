@@ -11,6 +11,8 @@
 mod exchange;
 mod primary;
 mod progress;
+#[cfg(test)]
+mod released;
 mod standby;
 mod status;
 pub(crate) mod wire;

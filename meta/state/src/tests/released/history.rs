@@ -19,11 +19,13 @@ use stela_types::route::murmur64;
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
 use super::{
-    access_changes, after_loss, commands, decode, encode, level_3, level_4, objects, orders,
+    access_changes, after_loss, commands, decode, encode, level_3, level_4, mirror_changes,
+    objects, orders, replication_changes, standbys,
 };
 use crate::command::{Batch, Command};
 use crate::order::{Alter, Order, Row, TableRef};
 use crate::plan::plan;
+use crate::replication::ReplicationChange;
 use crate::state::State;
 
 /// The number of random batches. Planned commands and definition changes are interleaved with them.
@@ -157,7 +159,10 @@ fn record(level: u32) -> String {
         text += &from_snapshot(State::default(), &level_3::history().log);
     }
     if level >= 4 {
-        text += &from_snapshot(State::default(), &level_4::history().log);
+        for world in [level_4::history(), standbys::primary_history(), standbys::standby_history()]
+        {
+            text += &from_snapshot(State::default(), &world.log);
+        }
     }
     text
 }
@@ -217,6 +222,12 @@ fn replay(history: &str) -> BTreeSet<Name> {
             match &proposal.command {
                 Command::Order(order) => carried_out.insert(name(&orders, order)),
                 Command::ChangeAccess(change) => carried_out.insert(name(&access_changes, change)),
+                Command::Replication(change) => {
+                    if let ReplicationChange::Mirror(_, mirrored) = change {
+                        carried_out.insert(name(&mirror_changes(), mirrored));
+                    }
+                    carried_out.insert(name(&replication_changes(), change))
+                }
                 _ => false,
             };
         }
@@ -233,6 +244,8 @@ fn released_histories_replay_to_the_same_states() {
         let mut missing = names(&commands(), level);
         missing.extend(names(&orders(), level));
         missing.extend(names(&access_changes(), level));
+        missing.extend(names(&replication_changes(), level));
+        missing.extend(names(&mirror_changes(), level));
         missing.retain(|name| !carried_out.contains(name));
         assert!(missing.is_empty(), "no history up to {file} carries out {missing:?}");
     }

@@ -8,6 +8,7 @@ mod level_4;
 mod objects;
 mod orders;
 mod samples;
+mod standbys;
 
 use std::fmt::Debug;
 
@@ -17,7 +18,7 @@ use stela_golden::variants;
 use stela_golden::{Variants, assert_golden_round_trip, since_level};
 use stela_types::access::Role;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
-use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TtlKind};
+use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TimeUnit, TtlKind};
 
 use crate::apply::ACCESS;
 use crate::command::{AccessChange, Batch, Command, Proposal, Reply, RequestId};
@@ -25,6 +26,7 @@ use crate::job::JobKind;
 use crate::object::{Key, Object};
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, TableRef, Which};
+use crate::replication::{MirrorChange, ReplicationChange};
 use crate::state::{Doubt, Setting, State};
 
 const FILE: &str = "metadata.txt";
@@ -50,6 +52,19 @@ fn orders() -> Variants<Order> {
 
 fn access_changes() -> Variants<AccessChange> {
     variants!(AccessChange { 2: Switch Create Change Remove; 3: ServersTls Bring; })
+}
+
+fn replication_changes() -> Variants<ReplicationChange> {
+    variants!(ReplicationChange {
+        4: SetLeaderMode AddStandby RemoveStandby Join Leave Observe SetNameservers BeginSwitchover CompleteSwitchover
+           AbortSwitchover FailOver Mirror RecordWatermarks ResetPartition;
+    })
+}
+
+fn mirror_changes() -> Variants<MirrorChange> {
+    variants!(MirrorChange {
+        4: Membership Users CreateDatabase DropDatabase CreateTable Redefine Unlink Reconciled;
+    })
 }
 
 /// Encodes a value as it is stored in log entries, snapshots and the on-disk state.
@@ -80,6 +95,8 @@ fn commands_and_replies_match_the_released_encoding() {
     compare(&commands(), samples::commands);
     compare(&orders(), orders::orders);
     compare(&access_changes(), |_| [level_2::access_changes(), level_3::access_changes()].concat());
+    compare(&replication_changes(), |_| standbys::changes());
+    compare(&mirror_changes(), standbys::mirror_changes);
     let replies = variants!(Reply { 1: Done Created Registered Controller Job Version Refused; });
     compare(&replies, |_| samples::replies());
 
@@ -124,6 +141,7 @@ fn command_fields_match_the_released_encoding() {
     words!(Ack { 1: All Leader; });
     words!(Read { 1: Permit Confirm; });
     words!(Replace { 3: Nothing Time; });
+    words!(TimeUnit { 4: Seconds Milliseconds Microseconds Nanoseconds; });
     words!(Role { 2: Reader Writer Operator Admin; });
 }
 
@@ -174,6 +192,25 @@ fn access_policy_matches_the_released_encoding() {
         |access| serde_json::to_vec(access).unwrap(),
         read,
     );
+}
+
+/// Compares values that are stored in settings as JSON, from level 4 on.
+fn compare_json<T: Serialize + DeserializeOwned + Clone + PartialEq + Debug>(
+    kind: &str,
+    samples: &[(&str, T)],
+) {
+    let named = |_| samples.iter().map(|(name, it)| ((*name).to_owned(), it.clone())).collect();
+    let write = |value: &T| serde_json::to_vec(value).unwrap();
+    let read = |bytes: &[u8]| serde_json::from_slice(bytes);
+    assert_golden_round_trip(FILE, kind, since_level(4, named), write, read);
+}
+
+#[test]
+fn quotas_and_replication_settings_match_the_released_encoding() {
+    compare_json("Quota", &[("setting", level_4::QUOTA)]);
+    let roles = [("standby", standbys::standby()), ("draining", standbys::draining_primary())];
+    compare_json("Replication", &roles);
+    compare_json("Watermarks", &[("setting", standbys::watermarks())]);
 }
 
 fn key() -> PartitionKey {

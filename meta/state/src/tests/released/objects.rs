@@ -9,12 +9,12 @@ use stela_types::level::Level;
 use stela_types::locality::{Locality, Zone};
 use stela_types::position::Position;
 use stela_types::schema::{
-    Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Replace, Sync, Table, Ttl,
-    TtlKind,
+    Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Replace, Sync, Table, TimeUnit,
+    Ttl, TtlKind,
 };
 use stela_types::wire::Member;
 
-use super::{key, level_2, level_3, node, tablet};
+use super::{key, level_2, level_3, level_4, node, tablet};
 use crate::command::Reply;
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::{Key, Meta, Object};
@@ -37,7 +37,7 @@ pub(super) fn table(level: u32) -> Table {
         escaped: level >= 3,
         time_unit: None,
     };
-    Table {
+    let mut table = Table {
         tid: TableId(70_000),
         stream: (level >= 4).then_some(stela_types::ids::StreamId(u64::MAX - 2)),
         db: "db1".into(),
@@ -67,7 +67,16 @@ pub(super) fn table(level: u32) -> Table {
         hidden: (level >= 2).then_some(Hidden::Dropped(1_700_000_000_000)),
         created: if level >= 3 { 1_600_000_000_000 } else { 0 },
         before: if level >= 3 { vec![before()] } else { Vec::new() },
+    };
+    if level >= 4 {
+        table.columns.push(column("ticks", ColumnType::BigInt, false));
+        table.indexes.push(Index {
+            ttl: Ttl::either(60, 70_000),
+            time_unit: Some(TimeUnit::Microseconds),
+            ..index("ticks", &["card"], Some("ticks"))
+        });
     }
+    table
 }
 
 fn before() -> Before {
@@ -238,6 +247,9 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
     }
     if level >= 3 {
         objects.extend(level_3::objects());
+    }
+    if level >= 4 {
+        objects.extend(level_4::objects());
     }
     objects
 }

@@ -77,6 +77,10 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
             Command::SetQuota { db: db(), max_bytes: Some(1 << 40), write_bytes_per_second: None },
         ),
         (
+            "rate",
+            Command::SetQuota { db: db(), max_bytes: None, write_bytes_per_second: Some(1 << 20) },
+        ),
+        (
             "",
             Command::Replication(crate::replication::ReplicationChange::BeginSwitchover(
                 "west".into(),

@@ -1,0 +1,96 @@
+//! Checks that the messages between the nameservers of a primary and a standby are read and written as in released
+//! versions (`docs/internals/compatibility.md`). They include hashes that both sides compare.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message as _;
+use stela_golden::{assert_golden_round_trip, since_level};
+use stela_meta_state::mirror::Catalog;
+use stela_meta_state::replication::{CatalogVersion, Membership, Replication, Site};
+use stela_proto::{common, standby as pb};
+use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::role::Role;
+use stela_types::access::{ALL, Role as UserRole, User};
+use stela_types::ids::{StreamId, TableId};
+use stela_types::schema::{Column, ColumnType, Index, Table, TimeUnit, Ttl};
+
+use super::wire;
+
+const FILE: &str = "nameserver.txt";
+const EAST: ClusterId = ClusterId(u64::MAX - 1);
+const WEST: ClusterId = ClusterId(2);
+
+fn generation() -> Generation {
+    Generation::first(WEST).after_failover(WEST).after_switchover(EAST)
+}
+
+fn membership(users: bool) -> Membership {
+    let site = |alias: &str| Site {
+        alias: alias.into(),
+        name: "openmldb".into(),
+        seeds: vec![format!("{alias}:6527")],
+        nameservers: vec![format!("{alias}-1:6527"), format!("{alias}-2:6527")],
+    };
+    let sites = BTreeMap::from([(EAST, site("east")), (WEST, site("west"))]);
+    Membership { sites, databases: BTreeSet::from(["db1".into()]), users }
+}
+
+fn catalog(with_users: bool) -> Catalog {
+    let stream = StreamId(u64::MAX - 2);
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    let index = Index {
+        ts: Some("at".into()),
+        ttl: Ttl::either(60, 5000),
+        escaped: true,
+        time_unit: Some(TimeUnit::Seconds),
+        ..Index::new("card", &["card"])
+    };
+    let table = Table {
+        tid: TableId(5),
+        stream: Some(stream),
+        db: "db1".into(),
+        columns: vec![column("card", ColumnType::Varchar), column("at", ColumnType::BigInt)],
+        indexes: vec![index],
+        ..Table::new("t1", 8, 3)
+    };
+    let roles = BTreeMap::from([(ALL.into(), UserRole::Admin)]);
+    let admin = User { password: "hash".into(), roles, ..User::default() };
+
+    Catalog {
+        version: CatalogVersion { generation: generation(), index: 70_000 },
+        membership: membership(with_users),
+        databases: BTreeSet::from(["db1".into()]),
+        tables: BTreeMap::from([(stream, table)]),
+        users: with_users.then(|| BTreeMap::from([("ann".into(), admin)])),
+    }
+}
+
+#[test]
+fn catalog_matches_the_released_encoding() {
+    let samples = |_| vec![("users".into(), catalog(true)), ("tables".into(), catalog(false))];
+    let write = |catalog: &Catalog| wire::encode_catalog(catalog).encode_to_vec();
+    let read = |bytes: &[u8]| {
+        let message = pb::Catalog::decode(bytes).map_err(|e| e.to_string())?;
+        wire::decode_catalog(message, generation()).map_err(|e| e.to_string())
+    };
+    assert_golden_round_trip(FILE, "Catalog", since_level(4, samples), write, read);
+}
+
+/// Tablets and clients receive the role.
+#[test]
+fn role_matches_the_released_encoding() {
+    let message = |role| {
+        let reconciled = generation().lineage;
+        let membership = membership(false);
+        wire::role(&Replication { group: 7, role, membership, mirrored: None, reconciled })
+    };
+    let mut draining = Role::new(EAST, generation());
+    draining.begin_switchover(WEST).unwrap();
+    let standby = Role::new(WEST, generation());
+
+    let samples =
+        |_| vec![("draining".into(), message(draining)), ("standby".into(), message(standby))];
+    let write = common::ReplicationRole::encode_to_vec;
+    let read = |bytes: &[u8]| common::ReplicationRole::decode(bytes);
+    assert_golden_round_trip(FILE, "ReplicationRole", since_level(4, samples), write, read);
+}
