@@ -8,12 +8,12 @@ mod http;
 mod operations;
 mod promise;
 mod scale;
-mod site;
+pub(crate) mod site;
 mod sizes;
 mod stage;
 mod stall_probe;
 mod verdict;
-mod wait;
+pub(crate) mod wait;
 
 use std::fmt;
 use std::time::Duration;

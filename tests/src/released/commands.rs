@@ -69,6 +69,27 @@ pub const LEVEL_3_COMMANDS: &[&str] = &[
     "lost remove",
 ];
 
+/// The commands for what level 4 added. Those for standby clusters are in `standby_pair`.
+pub const LEVEL_4_COMMANDS: &[&str] = &[
+    "table show db4.zoned",
+    "table show db4.zoned --output=json",
+    "table set db4.zoned min_insync_zones=3",
+    "table set db4.zoned min_insync_zones=1 leader_zone=",
+    "table set db4.zoned min_insync_zones=2 leader_zone=west",
+    "quota set --default-database --max-bytes 500MB",
+    "quota set --default-database --write-rate 5MiB",
+    "quota set --default-database --max-bytes 10GiB --output=json",
+    "quota set --default-database --max-bytes unlimited --write-rate 0",
+    "quota set none --max-bytes 1",
+    "quota set db1 --max-bytes much",
+    "replication status",
+    "replication verify",
+    "export --db db4 --table cpu --to - --null NULL",
+];
+
+/// The commands of level 4 whose values differ between runs.
+pub const LEVEL_4_JSON_COMMANDS: &[&str] = &["cluster placement", "quota show"];
+
 /// The commands that do not connect to a cluster.
 const OFFLINE_COMMANDS: [&str; 7] = [
     "backup list",
@@ -196,6 +217,20 @@ impl Runner {
                 for line in response.lines() {
                     session += &format!("{}\n", field_types(line)?);
                 }
+            }
+        }
+        Ok(session)
+    }
+
+    /// Runs commands that must succeed, and returns a session with the field names and types in each line that they
+    /// print with `--output=json`.
+    pub async fn json_lines_session(&self, commands: &[&str]) -> Result<String> {
+        let mut session = String::new();
+        for args in commands {
+            let args = format!("{args} --output=json");
+            session += &format!("> {args}\n");
+            for line in self.succeed(&args).await?.lines() {
+                session += &format!("{}\n", field_types(line)?);
             }
         }
         Ok(session)

@@ -16,6 +16,8 @@ use super::commands::field_types;
 use crate::cluster::{Cluster, Role};
 
 const REPLACING_TABLE: &str = r#"{"name":"s","columns":[{"name":"site","type":"string"},{"name":"room","type":"string"},{"name":"at","type":"timestamp"},{"name":"v","type":"double"}],"indexes":[{"columns":["site","room"],"time":"at"}],"partitions":1,"replace":"time","exist_ok":true}"#;
+const TABLE_IN_SECONDS: &str = r#"{"name":"m","columns":[{"name":"meter","type":"string"},{"name":"at","type":"bigint"},{"name":"n","type":"int"}],"indexes":[{"columns":["meter"],"time":"at","time_unit":"s"}],"ttl_rows":5000,"partitions":1,"min_insync":1,"sync":"interval:100","leader_zone":"east"}"#;
+const FEATURES: &str = r#"{"definition":{"table":"m","current_event":true,"windows":[{"name":"hour","range":"1h","aggregates":["count(*)","sum(n)"]},{"name":"last2","rows":2,"where":"n > 1","aggregates":["lag1(n)"]}],"lookups":[{"name":"latest","table":"m","columns":["n"]}]},"entities":[{"meter":"a","at":1766203300,"n":5},{"meter":"b","at":1766203300}]}"#;
 
 /// The calls, which are sent in this order to a cluster without tables. A word after the path is the request's
 /// idempotency key.
@@ -105,6 +107,63 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("PATCH", "/tables/s", r#"{"drop_indexes":["none"]}"#),
     ("GET", "/tables/s", ""),
     ("DELETE", "/tables/s", ""),
+    // From level 4 on.
+    ("POST", "/query", "q=CREATE+DATABASE+iot"),
+    ("POST", "/query", "q=SELECT+1"),
+    ("GET", "/ping", ""),
+    (
+        "POST",
+        "/write?db=iot&precision=s",
+        r#"cpu,zone=a,host=h usage=1.5,n=7i,up=true,state="ok" 1766200000"#,
+    ),
+    (
+        "POST",
+        "/write?db=iot&precision=s",
+        r#"cpu,zone=a,host=h usage=1.5,n=7i,up=true,state="ok" 1766200000"#,
+    ),
+    ("POST", "/api/v2/write?bucket=iot&org=any", "cpu,host=h,zone=a load=2 1766200001000000000"),
+    (
+        "POST",
+        "/write?db=iot&precision=ms",
+        "cpu,host=h,zone=a usage=3 1766200002000\ncpu usage=1i\ncpu",
+    ),
+    ("POST", "/write?db=none", "cpu usage=1"),
+    ("POST", "/api/v2/write?bucket=none", "cpu usage=1"),
+    ("POST", "/write?db=iot&precision=days", "cpu usage=1"),
+    ("GET", "/dbs/iot/tables/cpu/rows?key=cpu,host%3Dh,zone%3Da", ""),
+    ("GET", "/dbs/iot/tables/cpu/rows?key=cpu,host%3Dh,zone%3Da&format=csv", ""),
+    ("POST", "/dbs/iot/tables", TABLE_IN_SECONDS),
+    ("GET", "/dbs/iot/tables/m", ""),
+    (
+        "POST",
+        "/dbs/iot/tables/m/rows",
+        r#"[{"meter":"a","at":1766196000,"n":2},{"meter":"a","at":1766199600,"n":6},{"meter":"a","at":1766203200,"n":4}]"#,
+    ),
+    ("POST", "/dbs/iot/features", FEATURES),
+    ("POST", "/dbs/iot/features?format=csv", FEATURES),
+    ("POST", "/dbs/iot/features", r#"{"definition":{"table":"m"},"entities":[]}"#),
+    (
+        "GET",
+        "/dbs/iot/tables/m/rows?meter=a&variance=n&stddev_pop=n&delta=n&increase=n&rate=n&twa=n",
+        "",
+    ),
+    ("GET", "/dbs/iot/tables/m/rows?meter=a&top2=n&bottom1=n&mode=n&frequent2=n&lag1=n", ""),
+    ("GET", "/dbs/iot/tables/m/rows?meter=a&every=30m&max=n&fill=linear", ""),
+    (
+        "GET",
+        "/dbs/iot/tables/m/rows?meter=a&every=2h&wall_clock=true&offset=15m&zone=-04:00&count=true",
+        "",
+    ),
+    ("GET", "/dbs/iot/tables/m/rows?meter=a&start=2025-12-20T03:00:00Z", ""),
+    ("GET", "/dbs/iot/tables/m/count?meter=a&where=n%20not%20between%20%3F%20and%205&param=3", ""),
+    ("DELETE", "/dbs/iot/tables/m/rows?meter=a deletion", ""),
+    ("POST", "/dbs/iot/tables/m/rows", r#"{"meter":"a","at":1766196000,"n":1}"#),
+    ("DELETE", "/dbs/iot/tables/m/rows?meter=a deletion", ""),
+    ("GET", "/dbs/iot/tables/m/count?meter=a", ""),
+    ("POST", "/refresh", ""),
+    ("DELETE", "/dbs/iot/tables/m", ""),
+    ("DELETE", "/dbs/iot/tables/cpu", ""),
+    ("DELETE", "/dbs/iot", ""),
     ("GET", "/nowhere", ""),
     ("GET", "/livez", ""),
     ("GET", "/readyz", ""),

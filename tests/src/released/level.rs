@@ -8,7 +8,7 @@ use stela_client::{Client, ConnectError};
 use stela_common::fs;
 use stela_golden as golden;
 
-use super::{WAIT_TIMEOUT, level_1, level_2, level_3};
+use super::{WAIT_TIMEOUT, level_1, level_2, level_3, level_4};
 use crate::cluster::{Cluster, Role, Setup};
 
 /// The secret with which the servers of a cluster authenticate each other.
@@ -29,17 +29,18 @@ impl Level {
         format!("level-{}", self.0)
     }
 
-    /// Returns the last three bytes of the cluster's IP address. They must never change, because a data directory is
+    /// Returns the last three bytes of the IP address of the level's cluster with this number. They must never change, because a data directory is
     /// tied to its endpoint. The clusters of other drills use 127.1.0.0 to 127.254.255.255.
-    fn address_suffix(self) -> Result<[u8; 3]> {
-        Ok([255, self.0.try_into()?, 1])
+    fn address_suffix(self, cluster: u8) -> Result<[u8; 3]> {
+        Ok([255, self.0.try_into()?, cluster])
     }
 
     /// Configures one nameserver and `tablets` tablets, at the addresses that the released servers had.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
+        let zones: &[&str] = if self >= Self(4) { &level_4::manage::ZONES } else { &[] };
         let mut cluster = Cluster::prepare(
-            &Setup { nameservers: 1, tablets, ..Setup::default() }.with_generous_timeouts(),
-            self.address_suffix()?,
+            &Setup { nameservers: 1, tablets, zones, ..Setup::default() }.with_generous_timeouts(),
+            self.address_suffix(1)?,
         )?;
         if self >= Self(2) {
             let secrets = cluster.root().join("secrets");
@@ -53,6 +54,14 @@ impl Level {
             }
         }
         Ok(cluster)
+    }
+
+    /// Configures a primary and its standby, at the addresses that the released servers had.
+    pub fn standby_pair(self) -> Result<[Cluster; 2]> {
+        let setup =
+            Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts();
+        let prepare = |number| Cluster::prepare(&setup, self.address_suffix(number)?);
+        Ok([prepare(2)?, prepare(3)?])
     }
 
     /// Waits until the endpoints of all servers are free.
@@ -102,6 +111,10 @@ impl Level {
         if self >= Self(3) {
             facts += &level_3::data::read(client).await?;
         }
+        if self >= Self(4) {
+            facts += &level_4::data::read(client).await?;
+            facts += &level_4::manage::read(client).await?;
+        }
         Ok(facts)
     }
 
@@ -115,6 +128,9 @@ impl Level {
         }
         if self >= Self(3) {
             level_3::run(client).await?;
+        }
+        if self >= Self(4) {
+            Box::pin(level_4::run(client, tablet)).await?;
         }
         Ok(())
     }

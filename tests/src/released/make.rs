@@ -17,7 +17,7 @@ use super::files::{ARCHIVE, EXPORT_EXTENSIONS, LATE_KEY_PREFIX};
 use super::level::Level;
 use super::{
     MOVED_TABLET, SHUTDOWN_MODES, WAIT_TIMEOUT, archive_path, ensure_same_facts, level_1, level_2,
-    level_3, listing_path, pack,
+    level_3, level_4, listing_path, pack, shared_runs, standby_pair,
 };
 use crate::cluster::{Cluster, Role};
 use crate::workload::await_fully_replicated;
@@ -29,6 +29,8 @@ const BACKUP_SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,
 /// Records all files of a level, using this version.
 pub async fn record_level(level: Level) -> Result<()> {
     fs::create_dir_all(&Disk::real(), golden::path(&level.name()))?;
+    Box::pin(standby_pair::record(level)).await?;
+
     // The last tablet is later removed from the cluster with `forget_tablet`.
     let mut cluster = level.cluster(3)?;
     Level::await_free_endpoints(&cluster).await?;
@@ -49,6 +51,7 @@ pub async fn record_level(level: Level) -> Result<()> {
     alter_indexes(&client).await?;
     level_2::data::write(&client, level_2::DB).await?;
     level_3::data::write(&client).await?;
+    Box::pin(level_4::write(&client, &cluster.servers[0].endpoint)).await?;
     // Otherwise the tablet that is to be forgotten would get replicas.
     client.admin().conf_set("auto_balance", "false").await?;
     add_and_forget_tablet(&mut cluster, forgotten, &client).await?;
@@ -77,6 +80,7 @@ pub async fn record_level(level: Level) -> Result<()> {
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: Some(token.clone()), dir: dir.path().to_owned() };
     let restore_time = back_up_and_export(&mut cluster, &client, &stela).await?;
+    Box::pin(shared_runs::record(dir.path())).await?;
     pack::pack(dir.path(), &golden::path(&format!("{}/{ARCHIVE}", level.name())))?;
     let recorded = format!("token {token}\nmoment {restore_time}\n");
     fs::write(golden::path(&format!("{}/known.txt", level.name())), recorded)?;

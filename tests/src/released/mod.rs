@@ -6,6 +6,8 @@
 //! * `level` describes the format levels, and `level_N` has the client programs that wrote the data and read it back.
 //! * `make` records the directories, and `pack` stores them in archives.
 //! * `files` restores the backups and imports the exported rows of a release into a new cluster.
+//!   `shared_runs` adds two backups that share runs.
+//! * `standby_pair` records and starts a primary with its standby, and `snapshots` counts the runs in a recording.
 //! * `commands` and `http` capture command output and HTTP responses, which `sessions` compares with the recordings.
 //! * `wire` checks the protobuf messages, and needs no cluster.
 //!
@@ -20,9 +22,13 @@ mod level;
 mod level_1;
 mod level_2;
 mod level_3;
+mod level_4;
 mod make;
 mod pack;
 mod sessions;
+mod shared_runs;
+mod snapshots;
+mod standby_pair;
 #[cfg(test)]
 mod wire;
 
@@ -31,6 +37,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
+use stela_client::Client;
 use stela_common::fs;
 use stela_golden as golden;
 
@@ -38,6 +45,7 @@ use self::commands::Runner;
 use self::level::{Level, levels};
 use crate::check::Outcome;
 use crate::cluster::{Cluster, Role};
+use crate::drills::wait::until_ok;
 use crate::workload::await_fully_replicated;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -76,8 +84,12 @@ pub async fn run() -> Result<Outcome> {
     // Level 1 had no backups.
     let with_files = levels().into_iter().filter(|level| *level >= Level(2));
     let files = with_files.map(|level| run_check(level, "files", files::restore_and_import(level)));
-    let (directories, files) = futures::join!(join_all(directories), join_all(files));
-    Ok(directories.into_iter().chain(files).fold(Outcome::Pass, Outcome::max))
+    let with_standbys = levels().into_iter().filter(|level| *level >= Level(4));
+    let pairs = with_standbys
+        .map(|level| run_check(level, "standby", Box::pin(standby_pair::check(level))));
+    let (directories, files, pairs) =
+        futures::join!(join_all(directories), join_all(files), join_all(pairs));
+    Ok(directories.into_iter().chain(files).chain(pairs).fold(Outcome::Pass, Outcome::max))
 }
 
 /// Runs one check and prints its result.
@@ -108,6 +120,10 @@ async fn check_data_directories(level: Level, shutdown: &str) -> Result<usize> {
     }
     Level::await_free_endpoints(&cluster).await?;
     pack::unpack(&archive_path(level, shutdown), cluster.root())?;
+    if level >= Level(4) {
+        let found = snapshots::survey(&cluster)?;
+        ensure!(found.dead_rows > 0, "the directories have no run with dead rows: {found:?}");
+    }
     let token = if level >= Level(2) { Some(level.recorded_value("token")?) } else { None };
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token, dir: cluster.root().to_owned() };
@@ -123,7 +139,7 @@ async fn check_data_directories(level: Level, shutdown: &str) -> Result<usize> {
     let log = || format!("the log of the nameserver ends with:\n{}\n", cluster.servers[0].tail());
     ensure_same_facts(&listing, &level.read(&client).await.with_context(log)?)?;
     if shutdown == "stopped" {
-        compare_outputs(level, &cluster, &stela).await?;
+        compare_outputs(level, &cluster, &client, &stela).await?;
     }
     level.run_programs(&client, &cluster.servers[1].endpoint).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
@@ -131,7 +147,12 @@ async fn check_data_directories(level: Level, shutdown: &str) -> Result<usize> {
 }
 
 /// Compares the command output, JSON fields and metrics of the cluster with those of the release.
-async fn compare_outputs(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> {
+async fn compare_outputs(
+    level: Level,
+    cluster: &Cluster,
+    client: &Client,
+    stela: &Runner,
+) -> Result<()> {
     let name = &level.name();
     if level == Level(1) {
         return sessions::compare(name, "stela", &stela.session(commands::LEVEL_1_COMMANDS).await?);
@@ -144,7 +165,22 @@ async fn compare_outputs(level: Level, cluster: &Cluster, stela: &Runner) -> Res
     if level >= Level(3) {
         session += &stela.session(commands::LEVEL_3_COMMANDS).await?;
     }
+    if level >= Level(4) {
+        await_resource_reports(client).await?;
+        session += &stela.session(commands::LEVEL_4_COMMANDS).await?;
+        session += &stela.json_lines_session(commands::LEVEL_4_JSON_COMMANDS).await?;
+    }
     sessions::compare(name, "stela", &session)
+}
+
+/// Waits until every tablet has reported its capacity. Until then, some cells of the placement are empty.
+async fn await_resource_reports(client: &Client) -> Result<()> {
+    until_ok("every tablet has reported its resources", WAIT_TIMEOUT, async || {
+        let tablets = client.admin().show_placement().await?.tablets;
+        ensure!(tablets.iter().all(|tablet| tablet.resources.is_some()), "{tablets:?}");
+        Ok(())
+    })
+    .await
 }
 
 /// Checks that both listings have the same facts. Only operations that ran after the recording may be new.
