@@ -19,8 +19,8 @@ final class Main {
         int passed = 0;
         int failed = 0;
         for (Object suite : List.of(new RowsTest(cluster), new ReadsTest(cluster), new RetriesTest(cluster),
-                new TimeUnitsTest(cluster), new TableOptionsTest(cluster), new ManualTest(cluster),
-                new SecurityTest(), new FailoverTest(cluster))) {
+                new TimeUnitsTest(cluster), new TableOptionsTest(cluster), new LineProtocolTest(cluster),
+                new ManualTest(cluster), new SecurityTest(), new FailoverTest(cluster))) {
             Method[] tests = suite.getClass().getDeclaredMethods();
             Arrays.sort(tests, Comparator.comparing(Method::getName));
             for (Method test : tests) {
