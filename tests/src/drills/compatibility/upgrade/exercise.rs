@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use stela_client::Client;
 
 use crate::cluster::Role;
 use crate::drills::stage::Stage;
@@ -83,7 +84,7 @@ impl Exercise<'_> {
         ] {
             self.expect_output(line, expected)?;
         }
-        self.await_operations().await?;
+        await_operations(&self.stage.client).await?;
         self.await_index_filled("count rows extra more").await?;
         for (line, expected) in [
             ("count rows extra more", "count: 1"),
@@ -120,7 +121,7 @@ impl Exercise<'_> {
             (format!("recovertable flow 0 {follower}"), "recover table ok"),
         ] {
             self.expect_output(&line, expected)?;
-            self.await_operations().await?;
+            await_operations(&self.stage.client).await?;
         }
         self.expect_output("confset auto_failover true", "set auto_failover ok")?;
         await_fully_replicated(&self.stage.client, WAIT_TIMEOUT).await?;
@@ -131,18 +132,18 @@ impl Exercise<'_> {
         run_job(&self.stage.client, "scaleout", &[]).await?;
         run_job(&self.stage.client, "recoverdata", &[]).await
     }
+}
 
-    /// Waits until every operation has succeeded.
-    async fn await_operations(&self) -> Result<()> {
-        let started = Instant::now();
-        loop {
-            let ops = self.stage.client.admin().show_op_status("", "", None).await?.ops;
-            if let Some(failed) = ops.iter().find(|op| op.status == "kFailed") {
-                anyhow::bail!("an operation has failed: {failed:?}");
-            }
-            let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
-            ensure!(started.elapsed() < WAIT_TIMEOUT, "{op:?} did not finish");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+/// Waits until every operation has succeeded.
+pub async fn await_operations(client: &Client) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let ops = client.admin().show_op_status("", "", None).await?.ops;
+        if let Some(failed) = ops.iter().find(|op| op.status == "kFailed") {
+            anyhow::bail!("an operation has failed: {failed:?}");
         }
+        let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "{op:?} did not finish");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -4,13 +4,13 @@
 //! The nameservers and tablets run a mix of both versions. After each step, the drill runs every command that changes
 //! tables and every operation (with `--rounds 0`, only before and after the upgrades). If the old version supports
 //! fewer format levels, the level is raised only after the second upgrade. The old version must then reject the data
-//! directories. Servers have a `--zone` whenever they run this version.
+//! directories. Servers get a `--zone` with their first upgrade, and keep it if the old version supports zones. If it
+//! supports runs, the partitions are flushed before each change of version, so that each version reads the other's runs.
 //!
-
 //! Pass: no data is lost, no client sees an error after its own retries, and no metadata write waits for more than 2 s.
 //! The state of each stopped nameserver equals the state that this version computes from the same log entries, and all
 //! commands respond as in the reference. Zone options and quotas are rejected below format level 4, and work from then
-//! on.
+//! on, whichever version has set them. The hold on the level survives every change of version.
 
 mod exercise;
 pub mod other_version;
@@ -22,6 +22,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use stela_proto::nameserver::TableName;
+use stela_tablet::store::RUNS_LEVEL;
 use stela_types::code::Code;
 use stela_types::level::Level;
 
@@ -30,13 +32,16 @@ use self::writes::MetadataWriter;
 use self::zones::zone_of;
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Stage, StageConfig};
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
+use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan};
+use crate::workload::DB;
 
 /// The maximum time that a metadata write may wait. An election takes less.
 const MAX_METADATA_WRITE_PAUSE: Duration = Duration::from_secs(2);
 /// The maximum time until the format level is raised once nothing holds it back.
 const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Upgrade {
     stage: Stage,
@@ -47,6 +52,8 @@ struct Upgrade {
     old_level: Level,
     /// The maximum number of steps per upgrade or rollback after which all commands are run.
     rounds: usize,
+    /// The databases that have zone options and a quota, in the order of their creation.
+    zoned_databases: Vec<String>,
     phases: usize,
     commands: usize,
 }
@@ -58,27 +65,44 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let states = StateChecker::default();
-    let mut this =
-        Upgrade { stage, states, old, old_level: Level::FIRST, rounds, phases: 0, commands: 0 };
+    let mut this = Upgrade {
+        stage,
+        states,
+        old,
+        old_level: Level::FIRST,
+        rounds,
+        zoned_databases: Vec::new(),
+        phases: 0,
+        commands: 0,
+    };
     this.exercise("all old").await?;
     this.old_level = this.level().await?;
     this.switch_version(true, true).await?;
     this.switch_version(false, false).await?;
     this.switch_version(true, false).await?;
     let raised = this.raise_level().await?;
-    Box::pin(zones::check_supported(&this.stage.cluster, &this.stage.client)).await?;
+    if raised {
+        this.check_zones_and_quotas().await?;
+    }
     let written = writes.stats();
     drop(writes);
     println!(
         "{} metadata writes, the longest pause {:.3?}; {} commands in {} phases; {} states compared",
         written.count, written.longest, this.commands, this.phases, this.states.compared
     );
-    let old_version_rejected = !raised || this.old_version_rejects_directories().await?;
+    let mut promises = Vec::new();
+    if raised {
+        let is_rejected = this.old_version_rejects_directories().await?;
+        promises.push(Promise::new(
+            "the old version refuses directories of a newer format level",
+            is_rejected,
+        ));
+    }
     let errors: usize = this.stage.load.tally.lock().write_errors.values().sum();
     let differing = std::mem::take(&mut this.states.differing);
     let mismatch_reports =
         this.stage.cluster.log_lines_containing("differs from that of the others");
-    let promises = [
+    promises.extend([
         Promise::within("a metadata write waits", written.longest, MAX_METADATA_WRITE_PAUSE),
         Promise::new(
             format!("every metadata write succeeds ({:?})", written.errors),
@@ -90,11 +114,7 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
         ),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
         Promise::new("the state of every nameserver was compared twice", this.states.compared >= 6),
-        Promise::new(
-            "the old version refuses directories of a newer format level",
-            old_version_rejected,
-        ),
-    ];
+    ]);
     this.stage.conclude(&promises).await
 }
 
@@ -103,6 +123,10 @@ impl Upgrade {
     /// nameserver and one or two tablets, and the first `rounds` steps then run all commands. With `hold`, the format
     /// level is held back as soon as the first nameserver has been replaced.
     async fn switch_version(&mut self, to_new: bool, hold: bool) -> Result<()> {
+        if self.old_level >= RUNS_LEVEL {
+            self.flush().await?;
+        }
+
         let nameservers = self.stage.cluster.servers_with_role(Role::Nameserver);
         let mut tablets = self.stage.cluster.servers_with_role(Role::Tablet).into_iter();
         let last = nameservers.len() - 1;
@@ -125,6 +149,50 @@ impl Upgrade {
                     .await?;
             }
         }
+
+        if self.old_level >= zones::REQUIRED_LEVEL {
+            self.check_hold().await?;
+            self.check_zones_and_quotas().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a snapshot of every partition that the load writes.
+    async fn flush(&self) -> Result<()> {
+        let admin = self.stage.client.admin();
+        for name in TABLES {
+            for pid in 0..PARTITIONS {
+                admin
+                    .make_snapshot(TableName { db: DB.into(), name: name.into(), tid: 0 }, pid)
+                    .await?;
+            }
+        }
+        exercise::await_operations(&self.stage.client).await
+    }
+
+    /// Checks that every nameserver reports the hold. If both versions have the same level, nothing else shows it.
+    async fn check_hold(&self) -> Result<()> {
+        until_ok("every nameserver holds the level back", WAIT_TIMEOUT, async || {
+            for (_, reply) in self.stage.client.admin().show_level().await {
+                let reply = reply?;
+                let mut nameservers = reply.rows.iter().filter(|row| row.role == "nameserver");
+                ensure!(!reply.rows.is_empty() && nameservers.all(|row| row.holds), "{reply:?}");
+                ensure!(Level(reply.level) == self.old_level, "{reply:?}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Checks that the zone options and quotas that were set so far are still enforced, and sets new ones.
+    async fn check_zones_and_quotas(&mut self) -> Result<()> {
+        let Stage { cluster, client, .. } = &self.stage;
+        for database in &self.zoned_databases {
+            Box::pin(zones::check_kept(client, database)).await?;
+        }
+        let database = format!("zoned{}", self.zoned_databases.len());
+        Box::pin(zones::check_supported(cluster, client, &database)).await?;
+        self.zoned_databases.push(database);
         Ok(())
     }
 
@@ -134,7 +202,7 @@ impl Upgrade {
         self.stage.cluster.stop(at)?;
         let server = &mut self.stage.cluster.servers[at];
         server.program = (!to_new).then(|| self.old.clone());
-        server.zone = to_new.then(|| zone_of(at));
+        server.zone = (to_new || self.old_level >= zones::REQUIRED_LEVEL).then(|| zone_of(at));
         let (role, endpoint, dir) = (server.role, server.endpoint.clone(), server.dir.clone());
         if role == Role::Nameserver {
             self.states.compare(&endpoint, &dir)?;
@@ -205,6 +273,7 @@ impl Upgrade {
         ensure!(self.level().await? == self.old_level, "the level was not held back");
         self.stage.client.admin().hold_level(false).await;
         if self.old_level == Level::KNOWN {
+            println!("both versions have level {}, so it is not raised", self.old_level);
             return Ok(false);
         }
         let started = Instant::now();

@@ -18,7 +18,6 @@ const ZONES: [&str; 3] = ["east", "north", "west"];
 pub const REQUIRED_LEVEL: Level = Level(4);
 const ZONE_OPTIONS: [&str; 2] = ["min_insync_zones=2", "leader_zone=west"];
 
-const NEW_DATABASE: &str = "level4";
 const NEW_TABLE: &str = "zoned";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,9 +44,9 @@ pub async fn check_rejected(client: &Client) -> Result<()> {
     expect_level_error("setting a quota", admin.set_quota(DB, Some(1), None).await.err())
 }
 
-/// Checks that the zones which the tablets reported before the level was raised take effect, and that a quota does.
-pub async fn check_supported(cluster: &Cluster, client: &Client) -> Result<()> {
-    let (admin, database) = (client.admin(), NEW_DATABASE);
+/// Checks in a new database that the zones which the tablets have reported take effect, and that a quota does.
+pub async fn check_supported(cluster: &Cluster, client: &Client, database: &str) -> Result<()> {
+    let admin = client.admin();
     let changes = OptionChanges::parse(&ZONE_OPTIONS)?;
     let table =
         create_defined_table(client, &new_table(database, changes.apply(Options::default())))
@@ -75,6 +74,17 @@ pub async fn check_supported(cluster: &Cluster, client: &Client) -> Result<()> {
         .await?;
 
     admin.set_quota(database, Some(1), None).await?;
+    check_kept(client, database).await
+}
+
+/// Checks that a database still has the zone options and the quota that [`check_supported`] left.
+pub async fn check_kept(client: &Client, database: &str) -> Result<()> {
+    let tables = client.tables(database).await?;
+    let listed = tables.iter().find(|table| table.definition.name == NEW_TABLE);
+    let options = listed.context("the table is not listed")?.definition.options;
+    ensure!(options.min_insync_zones == 2 && options.leader_zone.as_str() == "east", "{options:?}");
+
+    let table = client.table(database, NEW_TABLE).await?;
     until_ok("the storage quota rejects puts", WAIT_TIMEOUT, async || {
         match client.put(&table, vec![table.plain("key", "value", 2)]).await {
             Err(WriteError::Refused(error)) if error.code == Code::QuotaExceeded => Ok(()),
