@@ -9,9 +9,10 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum as _;
 use stela_common::fs::{self, Disk};
+use stela_types::level::Level;
 
 use crate::check::Outcome;
-use crate::drills::{Drill, UPGRADE_FROM_VARIABLE, release_binary, releases};
+use crate::drills::{Drill, STANDBY_LEVEL, UPGRADE_FROM_VARIABLE, release_binary, releases};
 
 /// The time limit of one drill. The longest short form takes a fraction of it.
 const DRILL_TIMEOUT_SECONDS: u64 = 600;
@@ -39,7 +40,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
         OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
         Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",
-        SlowLink | Unread | BackupRuns | Stall | TwoSites | Standbys => "",
+        SlowLink | Unread | BackupRuns | Stall | TwoSites | Standbys | StandbyUpgrade => "",
         KillDuringOperations => "--rounds 9",
         KillLeader | KillNameserver | KillBothLeaders | DiskFaults | ToggleFailover => "--rounds 3",
         PowerLoss | KillAll | DiskLoss | OldImage | KillDuringSnapshots => "--rounds 2",
@@ -111,9 +112,21 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             ensure!(selected.is_empty(), "{drill} has no short form: run `nightly {drill}`");
             continue;
         };
+        if drill == Drill::StandbyUpgrade {
+            for commit in releases(STANDBY_LEVEL) {
+                let upgrade_from = Some(release_binary(&commit)?);
+                runs.push(Run {
+                    name: format!("standby-with-{commit}"),
+                    drill,
+                    arguments,
+                    upgrade_from,
+                });
+            }
+            continue;
+        }
         runs.push(Run { name: drill.to_string(), drill, arguments, upgrade_from: None });
         if drill == Drill::RollingRestart {
-            for commit in releases() {
+            for commit in releases(Level::FIRST) {
                 let upgrade_from = Some(release_binary(&commit)?);
                 let name = format!("upgrade-from-{commit}");
                 // Releases are built without optimization, so only the run above checks the timing of a rolling

@@ -24,6 +24,7 @@ use stela_common::fs::{self, LockError};
 
 pub use self::compatibility::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
 pub use self::compatibility::upgrade::other_version::{binary as release_binary, releases};
+pub use self::compatibility::upgrade::standbys::REQUIRED_LEVEL as STANDBY_LEVEL;
 pub use self::sizes::Sizes;
 pub use crate::check::Outcome;
 use crate::history::History;
@@ -79,6 +80,8 @@ pub enum Drill {
     ClockSkew,
     /// rolling restart; with STELA_OTHER, a rolling upgrade from that version, a rollback, and a second upgrade
     RollingRestart,
+    /// a primary and a standby of different versions switch over, fail over and are upgraded; see STELA_OTHER
+    StandbyUpgrade,
     /// a nameserver is killed between any two steps of every operation
     KillDuringOperations,
     /// auto_failover is toggled continuously
@@ -292,6 +295,7 @@ impl Drill {
             Self::OldImage => faults::stale_disk::run(plan).await?,
             Self::ClockSkew => faults::clock_skew::run(plan).await?,
             Self::RollingRestart => compatibility::rolling_restart::run(plan).await?,
+            Self::StandbyUpgrade => compatibility::upgrade::standbys::run(plan).await?,
             Self::KillDuringOperations => faults::kill_during_operations::run(plan).await?,
             Self::ToggleFailover => operations::toggle_failover::run(plan).await?,
             Self::RandomCommands => operations::random_commands::run(plan).await?,

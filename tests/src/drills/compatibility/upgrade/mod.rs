@@ -14,6 +14,7 @@
 
 mod exercise;
 pub mod other_version;
+pub mod standbys;
 mod states;
 mod writes;
 mod zones;

@@ -12,10 +12,12 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use stela_common::fs::{self, Disk};
 use stela_golden as golden;
+use stela_types::level::Level;
 
-/// Returns the commits of all releases, oldest first.
-pub fn releases() -> Vec<String> {
-    golden::releases().into_iter().map(|release| release.commit).collect()
+/// Returns the commits of the releases that support `level`, oldest first.
+pub fn releases(level: Level) -> Vec<String> {
+    let releases = golden::releases().into_iter().filter(|release| release.level >= level.0);
+    releases.map(|release| release.commit).collect()
 }
 
 /// Returns the binary for `name`, which is a path or a commit. Set `STELA_RELEASE_<commit>` to use an existing binary
