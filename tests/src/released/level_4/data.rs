@@ -137,7 +137,7 @@ pub async fn read(client: &Client) -> Result<String> {
     Ok(lines.join("\n") + "\n")
 }
 
-/// Changes the rows and the indexes that [`write`] has left.
+/// Changes the rows and the indexes that [`write()`] has left.
 pub async fn change(meters: &TableHandle) -> Result<()> {
     // The release has applied this deletion, so its retry must spare a later row.
     put(meters, TRIMMED, 1..2).await?;

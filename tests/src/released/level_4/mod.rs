@@ -24,7 +24,7 @@ pub async fn write(client: &Client, endpoint: &str) -> Result<()> {
     manage::write(client).await
 }
 
-/// Queries and changes the tables that [`write`] has written.
+/// Queries and changes the tables that [`write()`] has written.
 pub async fn run(client: &Client, endpoint: &str) -> Result<()> {
     let meters = client.table(DB, data::METERS).await?;
     aggregates::run(&meters).await?;
