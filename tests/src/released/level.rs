@@ -29,8 +29,9 @@ impl Level {
         format!("level-{}", self.0)
     }
 
-    /// Returns the last three bytes of the IP address of the level's cluster with this number. They must never change, because a data directory is
-    /// tied to its endpoint. The clusters of other drills use 127.1.0.0 to 127.254.255.255.
+    /// Returns the last three bytes of the IP address of the level's cluster with this number. They must never
+    /// change, because a data directory is tied to its endpoint. The clusters of other drills use 127.1.0.0 to
+    /// 127.254.255.255.
     fn address_suffix(self, cluster: u8) -> Result<[u8; 3]> {
         Ok([255, self.0.try_into()?, cluster])
     }

@@ -1,7 +1,8 @@
 //! The data directories of a primary and its standby, from level 4 on.
 //!
-//! The recorded pair has been through a first copy, a failover that removed a row, and a switchover. The standby was then
-//! stopped, and the primary was killed after further writes. This version must let the standby catch up, and switch over.
+//! The recorded pair has been through a first copy, a failover that removed a row, and a switchover. The standby was
+//! then stopped, and the primary was killed after further writes. This version must let the standby catch up, and
+//! switch over.
 
 use std::path::PathBuf;
 
