@@ -23,6 +23,11 @@ import stela
 
 STELA = os.environ.get("STELA", str(Path(__file__).parents[1] / "target" / "debug" / "stela"))
 
+# No command may find the user's own cluster, in the environment or in the cluster.conf of the Debian package.
+os.environ["STELA_CLUSTER_CONF"] = ""
+os.environ.pop("STELA_NAMESERVERS", None)
+os.environ.pop("STELA_ZK_CLUSTER", None)
+
 
 class Cluster(NamedTuple):
     """The nameserver addresses (``host:port``), and the process ID of each tablet by endpoint."""

@@ -13,6 +13,9 @@ rounds=${1:-2}
 
 export openmldb_bin_path=${openmldb_bin_path:-$deploy/../target/release/stela}
 export zk_cluster='' zk_root_path=/drill stela_conf=/nonexistent stela_hosts
+# No command may find the operator's own cluster, in the environment or in the cluster.conf of the Debian package.
+export STELA_CLUSTER_CONF=
+unset STELA_NAMESERVERS STELA_ZK_CLUSTER
 # Checks the binary, and sets bin.
 # shellcheck source=../lib.sh
 source "$deploy/lib.sh"

@@ -16,6 +16,11 @@ from typing import NamedTuple
 NAMESERVERS = 3
 PASSWORD = secrets.token_hex(16)
 
+# No command may find the user's own cluster, in the environment or in the cluster.conf of the Debian package.
+os.environ["STELA_CLUSTER_CONF"] = ""
+os.environ.pop("STELA_NAMESERVERS", None)
+os.environ.pop("STELA_ZK_CLUSTER", None)
+
 
 class RunningCluster(NamedTuple):
     """The client flags for connecting to a cluster, and the process ids of its servers."""

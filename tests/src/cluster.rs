@@ -42,10 +42,12 @@ pub fn stela() -> Result<Command> {
     Ok(command)
 }
 
-/// Returns a command that ignores the `cluster.conf` of an installed package, so that it never contacts that cluster.
+/// Returns a command that cannot find the user's own cluster, in the environment or in the `cluster.conf` of an installed
+/// package.
 pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("STELA_CLUSTER_CONF", "");
+    command.env_remove("STELA_NAMESERVERS").env_remove("STELA_ZK_CLUSTER");
     command
 }
 

@@ -89,7 +89,6 @@ impl Deployment {
             .env("stela_hosts", self.path("hosts"))
             .env_remove("zk_cluster")
             .env("zk_root_path", "/scripts")
-            .env("STELA_CLUSTER_CONF", "")
             .env("TMPDIR", self.root.path())
             .stdin(Stdio::null());
         command
@@ -115,7 +114,6 @@ impl Deployment {
 
     fn run_ns_client(&self, words: &str) -> String {
         let mut command = Command::new(self.path("stela"));
-        command.env("STELA_CLUSTER_CONF", "");
         command.args(["--role=ns_client", "--interactive=false", "--database=db"]);
         command.arg(format!("--zk_cluster={}", self.endpoint(6528)));
         run_and_capture(command.arg(format!("--cmd={words}"))).out

@@ -14,6 +14,7 @@ fn run_as_test_binary(commands: &str, timeout_seconds: &str) -> Output {
     let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/time-limit"));
     runner.arg(binary).args(["-c", commands]);
     runner.env("STELA_TEST_TIMEOUT", timeout_seconds).env_remove("NEXTEST");
+    runner.env("STELA_NAMESERVERS", "own.invalid:6527").env_remove("STELA_CLUSTER_CONF");
     runner.output().expect("the runner starts")
 }
 
@@ -32,4 +33,11 @@ fn a_hanging_test_is_killed_together_with_its_servers() {
         stderr.contains("no test has ended for 1 s") && !stderr.contains("survived"),
         "{stderr}"
     );
+}
+
+#[test]
+fn a_test_finds_neither_the_nameservers_of_the_user_nor_the_installed_cluster_conf() {
+    let commands = r#"printf '%s,%s' "${STELA_NAMESERVERS-unset}" "${STELA_CLUSTER_CONF-unset}""#;
+    let output = run_as_test_binary(commands, "300");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "unset,");
 }
