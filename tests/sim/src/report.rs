@@ -162,6 +162,9 @@ impl fmt::Display for Report {
 }
 
 /// Runs `seeds` consecutive seeds on all CPU cores. No further seed is started once `time_limit` has elapsed.
+///
+/// # Panics
+/// Panics if a worker panics outside of a run. A panic inside a run is reported as a violation.
 pub fn run_batch(
     from: u64,
     seeds: u64,
@@ -186,7 +189,8 @@ pub fn run_batch(
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         for worker in workers {
-            report.merge(worker.join().unwrap_or_default());
+            // Without its seeds, which may include a violation, the report would be incomplete.
+            report.merge(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
     });
     report.elapsed = started.elapsed();

@@ -17,6 +17,12 @@ fn invariants_hold_under_all_faults() {
 }
 
 #[test]
+#[should_panic(expected = "seed 1 has no profile")]
+fn a_panic_of_a_worker_fails_the_batch() {
+    run_batch(1, 1, None, |seed| panic!("seed {seed} has no profile"));
+}
+
+#[test]
 fn same_seed_produces_same_run() {
     let (one, two) = (run(7, profile::MIXED, None, false), run(7, profile::MIXED, None, false));
     assert_eq!(format!("{one:?}"), format!("{two:?}"));
