@@ -53,6 +53,13 @@ long_image_test() {
     test_image --long
 }
 
+# The packages that users get, with their own compiler settings. The other package tests assemble the debug build.
+package_build() {
+    need_package_tools
+    as_root deploy/package/build
+    as_root env "STELA=$PWD/target/compiled/stela" deploy/package/test
+}
+
 dependency_audit() {
     if [ "$(cargo-deny --version 2>/dev/null)" != "cargo-deny $CARGO_DENY_VERSION" ]; then
         cargo install --locked --root target/cargo-deny --version "$CARGO_DENY_VERSION" cargo-deny ||
@@ -81,6 +88,7 @@ part dependency_audit
 part instruction_budget
 part long_package_test
 part long_image_test
+part package_build
 part long_storage_tests
 part fuzzing
 part placement_simulation
