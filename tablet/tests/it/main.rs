@@ -8,6 +8,7 @@ mod conformance;
 mod diverged;
 mod fairness;
 mod first_contact;
+mod fragments;
 #[path = "../../../tests/src/crash/image.rs"]
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 mod image;

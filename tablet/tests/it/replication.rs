@@ -507,19 +507,3 @@ async fn r18b_silent_follower_is_reported_and_removed_once_it_is_offline() {
     .await;
     assert!(longest.get() < Some(3500), "only the idle timeout closed the stream");
 }
-
-#[tokio::test]
-async fn large_entries_are_copied_in_fragments_to_a_lagging_follower() {
-    let (nameserver, homes, [first, second]) = start_pair().await;
-    nameserver.change(|state| state.level = 4);
-    let mut leader = first.client().await;
-    second.kill().await;
-    for n in 1..=12 {
-        leader.store("k", n, &format!("{n:05}").repeat(if n % 3 == 0 { 1 } else { 40_000 })).await;
-    }
-    let second = homes[1].start().await;
-    until("the follower catches up", || is_fully_replicated(&nameserver, 1, 2)).await;
-    let rows = leader.rows("k", pb::ReadFrom::Leader).await;
-    assert_eq!(rows.len(), 12);
-    assert!(second.client().await.rows("k", pb::ReadFrom::Any).await == rows);
-}
