@@ -40,6 +40,8 @@ pub enum Drill {
     KillBothLeaders,
     /// SIGSTOP of the tablet that leads the most partitions
     PauseLeader,
+    /// a table change waits for the lease of a suspected tablet; a false suspicion doubles the silence timeout
+    Suspicion,
     /// the leading tablet and half of the clients are repeatedly isolated and reconnected
     IsolateLeader,
     /// tablets are isolated from the nameservers only
@@ -273,6 +275,7 @@ impl Drill {
             Self::KillNameserver => faults::kill_nameserver::run(plan).await?,
             Self::KillBothLeaders => faults::kill_both_leaders::run(plan).await?,
             Self::PauseLeader => faults::pause_leader::run(plan).await?,
+            Self::Suspicion => faults::suspicion::run(plan).await?,
             Self::IsolateLeader => faults::isolate_leader::run(plan).await?,
             Self::IsolateNameservers => faults::isolate_nameservers::run(plan).await?,
             Self::PartialPartitions => faults::partial_partitions::run(plan).await?,
