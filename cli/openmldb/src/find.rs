@@ -74,6 +74,15 @@ fn is_dropped(path: &Path) -> bool {
     digits() && digits() && digits()
 }
 
+/// Whether the path is a directory, or its type is hidden because its parent may be listed but not searched. The search
+/// then reports the error, instead of omitting the path silently.
+fn may_be_directory(path: &Path) -> bool {
+    match fs::metadata(path) {
+        Ok(metadata) => metadata.is_dir(),
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    }
+}
+
 impl FoundPartitions {
     fn add(&mut self, path: PathBuf, id: PartitionId, known: &mut BTreeSet<PathBuf>) {
         if fs::canonicalize(&path).is_ok_and(|canonical| !known.insert(canonical)) {
@@ -96,7 +105,7 @@ impl FoundPartitions {
                 return self.skipped.push(Skipped { path: dir.into(), reason: error.to_string() });
             }
         };
-        let mut inner: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
+        let mut inner: Vec<PathBuf> = entries.filter(|path| may_be_directory(path)).collect();
         inner.sort();
         let count = inner.len();
         inner.retain(|path| !is_dropped(path));

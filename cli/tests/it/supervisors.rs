@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 
 use stela_common::fs::{self, set_mode};
 
-use crate::process::{PROCESS_TIMEOUT, Server, address, stela, wait_for_exit};
+use crate::process::{Outcome, PROCESS_TIMEOUT, Server, address, isolate, stela, wait_for_exit};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::http::Request;
 
@@ -61,31 +61,61 @@ fn systemd_is_notified_of_the_start_the_readiness_and_the_stop() {
     expect("STOPPING=1");
 }
 
+/// Runs the binary as a user to whom file permissions apply.
+fn run_unprivileged(args: &[&str]) -> Outcome {
+    const NOBODY: u32 = 65534;
+    // Root may read everything, and another user may be unable to reach the binary by its path.
+    let binary = fs::open_read(env!("CARGO_BIN_EXE_stela")).unwrap();
+    let mut command = std::process::Command::new("/proc/self/fd/0");
+    isolate(command.args(args));
+    command.stdin(binary).current_dir("/");
+    if rustix::process::geteuid().is_root() {
+        command.uid(NOBODY);
+    }
+    wait_for_exit(command.spawn().unwrap(), "")
+}
+
 #[test]
 fn an_unreadable_directory_is_not_mistaken_for_an_empty_one() {
-    const NOBODY: u32 = 65534;
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     set_mode(root.path(), 0o755);
-    let binary = fs::open_read(env!("CARGO_BIN_EXE_stela")).unwrap();
     for (role, args) in
         [("nameserver", nameserver(&ip, root.path())), ("tablet", tablet(&ip, root.path()))]
     {
         let dir = root.path().join(role);
         fs::create_dir_all(&fs::Disk::real(), &dir).unwrap();
         set_mode(&dir, 0o000);
-        // Root may read everything, and another user may be unable to reach the binary by its path.
-        let mut command = std::process::Command::new("/proc/self/fd/0");
-        crate::process::isolate(command.args(args));
-        command.stdin(binary.try_clone().unwrap()).current_dir("/");
-        if rustix::process::geteuid().is_root() {
-            command.uid(NOBODY);
-        }
-        let outcome = wait_for_exit(command.spawn().unwrap(), "");
+        let outcome = run_unprivileged(&as_strs(&args));
         set_mode(&dir, 0o700);
         let has_remedy = outcome.err.contains("chown") || outcome.err.contains("chmod");
         assert!(
             outcome.status == 1 && outcome.err.contains("permission denied") && has_remedy,
             "{outcome:?}"
         );
+    }
+}
+
+#[test]
+fn the_search_for_openmldb_tables_names_an_unreadable_directory() {
+    // With the mode 444, a directory can be listed, but its entries cannot be examined.
+    for (unreadable, mode) in [("db", 0o000), ("db", 0o444), ("db/1_0", 0o000), ("db/1_0", 0o444)] {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(&fs::Disk::real(), root.path().join("db/1_0/binlog")).unwrap();
+        for dir in ["", "db", "db/1_0"] {
+            set_mode(root.path().join(dir), 0o755);
+        }
+        let unreadable = root.path().join(unreadable);
+        set_mode(&unreadable, mode);
+
+        let outcome = run_unprivileged(&["openmldb", "inspect", root.path().to_str().unwrap()]);
+        set_mode(&unreadable, 0o700);
+
+        let prefix = format!("left out: {}", unreadable.display());
+        let line = outcome.err.lines().find(|line| line.contains(&prefix));
+        assert!(
+            line.is_some_and(|line| line.contains("Permission denied")),
+            "{mode:o}: {outcome:?}"
+        );
+        assert_ne!(outcome.status, 0);
     }
 }

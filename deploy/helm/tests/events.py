@@ -1,11 +1,12 @@
 """The events that one release with TLS and authentication goes through, under load."""
 
 import json
+import os
 from contextlib import closing
 from pathlib import Path
 
 from load import PARTITIONS, TABLE, Connection, Load
-from node import NODE_ADDRESS, NODE_NAME, NODE_ZONE
+from node import NODE_ADDRESS, NODE_NAME, NODE_ZONE, VOLUME_ROOT
 from release import IMAGE_REPOSITORY, NAME, SERVER_PODS, Release, create_namespace
 from shell import apply, expect_error, manifest, run, wait_until
 
@@ -120,6 +121,28 @@ def lose_volumes(load: Load) -> None:
     assert not old_volumes & volumes()
 
 
+def unreadable_volume(load: Load) -> None:
+    """A nameserver whose files belong to another user reports that, and does not call its volume empty."""
+    release = load.release
+    pod = NAMESERVERS[2]
+    volume = release.kubectl("get", "pvc", f"data-{pod}", "--output=jsonpath={.spec.volumeName}")
+    directory = VOLUME_ROOT / volume / "nameserver"
+    before = directory.stat()
+
+    with load.running():
+        # The directory can still be listed, but its files cannot be opened.
+        os.chown(directory, 0, 0)
+        directory.chmod(0o744)
+        release.kubectl("delete", "pod", pod)
+        release.wait_for_log(pod, "chown")
+        assert "This volume is empty" not in release.kubectl("logs", pod)
+
+        os.chown(directory, before.st_uid, before.st_gid)
+        directory.chmod(before.st_mode)
+        release.kubectl("delete", "pod", pod)
+        release.wait_until_healthy()
+
+
 def scale(load: Load) -> None:
     """Two new tablets receive replicas, and are drained and forgotten when they are removed. No other pod restarts."""
     release = load.release
@@ -209,6 +232,7 @@ EVENTS = [
     delete_one_pod,
     delete_all_pods,
     lose_volumes,
+    unreadable_volume,
     scale,
     reject_unsafe_changes,
     roll_back_with_peer_secret,

@@ -2,7 +2,8 @@
 # Starts a server: serve.sh ROLE FLAG...
 set -euo pipefail
 
-is_unreadable() { [[ -e $1 && ! -r $1 ]]; }
+# A directory that may be listed but not searched also hides its files.
+is_unreadable() { [[ (-e $1 && ! -r $1) || (-d $1 && ! -x $1) ]]; }
 
 if [ -e /run/stela/zone ]; then export STELA_ZONE=${STELA_ZONE:-$(</run/stela/zone)}; fi
 
