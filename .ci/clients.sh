@@ -7,6 +7,7 @@ need_program javac default-jdk-headless
 need_program influx influxdb-client
 need_program chromium chromium
 need_program chromedriver chromium-driver
+need_debian nginx
 need_debian_for client/java/test proto/example/run
 need_object_stores
 
