@@ -42,6 +42,7 @@ mod slow_sync;
 pub mod snapshot;
 pub mod stored;
 mod tablet_probe;
+mod transfer;
 pub mod types;
 pub mod voters;
 mod witnesses;

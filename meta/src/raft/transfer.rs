@@ -1,0 +1,114 @@
+//! Transfers the leadership of the group to another voter.
+
+use std::time::Duration;
+
+use stela_proto::raft as pb;
+use stela_types::code::{Code, Refusal};
+use tokio::time::{Instant, timeout};
+
+use super::channels::Lane;
+use super::node::RaftNode;
+use super::types::Raft;
+use super::voters::MemberStatus;
+
+/// The timeout of a leadership transfer.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// An election normally ends within this time. Attempts that still fail are probably too short for a busy machine.
+const SLOW_RETRY_AFTER: Duration = Duration::from_millis(900);
+/// The delay between later attempts. With a longer one, the other voters would stand for election first.
+const SLOW_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+impl RaftNode {
+    /// Transfers leadership to the voter at address `to`, or to the voter with the least lag.
+    ///
+    /// # Errors
+    /// Fails if there is no eligible voter, or it does not take over in time.
+    pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
+        self.hand_over_among(&self.settled_members().await, to).await
+    }
+
+    pub(super) async fn hand_over_among(
+        &self,
+        members: &[MemberStatus],
+        to: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
+        let others = members.iter().filter(|m| m.voter && !m.leader && m.has_caught_up());
+        let next = others
+            .filter(|m| to.is_none_or(|to| to == m.endpoint))
+            .min_by_key(|m| (m.lag, m.id))
+            .ok_or_else(|| {
+                rejected(match to {
+                    Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
+                        format!("{to} leads already")
+                    }
+                    Some(to) => format!("{to} cannot lead: it does not vote, or does not answer"),
+                    None => "no other nameserver can lead".into(),
+                })
+            })?;
+        let member = self.member().ok_or(Code::NotLeader)?;
+        let peers = self.peers();
+        let (endpoint, identity) = peers
+            .into_iter()
+            .find(|(_, identity)| identity.to == next.id)
+            .ok_or(Code::NotLeader)?;
+        let heartbeat_pause = HeartbeatPause::new(&member.raft);
+        let request = async {
+            let mut client = self.channels().client(&endpoint, Lane::Control)?;
+            client.lead(pb::LeadRequest { from: Some(identity) }).await
+        };
+        // If any successor will do, the request is canceled once there is one, so that the candidate does not depose it.
+        let mut leadership = self.leadership();
+        let succeeded = leadership.wait_for(|l| !l.here && l.leader.is_some());
+        let took = tokio::select! {
+            took = timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request) => took,
+            Ok(_) = succeeded, if to.is_none() => return Ok(()),
+        };
+        drop(heartbeat_pause);
+        match took {
+            Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
+            Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
+            _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
+        }
+    }
+
+    /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller cancels
+    /// it. Returns whether it is the leader.
+    pub(super) async fn take_lead(&self) -> bool {
+        let started = Instant::now();
+        let scale = |timeout| self.channels().scale_timeout(timeout);
+        let Some(member) = self.member() else { return false };
+        let mut leadership = self.leadership();
+        while started.elapsed() < scale(LEADERSHIP_TRANSFER_TIMEOUT) {
+            if member.raft.trigger().elect().await.is_err() {
+                return false;
+            }
+            // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
+            let is_slow = started.elapsed() > scale(SLOW_RETRY_AFTER);
+            let delay = scale(if is_slow { SLOW_RETRY_DELAY } else { RETRY_DELAY });
+            if let Ok(Ok(_)) = timeout(delay, leadership.wait_for(|l| l.here)).await {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// A guard that suspends the leader's heartbeats, so that its lease expires and the others can vote. Heartbeats resume
+/// on drop, even if the caller was cancelled, because without them this nameserver could never lead again.
+struct HeartbeatPause<'a>(&'a Raft);
+
+impl<'a> HeartbeatPause<'a> {
+    fn new(raft: &'a Raft) -> Self {
+        raft.runtime_config().heartbeat(false);
+        Self(raft)
+    }
+}
+
+impl Drop for HeartbeatPause<'_> {
+    fn drop(&mut self) {
+        self.0.runtime_config().heartbeat(true);
+    }
+}
