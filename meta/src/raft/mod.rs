@@ -6,7 +6,7 @@
 //!   receiver. [`addresses`]: the current addresses of the members.
 //! * [`node`]: the local Raft member. [`propose`], [`forward`], [`coalesce`]: commands and reads.
 //! * [`learners`]: adding nameservers. [`voters`]: choosing the voters. `witnesses`: election eligibility.
-//!   [`recovery`]: recovery from loss of quorum.
+//!   `transfer`: transferring the leadership. [`recovery`]: recovery from loss of quorum.
 //! * `compare`, [`digest`]: detecting a state that differs from the other members'. `diverged`: detecting a diverged
 //!   log. [`levels`]: the members' format levels. `holding`: propagating the operator's hold on the level. [`retain`]:
 //!   bounding the size of the log.

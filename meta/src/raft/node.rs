@@ -98,7 +98,7 @@ pub struct RaftNode {
 pub(super) struct RunningMember {
     pub(super) id: u64,
     pub(super) raft: Raft,
-    proposer: Proposer,
+    pub(super) proposer: Proposer,
     confirm_rounds: Coalesce<Result<u64, NotLeading>>,
     read_index_rounds: Coalesce<Option<u64>>,
 }

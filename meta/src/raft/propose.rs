@@ -23,7 +23,7 @@ use super::error::{MAX_COMMAND_BYTES, ProposeError};
 use super::types::{Payload, Raft};
 
 /// The maximum number of entries in flight.
-const MAX_IN_FLIGHT_ENTRIES: usize = 2;
+const MAX_IN_FLIGHT_ENTRIES: u32 = 2;
 /// The maximum number of queued calls.
 const QUEUE_CAPACITY: usize = 4096;
 
@@ -54,6 +54,12 @@ impl Limits {
 pub struct Proposer {
     queue: mpsc::Sender<Call>,
     limits: Limits,
+    slots: Arc<Semaphore>,
+}
+
+/// A guard that keeps further entries from being proposed. Commands wait in the queue until it is dropped.
+pub(super) struct ProposalPause {
+    _slots: OwnedSemaphorePermit,
 }
 
 struct Call {
@@ -91,8 +97,15 @@ impl Proposer {
     #[must_use]
     pub fn start(raft: Raft, limits: Limits) -> Self {
         let (queue, calls) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run(raft, calls, limits));
-        Self { queue, limits }
+        let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_ENTRIES as usize));
+        tokio::spawn(run(raft, calls, limits, slots.clone()));
+        Self { queue, limits, slots }
+    }
+
+    /// Waits until no entry is in flight, and pauses the proposer by taking all of its slots.
+    pub(super) async fn pause(&self) -> Option<ProposalPause> {
+        let slots = self.slots.clone().acquire_many_owned(MAX_IN_FLIGHT_ENTRIES).await.ok()?;
+        Some(ProposalPause { _slots: slots })
     }
 
     /// Proposes commands in one entry. Returns one reply for each, and the index.
@@ -136,8 +149,7 @@ fn stopping() -> ProposeError {
     ProposeError::Unsent("this nameserver is stopping".into())
 }
 
-async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits) {
-    let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_ENTRIES));
+async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots: Arc<Semaphore>) {
     let mut held = None;
     loop {
         let first = match held.take() {

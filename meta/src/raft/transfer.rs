@@ -1,5 +1,12 @@
 //! Transfers the leadership of the group to another voter.
+//!
+//! **Invariants**
+//! * The successor stands for election only once it has the leader's entire log, and the leader proposes nothing until
+//!   it has stepped down. Voters reject a candidate with a shorter log, whose attempts would then keep deposing every
+//!   other leader.
+//! * Proposals and heartbeats resume if the transfer fails or is cancelled.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use stela_proto::raft as pb;
@@ -8,11 +15,16 @@ use tokio::time::{Instant, timeout};
 
 use super::channels::Lane;
 use super::node::RaftNode;
-use super::types::Raft;
+use super::propose::ProposalPause;
+use super::types::{Metrics, Raft};
 use super::voters::MemberStatus;
 
 /// The timeout of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the leader waits for its successor to receive the entries in flight.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long proposals stay paused if the successor does not stand for election.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// An election normally ends within this time. Attempts that still fail are probably too short for a busy machine.
@@ -54,6 +66,13 @@ impl RaftNode {
             .into_iter()
             .find(|(_, identity)| identity.to == next.id)
             .ok_or(Code::NotLeader)?;
+
+        let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
+        let caught_up = timeout(catch_up_timeout, self.replicate_entire_log(next.id)).await;
+        let Ok(Some(proposal_pause)) = caught_up else {
+            return Err(rejected(format!("{endpoint} has not received the last entries in time")));
+        };
+
         let heartbeat_pause = HeartbeatPause::new(&member.raft);
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
@@ -65,6 +84,7 @@ impl RaftNode {
         let took = tokio::select! {
             took = timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request) => took,
             Ok(_) = succeeded, if to.is_none() => return Ok(()),
+            never = self.resume_after_step_down(proposal_pause) => match never {},
         };
         drop(heartbeat_pause);
         match took {
@@ -72,6 +92,33 @@ impl RaftNode {
             Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
             _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
         }
+    }
+
+    /// Pauses the proposals, and waits until the member `successor` has every entry. Returns `None` if Raft has stopped.
+    async fn replicate_entire_log(&self, successor: u64) -> Option<ProposalPause> {
+        let member = self.member()?;
+        let pause = member.proposer.pause().await?;
+
+        // The metrics may not show the last entry yet, although it has been applied.
+        let applied = *self.store().watch().borrow();
+        let has_entire_log = |metrics: &Metrics| {
+            let log_end = metrics.last_log_index.unwrap_or(0).max(applied);
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&successor)?);
+            matched.is_some_and(|matched| matched.index >= log_end)
+        };
+        member.raft.metrics().wait_for(has_entire_log).await.ok()?;
+        Some(pause)
+    }
+
+    /// Ends the pause once this nameserver no longer leads, so that the waiting commands are retried at its successor.
+    async fn resume_after_step_down(&self, pause: ProposalPause) -> Infallible {
+        let mut leadership = self.leadership();
+        let stepped_down = leadership.wait_for(|leadership| !leadership.here);
+        // After a timeout, this nameserver still leads, and proposes the commands itself.
+        let _ = timeout(self.channels().scale_timeout(STEP_DOWN_TIMEOUT), stepped_down).await;
+
+        drop(pause);
+        std::future::pending().await
     }
 
     /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller cancels
