@@ -461,6 +461,8 @@ fn check_disk_hung(node: &Node) -> bool {
 /// retries its proposal.
 async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<LeaderClient>>) {
     let mut sent = tokio::task::JoinSet::new();
+    // The partitions whose last proposal has received no verdict.
+    let mut unanswered: BTreeSet<PartitionKey> = BTreeSet::new();
     loop {
         let current = leader.borrow_and_update().clone();
         if let Some(current) = current {
@@ -468,6 +470,7 @@ async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<LeaderClien
                 while sent.len() < MAX_PROPOSALS_IN_FLIGHT
                     && let Some((key, proposal)) = shard.proposals.pop_first()
                 {
+                    unanswered.insert(key);
                     sent.spawn(send_proposal(node.clone(), current.clone(), key, proposal));
                 }
             }
@@ -475,24 +478,32 @@ async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<LeaderClien
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.propose.notified() => {}
-            Some(_) = sent.join_next(), if !sent.is_empty() => {}
+            Some(ended) = sent.join_next(), if !sent.is_empty() => {
+                if let Ok(Some(answered)) = ended {
+                    unanswered.remove(&answered);
+                }
+            }
             changed = leader.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                // Requests to the former leader need not be waited for.
+                // Requests to the former leader are not waited for, but queued for the next one.
                 sent.abort_all();
+                for key in std::mem::take(&mut unanswered) {
+                    node.with_section(key, |section| step(section, key, Input::NameserverChanged, &[]));
+                }
             }
         }
     }
 }
 
+/// Sends a proposal, and passes its verdict to the partition. Returns the partition, unless there was no verdict.
 async fn send_proposal(
     node: Arc<Node>,
     mut leader: LeaderClient,
     key: PartitionKey,
     proposal: Proposal,
-) {
+) -> Option<PartitionKey> {
     let mut request = tonic::Request::new(pb::ChangeInSyncRequest {
         cluster: node.config.cluster.clone(),
         tid: key.tid.0,
@@ -504,17 +515,18 @@ async fn send_proposal(
         incarnation: node.incarnation.0,
     });
     request.set_timeout(SILENCE_TIMEOUT);
-    let Ok(reply) = leader.change_in_sync(request).await else { return };
+    let reply = leader.change_in_sync(request).await.ok()?;
     let applied = match reply.into_inner().verdict() {
         pb::Verdict::Applied => true,
         pb::Verdict::Rejected => false,
-        pb::Verdict::Unknown => return,
+        pb::Verdict::Unknown => return None,
     };
     node.with_section(key, |section| {
         let input =
             Input::Verdict { expected: proposal.expected, in_sync: proposal.in_sync, applied };
         step(section, key, input, &[]);
     });
+    Some(key)
 }
 
 /// Generates a random, nonzero ID that distinguishes this process from all other incarnations (R14).

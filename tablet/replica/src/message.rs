@@ -156,6 +156,8 @@ pub enum Input {
         /// Whether the proposal was applied, in which case a new view follows. Otherwise it will never take effect.
         applied: bool,
     },
+    /// The tablet has connected to another leading nameserver, which does not know the pending proposal.
+    NameserverChanged,
     /// Stop admitting writes, let the pending ones commit, then surrender leadership (R12).
     Drain {
         /// The epoch to surrender.

@@ -75,7 +75,7 @@ impl Leader {
         self.advance::<V>(base, ctx, out);
         if self.announced && !self.superseded {
             self.resend_lead(base, now, out);
-            self.resend_proposal(base, now, out);
+            self.resend_proposal(base, base.me.timing.propose_again, now, out);
         }
         self.propose_membership::<V>(base, ctx, out);
         self.fail_waiting(base, now, out);
@@ -140,9 +140,17 @@ impl Leader {
         self.propose_membership::<V>(base, ctx, out);
     }
 
-    fn resend_proposal(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
+    /// Sends the pending proposal again, if it was last sent at least `min_age` ago.
+    pub(super) fn resend_proposal(
+        &mut self,
+        base: &CommonState,
+        min_age: Duration,
+        now: Millis,
+        out: &mut Vec<Output>,
+    ) {
         if let Some(open) = &mut self.pending_proposal
-            && now.since(open.sent_at) >= base.me.timing.propose_again
+            && !self.superseded
+            && now.since(open.sent_at) >= min_age
         {
             open.sent_at = now;
             open.send(base, out);

@@ -30,6 +30,7 @@ mod serve;
 mod tests;
 
 use std::marker::PhantomData;
+use std::time::Duration;
 
 pub use base::Env;
 use stela_types::clock::Millis;
@@ -148,6 +149,11 @@ impl<V: Mutations> Replica<V> {
             Input::Verdict { expected, in_sync, applied } => {
                 if let Role::Leader(leader) = &mut self.role {
                     leader.on_verdict::<V>(expected, &in_sync, applied, &mut self.base, ctx, out);
+                }
+            }
+            Input::NameserverChanged => {
+                if let Role::Leader(leader) = &mut self.role {
+                    leader.resend_proposal(&self.base, Duration::ZERO, ctx.now, out);
                 }
             }
             Input::Drain { epoch, deadline } => {

@@ -165,6 +165,17 @@ fn proposal_is_resent_unchanged() {
     assert_eq!(proposed(&b.decide(view(6, 2, ME, &[1, 2]))), [vec![1]]);
 }
 
+/// Writes wait for a removal, so it must not wait for the next retry after the nameservers have changed their leader.
+#[test]
+fn proposal_is_resent_to_a_new_nameserver_immediately() {
+    let mut b = leader(&[1, 2, 3]);
+    assert_eq!(b.step(Input::NameserverChanged), []);
+    let first = b.disconnect(3);
+    assert_eq!(b.step(Input::NameserverChanged), first);
+    assert_eq!(verdict(&mut b, 5, &[1, 2], false), []);
+    assert_eq!(b.step(Input::NameserverChanged), [], "a rejected proposal is not pending");
+}
+
 /// A rejection ends the proposal that it answers, and no other.
 #[test]
 fn rejected_proposal_is_retried_after_a_delay() {
