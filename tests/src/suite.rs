@@ -53,7 +53,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         }
         ZoneLoss | LeadersTogether => "--rounds 1",
         Quotas => "--rounds 2",
-        NoisyNeighbor => "--rounds 10",
+        NoisyNeighbor | StopBothLeaders => "--rounds 10",
         Backup | BackupS3 | BackupAzure => "--rounds 3",
         PauseLeader => "--rounds 2 --longest 5",
         IsolateLeader | IsolateNameservers => "--rounds 1 --longest 6",

@@ -38,6 +38,8 @@ pub enum Drill {
     KillNameserver,
     /// kill -9 of the leading nameserver and the leading tablet within 100 ms
     KillBothLeaders,
+    /// SIGTERM to the leading tablet and the leading nameserver at almost the same time, as in a Helm upgrade
+    StopBothLeaders,
     /// SIGSTOP of the tablet that leads the most partitions
     PauseLeader,
     /// a table change waits for the lease of a suspected tablet; a false suspicion doubles the silence timeout
@@ -274,6 +276,7 @@ impl Drill {
             Self::KillLeader => faults::kill_leader::run(plan).await?,
             Self::KillNameserver => faults::kill_nameserver::run(plan).await?,
             Self::KillBothLeaders => faults::kill_both_leaders::run(plan).await?,
+            Self::StopBothLeaders => faults::stop_both_leaders::run(plan).await?,
             Self::PauseLeader => faults::pause_leader::run(plan).await?,
             Self::Suspicion => faults::suspicion::run(plan).await?,
             Self::IsolateLeader => faults::isolate_leader::run(plan).await?,

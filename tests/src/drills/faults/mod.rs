@@ -30,6 +30,7 @@ pub(super) mod slow_follower;
 pub(super) mod slow_link;
 pub(super) mod snapshot_installs;
 pub(super) mod stale_disk;
+pub(super) mod stop_both_leaders;
 pub(super) mod suspicion;
 pub(super) mod swizzle_clog;
 pub(super) mod two_sites;
