@@ -30,4 +30,4 @@ pub(crate) use inbox::MAX_INBOX_BYTES;
 pub(crate) use inbox::{QueuedWrite, WritePermit};
 pub(crate) use memory::{MemoryPolicy, RejectedTables};
 pub(crate) use quota::Quotas;
-pub(crate) use window::{MIN_WINDOW_BYTES, PERIOD_MS, Window};
+pub(crate) use window::{PERIOD_MS, Window};

@@ -16,10 +16,12 @@ use std::time::{Duration, Instant};
 
 use stela_types::schema::Ack;
 
-pub(crate) const MIN_WINDOW_BYTES: usize = 32 << 10;
+/// The smallest window of a table, which determines its base latency. It admits only one bulk request of a few hundred
+/// rows, because each request in flight delays the writes of other tables by the CPU time that its replicas need.
+pub(super) const MIN_WINDOW_BYTES: usize = 16 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 20;
-/// Each round adds this much, which makes the windows of competing tables converge to the same size.
-const ADDITIVE_INCREASE_BYTES: usize = 1 << 10;
+/// Each round adds the smallest window divided by this, which makes competing windows converge to the same size.
+const ADDITIVE_INCREASE_DIVISOR: usize = 32;
 /// The fraction of the relative error in latency that one round corrects.
 const GAIN: f64 = 0.5;
 const MIN_SHRINK_FACTOR: f64 = 0.5;
@@ -61,6 +63,7 @@ impl MedianLatency {
 #[derive(Debug)]
 pub(crate) struct Window {
     bytes: usize,
+    min_bytes: usize,
     period: u64,
     /// The base latencies of `ack=all` and `ack=leader`.
     bases: [MedianLatency; 2],
@@ -88,8 +91,16 @@ struct Round {
 
 impl Default for Window {
     fn default() -> Self {
+        Self::with_minimum(MIN_WINDOW_BYTES)
+    }
+}
+
+impl Window {
+    /// Creates a window that starts at `min_bytes`, and never shrinks below that.
+    pub(crate) fn with_minimum(min_bytes: usize) -> Self {
         Self {
-            bytes: MIN_WINDOW_BYTES,
+            bytes: min_bytes,
+            min_bytes,
             period: 0,
             bases: Default::default(),
             recent: Default::default(),
@@ -99,12 +110,10 @@ impl Default for Window {
             round: Round::default(),
         }
     }
-}
 
-impl Window {
     /// Returns the bytes in flight from which no further write is admitted.
     pub(crate) fn limit(&self) -> usize {
-        if self.drain_rounds > 0 { MIN_WINDOW_BYTES } else { self.bytes }
+        if self.drain_rounds > 0 { self.min_bytes } else { self.bytes }
     }
 
     /// Returns the latency that the window aims for.
@@ -148,7 +157,7 @@ impl Window {
             self.drain_rounds = self.drain_rounds.saturating_sub(1).max(u8::from(is_new));
             self.bases[at].add(latency);
         } else {
-            if self.bytes == MIN_WINDOW_BYTES {
+            if self.bytes == self.min_bytes {
                 self.bases[at].add(latency);
             } else if self.recent[at].median < self.bases[at].median {
                 self.bases[at] = self.recent[at].clone();
@@ -163,10 +172,11 @@ impl Window {
     fn adjust(&mut self, target: Duration, latency: Duration) {
         let error = 1.0 - latency.as_secs_f64() / target.as_secs_f64();
         let factor = (1.0 + GAIN * error).max(MIN_SHRINK_FACTOR);
-        let wanted = (self.bytes as f64 * factor) as usize + ADDITIVE_INCREASE_BYTES;
+        let wanted =
+            (self.bytes as f64 * factor) as usize + self.min_bytes / ADDITIVE_INCREASE_DIVISOR;
         // A window that is not used up has not shown that a larger one would be harmless.
         let max = if self.round.was_full { MAX_WINDOW_BYTES } else { self.bytes };
-        self.bytes = wanted.clamp(MIN_WINDOW_BYTES, max);
+        self.bytes = wanted.clamp(self.min_bytes, max);
     }
 }
 

@@ -12,7 +12,7 @@ use stela_proto::replication as pb;
 use stela_types::ids::PartitionKey;
 
 use super::MAX_PEER_MESSAGE_BYTES;
-use crate::admission::MIN_WINDOW_BYTES;
+use crate::transfer::MIN_CHUNK_BYTES;
 
 /// The beginning of a record that the follower has received as fragments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub(super) fn next_piece(
         return Piece::Rest { prefix_bytes: 0 };
     }
     let prefix_bytes = prefix.map_or(0, |prefix| prefix.bytes);
-    if len - prefix_bytes > allowance.max(MIN_WINDOW_BYTES) {
+    if len - prefix_bytes > allowance.max(MIN_CHUNK_BYTES) {
         Piece::Fragment(prefix_bytes..prefix_bytes + allowance)
     } else {
         Piece::Rest { prefix_bytes }
@@ -106,12 +106,12 @@ mod tests {
     fn records_of_any_size_arrive_intact_in_bounded_pieces() {
         let (mut random, mut follower) = (StdRng::seed_from_u64(54), Reassembler::default());
         for position in (0..50).map(Position) {
-            let mut record = vec![0; random.random_range(1..8 * MIN_WINDOW_BYTES)];
+            let mut record = vec![0; random.random_range(1..8 * MIN_CHUNK_BYTES)];
             random.fill_bytes(&mut record);
             follower.receive(&mut fragment(0, b"of an abandoned record")).unwrap();
             let mut prefix = None;
             let mut last = loop {
-                let allowance = random.random_range(1..=MIN_WINDOW_BYTES);
+                let allowance = random.random_range(1..=MIN_CHUNK_BYTES);
                 match next_piece(prefix, (position, record.len()), allowance) {
                     Piece::Rest { prefix_bytes } => {
                         break run(prefix_bytes, &record[prefix_bytes..]);
@@ -123,7 +123,7 @@ mod tests {
                     }
                 }
             };
-            assert!(last.runs[0].records.len() <= MIN_WINDOW_BYTES);
+            assert!(last.runs[0].records.len() <= MIN_CHUNK_BYTES);
             follower.receive(&mut last).unwrap();
             assert_eq!(last.runs[0].records, record);
         }

@@ -21,7 +21,7 @@ use self::job::FetchJobs;
 pub(crate) use self::rate_limit::ByteRateLimiter;
 pub(crate) use self::source::SnapshotSource;
 use self::source::SnapshotSources;
-pub(crate) use self::throttle::{CopiedBytes, CopyThrottle, MAX_CHUNK_BYTES};
+pub(crate) use self::throttle::{CopiedBytes, CopyThrottle, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 
 /// The limit in each direction. More concurrent transfers would only make each one slower.
 pub(crate) const MAX_CONCURRENT_TRANSFERS: usize = 2;

@@ -22,9 +22,11 @@ use stela_types::schema::Ack;
 use tokio::sync::Notify;
 
 use super::ByteRateLimiter;
-use crate::admission::{MIN_WINDOW_BYTES, PERIOD_MS, Window};
+use crate::admission::{PERIOD_MS, Window};
 use crate::batch_queue::BatchQueue;
 
+/// The smallest chunk of a copy, which is also its smallest window.
+pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
 /// The largest chunk of a copy.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger window allows twice its size.
@@ -45,13 +47,23 @@ struct Chunk {
     bytes: CopiedBytes,
 }
 
-#[derive(Default)]
 struct ThrottleState {
     /// The replication stream to the follower. Without one, only the bandwidth limit applies.
     stream: Option<(Conn, BatchQueue<FollowerOutbox>)>,
     window: Window,
     in_flight: VecDeque<Chunk>,
     bytes_in_flight: CopiedBytes,
+}
+
+impl Default for ThrottleState {
+    fn default() -> Self {
+        Self {
+            stream: None,
+            window: Window::with_minimum(MIN_CHUNK_BYTES),
+            in_flight: VecDeque::new(),
+            bytes_in_flight: CopiedBytes::default(),
+        }
+    }
 }
 
 impl ThrottleState {
@@ -100,7 +112,7 @@ impl CopyThrottle {
             // Every waiter sends one chunk when the window opens, so that no copy starves another.
             opened.await;
         }
-        self.state.lock().available_bytes().clamp(MIN_WINDOW_BYTES, MAX_CHUNK_BYTES)
+        self.state.lock().available_bytes().clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES)
     }
 
     /// Records a chunk, and requests the permit that acknowledges it.
@@ -173,13 +185,13 @@ mod tests {
         throttle.on_granted(Millis(requested_at - 1));
         assert_eq!(next.as_mut().now_or_never(), None, "an earlier request acknowledges nothing");
         throttle.on_granted(Millis(requested_at));
-        assert_eq!(next.now_or_never(), Some(MIN_WINDOW_BYTES));
+        assert_eq!(next.now_or_never(), Some(MIN_CHUNK_BYTES));
     }
 
     #[test]
     fn a_copy_continues_when_the_stream_closes() {
         let (throttle, _queue) = attached();
-        throttle.on_sent(CopiedBytes { throttled: MIN_WINDOW_BYTES, exempt: 0 });
+        throttle.on_sent(CopiedBytes { throttled: MIN_CHUNK_BYTES, exempt: 0 });
         let mut next = std::pin::pin!(throttle.next_chunk_size());
         throttle.detach(Conn(0));
         assert_eq!(next.as_mut().now_or_never(), None, "an earlier stream has closed");
@@ -192,7 +204,7 @@ mod tests {
         let (throttle, _queue) = attached();
         throttle.on_sent(CopiedBytes { throttled: 0, exempt: throttle.exempt_allowance() });
         assert_eq!(throttle.exempt_allowance(), 0);
-        assert_eq!(throttle.next_chunk_size().now_or_never(), Some(MIN_WINDOW_BYTES));
+        assert_eq!(throttle.next_chunk_size().now_or_never(), Some(MIN_CHUNK_BYTES));
         throttle.on_granted(Millis::now());
         assert_eq!(throttle.exempt_allowance(), MIN_EXEMPT_BYTES);
     }
