@@ -117,15 +117,12 @@ pub(super) async fn put(
     let put = async || {
         upstream.table(&name).await.map_err(Failure::nothing_stored)?;
         body::read(request, async |bytes| {
-            let Put { value } = body::parse_value(&bytes)?;
-            if value.is_empty() || !value.iter().all(Value::is_array) {
-                return Err(Failure {
-                    stored: Some(Stored::Nothing),
-                    ..openmldb_error("Invalid value in body")
-                });
-            }
-            let (value, headers, disconnected) = (&value, &headers, &disconnected);
+            let (bytes, headers, disconnected) = (&bytes, &headers, &disconnected);
             let put = |table: Arc<_>| async move {
+                let Put { value } = body::parse_value(bytes)?;
+                if value.is_empty() || !value.iter().all(Value::is_array) {
+                    return Err(openmldb_error("Invalid value in body"));
+                }
                 rows::put(&table, value, false, headers, disconnected).await
             };
             upstream.with_table(&name, put).await.map_err(Failure::for_write)

@@ -491,9 +491,10 @@ pub(super) async fn write(
     let params = RowParams::parse(&table, &pairs, &["if_absent"])
         .map_err(|e| Failure::nothing_stored(e.refusal))?;
     body::read(request, async |bytes| {
-        let rows = flatten_rows(body::parse_values(&bytes)?);
-        let (rows, params, headers, disconnected) = (&rows, &params, &headers, &disconnected);
+        let (bytes, params, headers, disconnected) = (&bytes, &params, &headers, &disconnected);
+        // The rare retry after a schema change parses the body again, so that the parsed rows need not be kept.
         let put = |table: Arc<_>| async move {
+            let rows = flatten_rows(body::parse_values(bytes)?);
             put(&table, rows, params.if_absent, headers, disconnected).await
         };
         upstream.with_table(&name, put).await.map_err(Failure::for_write)
@@ -504,7 +505,7 @@ pub(super) async fn write(
 /// Stores rows and responds with their number.
 pub(super) async fn put(
     table: &TableHandle,
-    rows: &[Value],
+    rows: Vec<Value>,
     if_absent: bool,
     headers: &HeaderMap,
     disconnected: &Disconnected,
@@ -518,9 +519,15 @@ pub(super) async fn put(
     if let Some(id) = idempotency::key(headers) {
         put = put.once(id);
     }
+
+    // Freeing the rows costs almost as much as parsing them. If that were left until the response, a thread would parse
+    // all queued bodies before it frees any, and their puts would reach the tablets in bursts.
+    let stored = rows.len();
+    drop(given);
+    drop(rows);
+
     let outcome = put.await?;
-    let existed = outcome.existed && !rows.is_empty();
-    Ok(ok(Written { stored: rows.len(), existed }))
+    Ok(ok(Written { stored, existed: outcome.existed && stored > 0 }))
 }
 
 /// `PUT`: stores `row` if `expected` is the newest row of its key, or if `expected` is `null` and the key has no rows.

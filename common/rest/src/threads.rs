@@ -4,7 +4,7 @@
 //! Bulk writes have threads of their own for the same reason: parsing a body cannot be interrupted, so a small request would
 //! wait for all bodies before it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
@@ -23,6 +23,13 @@ use super::reply::Failure;
 const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
 /// The nice value of the threads for bulk writes, which yield the CPU to replication and to other requests.
 const BULK_NICE: i32 = 10;
+const REGULAR_THREADS: usize = 2;
+/// Bulk writes use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
+/// still have to wait until a running one has used its time slice.
+static BULK_THREADS: LazyLock<usize> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores / 2).clamp(1, REGULAR_THREADS)
+});
 
 /// The class of a request, which selects its threads and its client. Threads inherit their priority, so a bulk request
 /// must not start the regular client.
@@ -42,8 +49,8 @@ pub(crate) struct Threads {
 impl Threads {
     fn runtime(&self, lane: Lane) -> std::io::Result<&Runtime> {
         match lane {
-            Lane::Regular => self.regular.get("stela-rest", || {}),
-            Lane::Bulk => self.bulk.get("stela-rest-bulk", lower_thread_priority),
+            Lane::Regular => self.regular.get("stela-rest", REGULAR_THREADS, || {}),
+            Lane::Bulk => self.bulk.get("stela-rest-bulk", *BULK_THREADS, lower_thread_priority),
         }
     }
 }
@@ -62,12 +69,12 @@ fn lower_thread_priority() {
 struct LazyRuntime(OnceLock<Runtime>);
 
 impl LazyRuntime {
-    fn get(&self, name: &str, on_thread_start: fn()) -> std::io::Result<&Runtime> {
+    fn get(&self, name: &str, workers: usize, on_thread_start: fn()) -> std::io::Result<&Runtime> {
         if let Some(runtime) = self.0.get() {
             return Ok(runtime);
         }
         let mut threads = Builder::new_multi_thread();
-        threads.worker_threads(2).thread_name(name).on_thread_start(on_thread_start);
+        threads.worker_threads(workers).thread_name(name).on_thread_start(on_thread_start);
         // If a concurrent request installed its runtime first, shut this one down.
         if let Err(other) = self.0.set(threads.enable_all().build()?) {
             other.shutdown_background();
