@@ -54,3 +54,15 @@ fn a_dry_run_cannot_be_awaited() {
     let outcome = run(&["ops", "scaleout", "--dry-run", "--wait", "--nameservers=127.0.0.1:1"]);
     assert!(outcome.status == 2 && outcome.err.contains("cannot be used with"), "{outcome:?}");
 }
+
+#[test]
+fn creating_a_large_table_waits_for_its_tablets() {
+    const PROPAGATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+    let cluster = Cluster::start(1);
+
+    cluster.tablets[0].pause();
+    let created = cluster.command("create large 0 256 1");
+    cluster.tablets[0].resume();
+
+    assert!(created.elapsed >= PROPAGATION_TIMEOUT, "{created:?}");
+}

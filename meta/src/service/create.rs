@@ -1,9 +1,13 @@
 //! Creates tables, and begins their restores.
 
+use std::collections::BTreeSet;
+
 use stela_meta_state::command::Command;
+use stela_meta_state::order::TableRef;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver;
 use stela_types::code::{Code, Refusal};
+use stela_types::ids::TabletId;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 use stela_types::wire;
@@ -11,6 +15,9 @@ use tonic::{Request, Response, Status};
 
 use super::manual;
 use super::nameserver::{NameserverService, Peer, Routed, write_reply};
+
+/// The number of partitions from which tablets need longer to create a table than a client needs for its first retry.
+const LARGE_TABLE_PARTITIONS: u32 = 256;
 
 impl NameserverService {
     /// Raises the format level of a cluster without tables immediately, instead of after the controller's delay.
@@ -59,8 +66,27 @@ impl NameserverService {
                 }
             }
             let placement = self.control().place_table(&table).await.unwrap_or_default();
-            Ok(self.write(Command::CreateTable { table, placement }, id).await)
+            Ok(self.commit_table(table, placement, id).await)
         };
         Ok(Response::new(manual::reply_or_error(created.await)))
+    }
+
+    /// Proposes a new table. The reply for a large one waits until the tablets have created its replicas, because the
+    /// caller would otherwise retry its first writes to all partitions, and keep fetching all of their routes.
+    async fn commit_table(
+        &self,
+        table: Table,
+        placement: Vec<Vec<TabletId>>,
+        request: Option<pb::RequestId>,
+    ) -> pb::WriteReply {
+        let name = TableRef::Name { db: table.db.clone(), name: table.name.clone() };
+        let is_large = table.partition_num >= LARGE_TABLE_PARTITIONS;
+        let tablets: BTreeSet<TabletId> = placement.iter().flatten().copied().collect();
+
+        let reply = self.write(Command::CreateTable { table, placement }, request).await;
+        if is_large {
+            self.wait_for_tablets(&name, &tablets, &reply).await;
+        }
+        reply
     }
 }

@@ -36,13 +36,24 @@ impl NameserverService {
             Err(error) => return write_reply(Err(error)),
         };
         let reply = self.write(command, request).await;
-        if wire::outcome(reply.status.as_ref()).is_ok() {
-            let applied = self.wait_until_applied(&tablets, reply.index);
-            if tokio::time::timeout(PROPAGATION_TIMEOUT, applied).await.is_err() {
-                tracing::warn!(?table, "not all tablets have confirmed a table change yet");
-            }
-        }
+        self.wait_for_tablets(table, &tablets, &reply).await;
         reply
+    }
+
+    /// Waits for a limited time until `tablets` have applied the change to `table` that `reply` confirms.
+    pub(super) async fn wait_for_tablets(
+        &self,
+        table: &TableRef,
+        tablets: &BTreeSet<TabletId>,
+        reply: &pb::WriteReply,
+    ) {
+        if wire::outcome(reply.status.as_ref()).is_err() {
+            return;
+        }
+        let applied = self.wait_until_applied(tablets, reply.index);
+        if tokio::time::timeout(PROPAGATION_TIMEOUT, applied).await.is_err() {
+            tracing::warn!(?table, "not all tablets have confirmed a table change yet");
+        }
     }
 
     /// Waits until each of `tablets` has applied the metadata up to `index`, or is offline without a lease. This polls
