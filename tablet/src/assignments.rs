@@ -22,13 +22,11 @@ use stela_types::wire::{Member, View};
 use crate::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use crate::disk::HostedTable;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
+use crate::pacing::{PARTITIONS_PER_SECTION, Pacing};
 use crate::{removal, standby};
 
 /// Upper limit on how long a drain order can stop a leader from admitting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How many partitions are changed in one critical section.
-const PARTITIONS_PER_SECTION: usize = 32;
 
 /// Applies the nameserver's decisions in order: addresses, table definitions, new replicas, views and drops.
 ///
@@ -38,6 +36,7 @@ const PARTITIONS_PER_SECTION: usize = 32;
 pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> {
     // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
     let files = node.table_files.lock();
+    let mut pacing = Pacing::of(node, &update);
     let views = filter_applicable_views(node, update.views);
     let held = tables_to_persist(node, &update.tables, &views);
     let untrusted_keys = views.iter().map(|(_, view)| view).filter(|view| {
@@ -62,16 +61,18 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
     for (at, mut views) in views.into_iter().enumerate() {
         while !views.is_empty() {
+            let count = views.len().min(PARTITIONS_PER_SECTION);
             node.with_section_at(at, |section| {
-                for (_, view) in views.drain(..views.len().min(PARTITIONS_PER_SECTION)) {
+                for (_, view) in views.drain(..count) {
                     activated |= apply_partition_view(node, section, view);
                 }
             });
+            pacing.pause_after(node, count);
         }
     }
     warn_of_missing_copies(node, &untrusted_keys);
     for DropOrder { tid, created_index: created } in update.drops {
-        drop_table(node, tid, created);
+        drop_table(node, tid, created, &mut pacing);
     }
     update.removals.into_iter().for_each(|removal| removal::handle_removal_order(node, removal));
     for DrainOrder { key, epoch, timeout } in update.drains {
@@ -240,7 +241,7 @@ fn apply_partition_view(
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
 /// [`maintenance`](crate::maintenance) confirms the drop once no replica can reappear after a crash.
-fn drop_table(node: &Node, tid: TableId, created: u64) {
+fn drop_table(node: &Node, tid: TableId, created: u64, pacing: &mut Pacing) {
     let held = node.control().tables.get(&tid).map(|held| held.table.created_index);
     match held.map(|held| held.cmp(&created)) {
         Some(Ordering::Greater) => {
@@ -263,6 +264,7 @@ fn drop_table(node: &Node, tid: TableId, created: u64) {
             node.with_section_at(at, |section| {
                 batch.iter().for_each(|key| discard_replica(section, *key, DeletionProof::Dropped));
             });
+            pacing.pause_after(node, batch.len());
         }
     }
     // This must come last, because the drop is confirmed as soon as the shards have no replica of the table left.

@@ -86,7 +86,14 @@ impl DecisionQueue {
         if let Some(until) = until {
             self.renew_unaffected(node, until);
         }
+        self.publish_backlog(node);
         self.start_next(node);
+    }
+
+    /// Tells the task that applies a message whether it delays other decisions.
+    fn publish_backlog(&self, node: &Node) {
+        let has_decisions = self.waiting.iter().any(|(down, _)| !is_lease_only(down));
+        node.decisions_waiting.store(has_decisions, Ordering::Relaxed);
     }
 
     /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
@@ -111,6 +118,7 @@ impl DecisionQueue {
         if self.in_progress.is_none()
             && let Some((down, update)) = self.waiting.pop_front()
         {
+            self.publish_backlog(node);
             let (names, node) = (affected_targets(&update), node.clone());
             let carried_out = tokio::task::spawn_blocking(move || {
                 apply_message(&node, &down, update).map(|()| down)
@@ -149,6 +157,8 @@ impl DecisionQueue {
             node.set_decisions_applied(false, 0);
         }
         self.waiting.clear();
+        // The next nameserver may have urgent decisions.
+        node.decisions_waiting.store(true, Ordering::Relaxed);
         if let Some((_, under_way, _)) = self.in_progress.take() {
             // The nameserver resends whatever was not applied.
             let _ = under_way.await;

@@ -47,6 +47,7 @@ pub mod maintenance;
 mod merge_scheduler;
 mod metrics;
 pub mod node;
+mod pacing;
 mod partition_load;
 pub mod pins;
 mod read_latency;

@@ -24,6 +24,11 @@ impl WriteActivity {
         }
     }
 
+    /// Returns whether any table is active.
+    pub(crate) fn is_active(&self, now: Instant) -> bool {
+        self.latest.is_some_and(|(_, at)| now.duration_since(at) < ACTIVITY_DURATION)
+    }
+
     /// Returns whether at least two tables are active.
     pub(crate) fn is_shared(&self, now: Instant) -> bool {
         self.other.is_some_and(|at| now.duration_since(at) < ACTIVITY_DURATION)

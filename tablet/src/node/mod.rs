@@ -132,6 +132,8 @@ pub struct Node {
     pub known_nameservers: RwLock<Vec<String>>,
     /// Held while table files and their in-memory records are changed. It must be taken before all other locks.
     pub table_files: Mutex<()>,
+    /// Whether a message with decisions waits behind the one that is being applied.
+    pub(crate) decisions_waiting: AtomicBool,
     /// Whether a log sync is hung (R23).
     pub(crate) disk_hung: AtomicBool,
     /// Whether the data files exceed the memory available for the page cache.
@@ -249,6 +251,7 @@ impl Node {
             silence_timers: SilenceTimers::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),
+            decisions_waiting: AtomicBool::new(false),
             disk_hung: AtomicBool::new(false),
             exceeds_page_cache: AtomicBool::new(false),
             memory_full: AtomicBool::new(false),

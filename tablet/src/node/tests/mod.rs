@@ -12,6 +12,7 @@ mod install;
 mod loads;
 mod manual;
 mod model;
+mod pacing;
 mod rejections;
 mod retain;
 mod runs;
