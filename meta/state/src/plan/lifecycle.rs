@@ -64,13 +64,26 @@ impl Pass<'_> {
     /// all members have confirmed its log (R10).
     fn is_handing_over(&self, key: PartitionKey, partition: &Partition, tablet: TabletId) -> bool {
         if partition.leader == tablet {
-            return self.must_hand_over(key, partition);
+            let may_succeed =
+                |id| self.is_reconnecting(id) && self.state.is_electable(partition, id);
+            let mut others = partition.in_sync.iter().map(|m| m.tablet).filter(|id| *id != tablet);
+            return self.must_hand_over(key, partition) || others.any(may_succeed);
         }
         let report = self.report(key, partition.leader);
         partition.history.last().is_some_and(|epoch| epoch.surrendered == Some(tablet))
             && partition.member(tablet).is_some()
-            && self.is_alive(partition.leader)
+            && (self.is_alive(partition.leader) || self.is_reconnecting(partition.leader))
             && !report.is_some_and(|report| report.epoch == partition.epoch && report.serving)
+    }
+
+    /// Returns whether a healthy tablet has no heartbeat stream, although nothing shows that it has failed. That is the
+    /// state of every tablet just after the nameservers have changed their leader.
+    fn is_reconnecting(&self, id: TabletId) -> bool {
+        let Some(tablet) = self.state.tablets.get(&id).filter(|tablet| tablet.healthy) else {
+            return false;
+        };
+        self.seen(id, tablet)
+            .is_none_or(|seen| !seen.alive && !seen.suspected && seen.may_hold_lease())
     }
 
     /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the in-sync

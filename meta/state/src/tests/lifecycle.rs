@@ -47,6 +47,24 @@ fn a_stopping_leader_waits_until_a_tablet_that_keeps_running_serves() {
 }
 
 #[test]
+fn a_stopping_leader_waits_until_its_followers_have_reached_a_new_controller() {
+    let (world, key, [a, b, c]) = three();
+    let mut observed = all_alive(&world);
+    report_leader(&world, &mut observed, key, true);
+    enter(&world, &mut observed, a, Phase::Stopping);
+
+    for follower in [b, c] {
+        observed.tablets.get_mut(&follower).unwrap().alive = false;
+    }
+    assert_eq!(pending(&world, &observed, a), 1);
+
+    for follower in [b, c] {
+        observed.tablets.get_mut(&follower).unwrap().refused = true;
+    }
+    assert_eq!(pending(&world, &observed, a), 0, "no tablet can take over");
+}
+
+#[test]
 fn no_leader_moves_if_all_tablets_stop_or_auto_failover_is_off() {
     for (auto_failover, stopping) in [("true", 3), ("false", 1)] {
         let (mut world, key, tablets) = three();
