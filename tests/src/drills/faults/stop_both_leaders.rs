@@ -1,7 +1,7 @@
 //! Sends SIGTERM to the tablet that leads the most partitions, and at most 100 ms later to the leading nameserver.
 //! Kubernetes upgrades both roles concurrently, so the nameserver's handover may interrupt any step of the tablet's.
 //!
-//! Pass: no write is lost, both servers exit cleanly, and no partition pauses its writes for more than 500 ms.
+//! Pass: no write is lost, both servers exit cleanly, and no partition pauses its writes for more than a second.
 
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,9 @@ use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 
-/// This is less than an election timeout or the interval at which a leader resends a proposal.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The limit of a rolling upgrade. If the tablet exits before it has reached the new leading nameserver, that nameserver
+/// alone waits two heartbeat intervals for it (R18).
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The upper bounds of the delay between the two signals, which the rounds use in turn. A tablet's handover takes a few
 /// milliseconds, and its removal from the in-sync sets follows its exit.
 const MAX_DELAYS_US: [u64; 3] = [5_000, 25_000, 100_000];
