@@ -33,7 +33,7 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::workload::LoadOptions;
 
-/// The release that servers are upgraded from when the seed is odd. It is the last release with a lower format level.
+/// The release that servers are upgraded from when the seed is odd. Its format level is lower than the current one.
 const OLD_RELEASE: &str = "3aefb4a";
 const DEFAULT_DURATION_SECS: u64 = 540;
 /// The range from which the duration of a fault phase is drawn.
