@@ -81,17 +81,17 @@ workflow_lint() {
     actionlint .github/workflows/*.yml
 }
 
+parts=(
+    workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
+    package_build long_storage_tests fuzzing placement_simulation planning_time long_drills
+)
+for name; do
+    [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"
+done
+if (($#)); then parts=("$@"); fi
+
 need_rust clippy
-part workflow_lint
-part all_documentation
-part dependency_audit
-part instruction_budget
-part long_package_test
-part long_image_test
-part package_build
-part long_storage_tests
-part fuzzing
-part placement_simulation
-part planning_time
-part long_drills
+for name in "${parts[@]}"; do
+    part "$name"
+done
 check_parts
