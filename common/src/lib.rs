@@ -13,6 +13,7 @@ pub mod infinite;
 pub mod listen;
 pub mod logging;
 pub mod metrics;
+pub mod priority;
 pub mod version;
 
 pub use stela_client::secure;

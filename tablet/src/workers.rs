@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::log::Position;
+use stela_common::priority::lower_current_thread;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-/// The workers' niceness. On a busy machine they still get a tenth of a core.
-const WORKER_NICENESS: i32 = 10;
 
 /// How long after a write further writes are expected.
 const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_millis(50);
@@ -25,13 +23,11 @@ static WORKER_PERMITS: LazyLock<Semaphore> =
 
 /// A runtime used only for its blocking pool, whose threads start on demand and exit when idle.
 static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
-    let lower = || {
-        // Only Linux has per-thread priorities. Elsewhere the read runs at normal priority.
-        if cfg!(target_os = "linux") {
-            let _ = rustix::process::nice(WORKER_NICENESS);
-        }
-    };
-    Builder::new_current_thread().thread_name("queries").on_thread_start(lower).build().ok()
+    Builder::new_current_thread()
+        .thread_name("queries")
+        .on_thread_start(lower_current_thread)
+        .build()
+        .ok()
 });
 
 /// A permit to use a worker thread. Rows are located only after acquiring it, so that queued reads hold no rows.

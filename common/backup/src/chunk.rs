@@ -27,8 +27,6 @@ const COMPRESSION_LEVEL: i32 = 1;
 const INCOMPRESSIBLE_LEVEL: i32 = -1000;
 /// The size of the sample that determines whether a block is compressible.
 const SAMPLE_BYTES: usize = 16 << 10;
-/// A thread with this niceness gets about a tenth of the CPU share of a normal thread.
-const BACKGROUND_NICENESS: i32 = 10;
 /// The size of each range request. A failed request is retried individually.
 const RANGE_REQUEST_BYTES: u64 = 8 << 20;
 /// The maximum number of downloaded blocks that wait for decompression.
@@ -271,8 +269,7 @@ async fn run_at_low_priority<T: Send + 'static>(
 ) -> io::Result<T> {
     let (send, receive) = oneshot::channel();
     std::thread::Builder::new().name("backup".into()).spawn(move || {
-        // On Linux this affects only the calling thread. If it fails, the work runs at normal priority.
-        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICENESS);
+        stela_common::priority::lower_current_thread();
         let _ = send.send(work());
     })?;
     receive.await.map_err(io::Error::other)

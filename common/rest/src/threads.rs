@@ -12,6 +12,7 @@ use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use stela_client::{Code, Refusal};
+use stela_common::priority::lower_current_thread;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -21,8 +22,6 @@ use super::reply::Failure;
 
 /// A write with a longer body, or one of unknown length, is a bulk write.
 const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
-/// The nice value of the threads for bulk writes, which yield the CPU to replication and to other requests.
-const BULK_NICE: i32 = 10;
 const REGULAR_THREADS: usize = 2;
 /// Bulk writes use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
 /// still have to wait until a running one has used its time slice.
@@ -50,17 +49,8 @@ impl Threads {
     fn runtime(&self, lane: Lane) -> std::io::Result<&Runtime> {
         match lane {
             Lane::Regular => self.regular.get("stela-rest", REGULAR_THREADS, || {}),
-            Lane::Bulk => self.bulk.get("stela-rest-bulk", *BULK_THREADS, lower_thread_priority),
+            Lane::Bulk => self.bulk.get("stela-rest-bulk", *BULK_THREADS, lower_current_thread),
         }
-    }
-}
-
-fn lower_thread_priority() {
-    // On other systems, the priority belongs to the whole process.
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::setpriority_process(None, BULK_NICE)
-    {
-        tracing::debug!(%error, "cannot lower the priority of a thread for bulk writes");
     }
 }
 
@@ -142,7 +132,7 @@ mod tests {
         let describe_thread =
             move || async move { format!("{} {}", std::thread::current().name().unwrap(), nice()) };
         let regular = format!("stela-rest {}", nice());
-        let bulk = format!("stela-rest-bulk {}", nice().max(BULK_NICE));
+        let bulk = format!("stela-rest-bulk {}", (nice() + 10).min(19));
         let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
         let router = axum::Router::new().fallback(describe_thread).layer(layer);
         let streamed = Body::from_stream(futures::stream::empty::<std::io::Result<Vec<u8>>>());

@@ -35,8 +35,6 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PENDING_OBJECTS: usize = 16_384;
 /// The wakeup interval when there is nothing to flush.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Only the next start reads the copy, so its writer yields the CPU to Raft and to requests.
-const WRITER_NICENESS: i32 = 10;
 
 enum Job {
     Delta(Delta),
@@ -155,7 +153,8 @@ pub fn start(
         health: health.clone(),
     };
     let run = move || {
-        lower_thread_priority();
+        // Only the next start reads the copy, so its writer yields the CPU to Raft and to requests.
+        stela_common::priority::lower_current_thread();
         writer.run(&queue);
         drop(writer);
         drop(keep);
@@ -165,15 +164,6 @@ pub fn start(
         .spawn(run)
         .map_err(StartError::io(dir))?;
     Ok(CopyWriter { jobs, needs_rewrite, health, thread: Mutex::new(Some(thread)) })
-}
-
-fn lower_thread_priority() {
-    // On other systems, the priority belongs to the whole process.
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::setpriority_process(None, WRITER_NICENESS)
-    {
-        tracing::debug!(%error, "cannot lower the priority of the thread that writes the copy");
-    }
 }
 
 /// The merged changes of several applies.
