@@ -3,6 +3,8 @@
 //!
 //! **Invariant**: zeros are written only after the end of the log, under the append lock, in small steps.
 
+use std::time::Instant;
+
 use parking_lot::MutexGuard;
 
 use super::shared::Shared;
@@ -16,6 +18,7 @@ impl Shared {
     /// Zero-fills the unused part of segment `number`. Stops early if the log rolls to the next segment.
     pub(super) fn preallocate(&self, number: u64) {
         let (mut at, mut unsynced) = (0, 0);
+        let mut step_started = Instant::now();
         loop {
             let appender = self.append.lock();
             at = appender.at.max(at);
@@ -39,6 +42,8 @@ impl Shared {
                     // The failed pages may also hold appended batches, so the error is fatal (H7).
                     return self.syncing.fail(error);
                 }
+                self.spares.pause_after_fill(step_started.elapsed());
+                step_started = Instant::now();
             }
         }
     }

@@ -7,6 +7,7 @@
 //!   spare's name.
 //! * An append never waits for a file to be zero-filled. If no filled spare is ready, it takes a sparse one, and the
 //!   thread fills the segment while it is in use.
+//! * Zero-filling pauses after each sync, because the syncs of appends would otherwise queue behind it all the time.
 //! * Every spare has its full length on disk, so a shorter segment is corrupt rather than new.
 //! * If the disk is full, the append that needs a segment fails, and the next append tries again. There are no other
 //!   retries. A spare can be deleted to make space for more important files.
@@ -25,6 +26,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 const FILL_DELAY: Duration = Duration::from_secs(1);
 /// The number of zeros written between two syncs. It is small, so that the sync of an append is not delayed by much.
 pub(super) const FILL_SYNC_BYTES: u64 = 1 << 20;
+/// Each step of zero-filling is followed by a pause this many times as long, up to a limit.
+const FILL_PAUSE_FACTOR: u32 = 4;
+const MAX_FILL_PAUSE: Duration = Duration::from_millis(50);
 
 /// A segment-sized file that has no segment number yet.
 #[derive(Debug)]
@@ -178,6 +182,13 @@ impl Spares {
         }
     }
 
+    /// Pauses after a step of zero-filling that took `step`. Returns early if the log is stopping.
+    pub(super) fn pause_after_fill(&self, step: Duration) {
+        let pause = MAX_FILL_PAUSE.min(step * FILL_PAUSE_FACTOR);
+        let mut pool = self.pool.lock();
+        self.changed.wait_while_for(&mut pool, |pool| !pool.stop, pause);
+    }
+
     fn record_failure<T>(&self, pool: &mut Pool, made: io::Result<T>) -> Option<T> {
         made.inspect_err(|error| {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
@@ -210,13 +221,34 @@ impl Spares {
     fn create_filled(&self, path: PathBuf) -> io::Result<Option<Spare>> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: true };
-        match fill(&spare.file, self.length, || self.pool.lock().stop) {
+        match self.fill(&spare.file) {
             Ok(true) => Ok(Some(spare)),
             other => {
                 self.discard(spare);
                 other.map(|_| None)
             }
         }
+    }
+
+    /// Zero-fills a spare. Returns `false` if the log is stopping.
+    fn fill(&self, file: &File) -> io::Result<bool> {
+        let is_stopping = || self.pool.lock().stop;
+        let mut at = 0;
+        while at < self.length {
+            let started = Instant::now();
+            let end = self.length.min(at + FILL_SYNC_BYTES);
+            zero(file, at..end, &is_stopping)?;
+            if is_stopping() {
+                return Ok(false);
+            }
+            file.sync(SyncReason::Prepare)?;
+            at = end;
+
+            if at < self.length {
+                self.pause_after_fill(started.elapsed());
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -231,20 +263,6 @@ impl Pool {
         self.last_spare_id += 1;
         files::spare(dir, self.last_spare_id)
     }
-}
-
-fn fill(file: &File, length: u64, stop: impl Fn() -> bool) -> io::Result<bool> {
-    let mut at = 0;
-    while at < length {
-        let end = length.min(at + FILL_SYNC_BYTES);
-        zero(file, at..end, &stop)?;
-        if stop() {
-            return Ok(false);
-        }
-        file.sync(SyncReason::Prepare)?;
-        at = end;
-    }
-    Ok(true)
 }
 
 /// Writes zeros to `range`, and returns early if `stop` returns `true`.
