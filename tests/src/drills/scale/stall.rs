@@ -243,10 +243,21 @@ async fn epoch_sum(stage: &Stage) -> Result<u64> {
 
 /// Creates a table, puts rows into most of its partitions, and drops it.
 async fn create_and_drop(cluster: &Cluster, client: &Client, partitions: u32) -> Result<()> {
+    // On the drill's thread, the work for thousands of routes and requests would delay the measured puts.
+    let creator = client.clone();
+    let on_own_thread = tokio::task::spawn_blocking(move || -> Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(create_and_fill(&creator, partitions))
+    });
+    on_own_thread.await??;
+
+    drop_table(cluster, client, "partitions").await
+}
+
+async fn create_and_fill(client: &Client, partitions: u32) -> Result<()> {
     let table = create_table(client, "partitions", partitions, 3).await?;
     let row = |n| table.plain(format!("key{n}"), "value", 1);
-    fill(client, &table, (0..2 * partitions).map(row), BATCH_ROWS).await?;
-    drop_table(cluster, client, "partitions").await
+    fill(client, &table, (0..2 * partitions).map(row), BATCH_ROWS).await
 }
 
 /// Drops a table, and waits until no tablet has it any more.
