@@ -200,6 +200,27 @@ fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
 }
 
 #[test]
+fn proposals_resume_if_the_successor_does_not_receive_the_last_entries() {
+    let mut nodes = Nodes::ready(3, RaftConfig::default());
+    let leader = nodes.leader();
+    let successor = (leader + 1) % 3;
+    let endpoint = nodes.configs[successor].endpoint.clone();
+    nodes.node(leader).propose(create_database("a")).unwrap();
+    until("the successor has responded", || nodes.node(successor).databases() == ["a"]);
+
+    nodes.kill(successor);
+    let node = nodes.node(leader);
+    node.propose(create_database("b")).unwrap();
+    let refusal = node.run(node.group.hand_over(Some(&endpoint))).unwrap_err().to_string();
+
+    // On a slow machine, the leader has already noticed the failure, and does not start the transfer.
+    let reasons = ["has not received the last entries", "does not answer"];
+    assert!(reasons.iter().any(|reason| refusal.contains(reason)), "{refusal}");
+    node.propose(create_database("c")).unwrap();
+    assert_eq!(node.databases(), ["a", "b", "c"]);
+}
+
+#[test]
 fn sole_survivor_recovers_with_its_own_state() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     nodes.node(0).propose(create_database("a")).unwrap();

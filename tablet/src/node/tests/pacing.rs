@@ -1,6 +1,11 @@
 //! Which messages of the nameserver may be applied with pauses.
 
+use std::sync::atomic::Ordering;
+
+use stela_proto::heartbeat::HeartbeatDown;
+
 use super::*;
+use crate::decisions::DecisionQueue;
 use crate::directives::{DrainOrder, DropOrder};
 use crate::pacing::paced_replicas;
 
@@ -22,4 +27,29 @@ async fn a_message_that_also_changes_a_hosted_table_is_not_paced() {
     let drain = DrainOrder { key: KEY, epoch: Epoch(1), timeout: Duration::from_secs(1) };
     let with_drain = NameserverUpdate { drains: vec![drain], ..dropping() };
     assert_eq!(paced_replicas(&run.node, &with_drain), 0);
+}
+
+#[tokio::test]
+async fn pauses_end_while_a_decision_waits_but_not_for_a_lease() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = Running::on(Disk::real(), dir.path());
+    let must_hurry = || run.node.decisions_waiting.load(Ordering::Relaxed);
+    let decision = || HeartbeatDown { views: vec![Default::default()], ..HeartbeatDown::default() };
+    let mut queue = DecisionQueue::default();
+
+    queue.add(&run.node, decision(), NameserverUpdate::default());
+    queue.add(&run.node, HeartbeatDown::default(), NameserverUpdate::default());
+    assert!(!must_hurry());
+
+    queue.add(&run.node, decision(), NameserverUpdate::default());
+    assert!(must_hurry());
+
+    // Once the first two messages are applied, the decision itself is in progress.
+    assert!(queue.next(&run.node).await.is_ok());
+    assert!(must_hurry());
+    assert!(queue.next(&run.node).await.is_ok());
+    assert!(!must_hurry());
+
+    queue.discard_and_wait(&run.node).await;
+    assert!(must_hurry(), "the next nameserver may have decisions");
 }
