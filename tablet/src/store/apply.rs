@@ -264,7 +264,7 @@ impl Store {
     ) -> Result<(), ReadError> {
         let positions = || points.iter().map(|point| point.position).filter(|at| !is_in_run(*at));
         let files = ValueFiles::new(step.log, self.snapshot.as_ref(), positions());
-        if step.access == DiskAccess::NoWait && !positions().all(|at| files.is_resident(at)) {
+        if step.access == DiskAccess::NoWait && !files.are_resident(positions()) {
             let read = PendingRead::Values(files, positions().collect());
             return Err(ReadError::NotResident(Box::new(read)));
         }

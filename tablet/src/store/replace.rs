@@ -44,11 +44,10 @@ impl Store {
         if earlier.is_empty() {
             return Ok(true);
         }
-        let twins = if self.may_have_twins() {
-            self.twins_of(step, IDENTITY_INDEX, &mut rows, &earlier)?
-        } else {
-            Twins::new()
-        };
+        let mut twins = Twins::new();
+        if self.may_have_twins() {
+            self.add_twins(step, IDENTITY_INDEX, &mut rows, &earlier, &mut twins)?;
+        }
         let removal = rows.removal_of_rows(&earlier)?;
         drop(rows);
         // An index that the leader did not know when it wrote the entry has no rows.

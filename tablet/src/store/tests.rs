@@ -2,6 +2,8 @@
 
 mod queries;
 mod replace;
+#[cfg(target_os = "linux")]
+mod residency;
 mod runs;
 mod steps;
 

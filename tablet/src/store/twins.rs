@@ -6,7 +6,7 @@
 //!
 //! A missing twin is not an error: it has expired, or is stored in another partition.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -56,7 +56,7 @@ pub(super) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
 #[derive(Debug)]
 pub(super) struct ValueSearch {
     /// The number of rows to find for each timestamp and value hash.
-    wanted: HashMap<(Option<u64>, u64), usize>,
+    wanted: BTreeMap<(Option<u64>, u64), usize>,
     /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
     times: Vec<Option<u64>>,
     /// The rows of the current timestamp that have been examined and kept.
@@ -65,7 +65,7 @@ pub(super) struct ValueSearch {
 
 impl ValueSearch {
     pub(super) fn new(twins: &[Twin]) -> Self {
-        let mut wanted = HashMap::new();
+        let mut wanted = BTreeMap::new();
         twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
         let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
         let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
@@ -105,16 +105,21 @@ impl Store {
         self.table.has_schema() && self.indexes.len() > 1
     }
 
-    /// Returns the twins of rows of the index `source`, including those in deleted indexes that still have rows.
-    pub(super) fn twins_of(
+    /// Adds the twins of rows of the index `source` to `twins`, including those in deleted indexes that still have rows.
+    /// On an error, `twins` is unchanged.
+    pub(super) fn add_twins(
         &self,
         step: Step<'_>,
         source: usize,
         rows: &mut KeyRows<'_>,
         points: &[RowPointer],
-    ) -> Result<Twins, ReadError> {
+        twins: &mut Twins,
+    ) -> Result<(), ReadError> {
         let others = (0..self.indexes.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
-        let (others, table, mut twins) = (others.collect::<Vec<_>>(), &self.table, Twins::new());
+        let others: Vec<usize> = others.collect();
+        let table = &self.table;
+
+        let mut found = Vec::with_capacity(points.len() * others.len());
         self.visit_values(step, rows, points, |point, value| {
             // A value that is not a row is in no other index.
             let Ok(values) = row::decode(&table.columns, value) else { return };
@@ -122,11 +127,14 @@ impl Store {
             for &at in &others {
                 let index = &table.indexes[at];
                 let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
-                let of_key = twins.entry((at, table.key(index, &values))).or_default();
-                of_key.push(Twin { position, ts, hash });
+                found.push(((at, table.key(index, &values)), Twin { position, ts, hash }));
             }
         })?;
-        Ok(twins)
+
+        for (key, twin) in found {
+            twins.entry(key).or_default().push(twin);
+        }
+        Ok(())
     }
 
     /// Adds the twins of the next rows at the positions `selected` to the current batch, unless it is complete.
@@ -143,9 +151,7 @@ impl Store {
         }
         let start = selected.start + search.collected;
         let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
-        for (key, twins) in self.twins_of(step, source, rows, &points)? {
-            search.twins.entry(key).or_default().extend(twins);
-        }
+        self.add_twins(step, source, rows, &points, &mut search.twins)?;
         search.collected += points.len();
         search.in_batch += points.len();
         search.is_batch_complete = search.in_batch > search.batch_growth
@@ -220,7 +226,7 @@ impl Store {
             }
             (finished, passed, first_of_last) = (finished + 1, 0, candidates.len());
         }
-        let (mut taken, mut found, mut examined) = (HashMap::new(), Vec::new(), 0);
+        let (mut taken, mut found, mut examined) = (BTreeMap::new(), Vec::new(), 0);
         self.visit_values(step, &mut rows, &candidates, |point, value| {
             let hash = entry::hash(value);
             let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > taken.get(id);

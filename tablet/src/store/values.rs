@@ -47,6 +47,8 @@ const MAX_BATCH_BYTES: usize = 16 << 10;
 /// A value of at least this size is requested from the disk as a whole, instead of page by page.
 const LARGE_VALUE_BYTES: usize = 32 << 10;
 const MIN_PAGE_BYTES: usize = 4096;
+/// One query for the residency of this many bytes costs about as much as a separate query for one value.
+const RESIDENCY_BYTES_PER_VALUE: u64 = 64 * MIN_PAGE_BYTES as u64;
 /// Two reads that are at most this far apart count as sequential.
 const MAX_SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
 
@@ -124,9 +126,28 @@ impl ValueFiles {
         }
     }
 
-    /// Returns whether the value at `place` can be read without waiting for the disk.
+    /// Returns whether the values at all `places` can be read without waiting for the disk.
     #[must_use]
-    pub fn is_resident(&self, place: u64) -> bool {
+    pub fn are_resident(&self, mut places: impl Iterator<Item = u64> + Clone) -> bool {
+        self.are_close_and_resident(places.clone()) || places.all(|place| self.is_resident(place))
+    }
+
+    /// Returns whether several values are close together in one file, and everything from the first to the last one is
+    /// resident. That takes two system calls instead of one for each value.
+    fn are_close_and_resident(&self, places: impl Iterator<Item = u64> + Clone) -> bool {
+        let count = places.clone().count() as u64;
+        let first = places.clone().min().unwrap_or(0);
+        let last = places.max().unwrap_or(0);
+        if count <= 2 || last - first > count * RESIDENCY_BYTES_PER_VALUE {
+            return false;
+        }
+
+        let Some((map, start)) = self.locate(first) else { return false };
+        let Some((last_map, end)) = self.locate(last) else { return false };
+        std::ptr::eq(map, last_map) && map.is_resident(start..end) && self.is_resident(last)
+    }
+
+    fn is_resident(&self, place: u64) -> bool {
         let Some((map, at)) = self.locate(place) else { return true };
         #[cfg(test)]
         if super::tests::simulates_page_fault() {

@@ -3,7 +3,7 @@
 //! Planning a removal may read runs, and applying it never does. An entry that has to wait for the disk therefore
 //! changes nothing until it has all that it needs.
 
-use std::collections::HashSet;
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use smallvec::SmallVec;
@@ -86,13 +86,14 @@ impl KeyRows<'_> {
             points.iter().partition(|point| is_in_run(point.position));
         let rows = in_runs.iter().map(|point| run_and_row(point.position));
         removal.runs.extend(rows.map(|(run, row)| (run, row..row + 1)));
-        in_memtable.sort_unstable_by_key(|point| std::cmp::Reverse(point.ts));
+        in_memtable.sort_unstable_by_key(|point| (Reverse(point.ts), point.position));
         for same_ts in in_memtable.chunk_by(|a, b| a.ts == b.ts) {
             let Some(list) = self.memtable else { break };
-            let wanted: HashSet<u64> = same_ts.iter().map(|point| point.position).collect();
+            let is_wanted =
+                |position| same_ts.binary_search_by_key(&position, |p| p.position).is_ok();
             let (ts, first) = (same_ts[0].ts, list.newer_than(same_ts[0].ts));
             let candidates = (first..).zip(list.iter_from(first)).take_while(|(_, p)| p.ts == ts);
-            let found = candidates.filter(|(_, point)| wanted.contains(&point.position));
+            let found = candidates.filter(|(_, point)| is_wanted(point.position));
             for (position, _) in found.take(same_ts.len()) {
                 match removal.memtable.last_mut() {
                     Some(last) if last.end == position => last.end += 1,
