@@ -101,7 +101,8 @@ fn next_merge(
                     retained_times: retained_times(p, index, now),
                     ..rules.clone()
                 };
-                let merge = choose_merge(&stats, &rules);
+                let merge = choose_merge(&stats, &rules)
+                    .filter(|merge| merge.is_required || !p.store.is_applying_long_entry());
                 candidates.extend(merge.map(|merge| (stats.len(), *key, index, merge)));
             }
         }

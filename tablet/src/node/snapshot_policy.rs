@@ -2,6 +2,7 @@
 //!
 //! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
 //! limit, or if a flush would free disk space. A full snapshot from before format level 4 is converted by a flush too.
+//! While a replica applies a long entry, only the limit on the memtables causes a flush.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -86,15 +87,16 @@ impl Node {
                 if is_converted && !p.has_entries_to_flush() {
                     continue;
                 }
-                if (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
-                    || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()))
-                {
+                let is_postponed = p.store.is_applying_long_entry();
+                let has_grown = (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
+                    || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()));
+                if has_grown && !is_postponed {
                     grown.push((Reverse(growth), *key));
                     if is_converted {
                         memtable_bytes = memtable_bytes.saturating_sub(p.store.memtable_bytes());
                     }
                 } else if uses_runs {
-                    if !is_converted || self.flush_frees_space(*key, p) {
+                    if !is_postponed && (!is_converted || self.flush_frees_space(*key, p)) {
                         due.deferrable.push(*key);
                     }
                     if is_converted && !p.snapshots.has_failed {

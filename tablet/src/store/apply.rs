@@ -24,10 +24,14 @@ const ROWS_PER_STEP: usize = 2048;
 const LOOKUP_ROWS_PER_STEP: usize = 256;
 /// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
 const MAX_OVERFULL_KEYS: usize = 1024;
+/// An entry counts as long once it has taken this many steps, which is about a tenth of a second.
+const LONG_ENTRY_STEPS: usize = 64;
 
 /// The progress of an entry that is applied in several steps.
 #[derive(Debug, Default)]
 pub(super) struct EntryProgress {
+    /// The number of steps so far.
+    steps: usize,
     /// Whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     is_put_interrupted: bool,
     /// The number of finished rows of a put, or items of another entry.
@@ -94,6 +98,13 @@ impl Store {
         self.progress.is_some()
     }
 
+    /// Returns whether a long entry, such as a large deletion, is partly applied. A flush or a merge replaces the store,
+    /// and the entry then starts over, so neither should begin now unless it is urgent.
+    #[must_use]
+    pub fn is_applying_long_entry(&self) -> bool {
+        self.progress.as_ref().is_some_and(|progress| progress.steps >= LONG_ENTRY_STEPS)
+    }
+
     /// Returns whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     /// Reads must wait too, because a put is atomic.
     #[must_use]
@@ -157,6 +168,7 @@ impl Store {
                 return Err(corrupt.into());
             }
         }
+        progress.steps += 1;
         self.progress = Some(Box::new(progress));
         Ok(Applied::Partly)
     }

@@ -459,3 +459,52 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
     run.assign(KEY, 1, ME, table.clone());
     assert_eq!(put(1).await, refused);
 }
+
+/// Returns whether the tablet wants to snapshot the replica now.
+async fn is_snapshot_due(node: &Arc<Node>) -> bool {
+    let mut is_due = false;
+    let mut decline = |_| {
+        is_due = true;
+        false
+    };
+    node.make_due_snapshots(&mut decline).await;
+    is_due
+}
+
+#[tokio::test]
+async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
+    for is_memory_short in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        config.snapshots.entry_threshold = 1;
+        if is_memory_short {
+            config.runs.memtable_bytes = 512 << 10;
+        }
+        let running = Running::new(open_on(Disk::real(), config));
+        running.node.raise_level(crate::store::RUNS_LEVEL).unwrap();
+        let table = table_with_ts_index();
+        running.lead_table(KEY, 1, table.clone()).await;
+
+        let row_in_both_indexes = |ts: u64| {
+            let values = [Value::Varchar("k".into()), Value::BigInt(ts as i64)];
+            let mut row = row("k", ts, &row::encode(&table.columns, &values).unwrap());
+            row.dimensions.push(pb::Dimension { index: 1, key: "k".into() });
+            row
+        };
+        for first in (1..40_000).step_by(500) {
+            let rows = (first..first + 500).map(row_in_both_indexes).collect();
+            running.request(KEY, (0, 0), rows).await;
+        }
+        assert!(is_snapshot_due(&running.node).await);
+
+        let is_long = || running.node.shard(KEY).partitions[&KEY].store.is_applying_long_entry();
+        let during_deletion = async {
+            until("the deletion has taken many steps", is_long).await;
+            is_snapshot_due(&running.node).await
+        };
+        let (was_due, ()) = tokio::join!(during_deletion, running.delete("k"));
+
+        assert_eq!(was_due, is_memory_short);
+        assert!(is_snapshot_due(&running.node).await);
+    }
+}
