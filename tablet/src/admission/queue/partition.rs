@@ -9,6 +9,9 @@ use super::Size;
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The time after which it is [`Progress::Stuck`]. This is less than the timeout of a client's first attempt.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(750);
+/// A partition with writes in flight uses at least this much of the window. Each partition is replicated and
+/// acknowledged separately, which takes about as much CPU time as this many bytes of a bulk write.
+pub(super) const MIN_WINDOW_USAGE_BYTES: usize = 1 << 10;
 
 /// Whether a partition's writes in flight are being acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,7 +66,11 @@ impl<T> PartitionQueue<T> {
 
     /// Returns the bytes that count against the table's window.
     pub(super) fn window_usage(&self) -> usize {
-        if self.progress == Progress::Normal { self.in_flight } else { 0 }
+        if self.progress == Progress::Normal && self.in_flight > 0 {
+            self.in_flight.max(MIN_WINDOW_USAGE_BYTES)
+        } else {
+            0
+        }
     }
 
     pub(super) fn push(&mut self, size: Size, write: T) {

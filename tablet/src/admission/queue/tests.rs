@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use stela_common::clock::ms;
 
-use super::partition::{STALL_TIMEOUT, STUCK_TIMEOUT};
+use super::partition::{MIN_WINDOW_USAGE_BYTES, STALL_TIMEOUT, STUCK_TIMEOUT};
 use super::*;
 use crate::admission::window::{MIN_WINDOW_BYTES, PERIOD_MS};
 
@@ -105,6 +105,16 @@ fn a_partition_leaves_room_for_the_others_of_its_table() {
     fixture.push((1, 0), 100, MIN_WINDOW_BYTES / 4);
     fixture.push((1, 1), 100, MIN_WINDOW_BYTES / 4);
     assert_eq!(numbers(&fixture.take(true)), [0, 1, 100, 101]);
+}
+
+#[test]
+fn tiny_writes_fill_the_window_if_they_go_to_many_partitions() {
+    let mut fixture = Fixture::new();
+    (0..500).for_each(|pid| fixture.push((1, pid), 1, 30));
+    assert_eq!(fixture.take(true).len(), MIN_WINDOW_BYTES / MIN_WINDOW_USAGE_BYTES);
+
+    fixture.push((2, 0), 500, 30);
+    assert_eq!(fixture.take(true).len(), 500);
 }
 
 #[test]
