@@ -10,8 +10,9 @@
 //!
 //! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
 //! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
-//! most 250 ms. Loading the tables that are later dropped or deleted from is not measured. The longest stall of the
-//! machine itself ([`StallProbe`]) is printed for comparison, but is not subtracted.
+//! most 250 ms. The start of the cluster is not measured, and neither is loading the tables that are later dropped or
+//! deleted from. The longest stall of the machine itself ([`StallProbe`]) is printed for comparison, but is not
+//! subtracted.
 
 use std::fmt::{self, Write as _};
 use std::path::Path;
@@ -40,6 +41,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
 /// after they have responded.
 const TRAILING_PUTS: usize = 2_000;
+/// The first phase begins after this many puts, because new servers spend some seconds zero-filling their logs.
+const WARM_UP_PUTS: usize = 15_000;
 /// The number of rows per request when loading a table.
 const BATCH_ROWS: usize = 500;
 /// How long to wait until all tablets have dropped a table.
@@ -103,6 +106,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
     let client = &cluster.client().await?;
+    observer.stage.load.await_acked(WARM_UP_PUTS).await?;
     observer.phase("nothing else happens", async { Ok(()) }).await?;
 
     let what = format!("a table of {} partitions is created and dropped", sizes.partitions);
@@ -121,18 +125,20 @@ async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
     let rows = (0..sizes.rows).map(row).collect::<Result<Vec<_>, _>>()?;
     observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
+    // The flushes that the load has caused would otherwise continue during the deletion.
+    make_snapshots(cluster, table.tid()).await?;
     let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
     let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
     observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
 
     let table = create_table(client, "imported", 1, 3).await?;
     let file = cluster.root().join("rows.csv");
-    write_rows(&file, sizes.imported)?;
+    write_rows(&file, sizes.imported).await?;
     let what = format!("a file of {} rows is imported", sizes.imported);
     observer.phase(&what, import(cluster, &file)).await?;
     observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
 
-    write_rows(&file, sizes.imported / MERGED_RUNS)?;
+    write_rows(&file, sizes.imported / MERGED_RUNS).await?;
     observer.phase("runs are flushed and merged", merge_runs(cluster, &file, table.tid())).await
 }
 
@@ -286,8 +292,14 @@ fn indexed_table() -> Table {
     table
 }
 
+/// Writes the file on another thread. A blocked workload would count as a pause of the next phase.
+async fn write_rows(path: &Path, rows: u64) -> Result<()> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || write_csv(&path, rows)).await?
+}
+
 /// Writes a CSV file for `stela import`, with 100 rows per key and values of 100 bytes.
-fn write_rows(path: &Path, rows: u64) -> Result<()> {
+fn write_csv(path: &Path, rows: u64) -> Result<()> {
     let mut text = String::from("key,time,value\n");
     for n in 0..rows {
         writeln!(text, "key{},{},{n:0100}", n / 100, 1 + n)?;
