@@ -127,6 +127,31 @@ impl Cluster {
         this
     }
 
+    /// Restarts all tablets as a version that supports `level`. The format level is held meanwhile, because a cluster
+    /// without tables raises it to the highest one as soon as all of its tablets are offline.
+    pub fn upgrade_tablets(&mut self, level: u32) {
+        self.hold_level(true);
+        let active = self.level();
+        for tablet in &mut self.tablets {
+            tablet.restart_as(level);
+            until("the upgraded tablet has a lease", || !tablet.state.lock().leases.is_empty());
+        }
+
+        assert_eq!(self.level(), active);
+        self.hold_level(false);
+    }
+
+    fn hold_level(&self, holds: bool) {
+        let replies = self.block_on(self.client.admin().hold_level(holds));
+        assert!(replies.iter().all(|(_, reply)| reply.is_ok()), "{replies:?}");
+    }
+
+    /// Returns the active format level, or `None` if no nameserver answers.
+    pub fn level(&self) -> Option<u32> {
+        let replies = self.block_on(self.client.admin().show_level());
+        replies.into_iter().find_map(|(_, reply)| reply.ok()).map(|reply| reply.level)
+    }
+
     /// Runs a future to completion on the client's runtime.
     pub fn block_on<F: Future>(&self, call: F) -> F::Output {
         self.runtime.block_on(call)

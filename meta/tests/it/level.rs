@@ -53,15 +53,8 @@ fn old_tablet_blocks_the_level_and_is_rejected_once_it_is_raised() {
 #[test]
 fn first_table_of_a_new_cluster_is_created_at_the_highest_level() {
     let mut cluster = Cluster::start(1, 1);
-    let hold = |cluster: &Cluster, holds| {
-        let replies = cluster.block_on(cluster.client.admin().hold_level(holds));
-        assert!(replies.iter().all(|(_, reply)| reply.is_ok()));
-    };
-    hold(&cluster, true);
-    cluster.tablets[0].restart_as(Level::KNOWN.0);
-    until("the upgraded tablet has a lease", || !cluster.tablets[0].state.lock().leases.is_empty());
-    assert_eq!(level(&cluster).level, 1);
-    hold(&cluster, false);
+    assert_eq!(cluster.level(), Some(1));
+    cluster.upgrade_tablets(Level::KNOWN.0);
     cluster.create("t", 1, 1);
     assert_eq!(level(&cluster).level, Level::KNOWN.0);
 }

@@ -10,12 +10,8 @@ use crate::nodes::until;
 /// leading tablet.
 fn start_two_tablets(auto_failover: bool) -> (Cluster, usize) {
     let mut cluster = Cluster::start(1, 2);
-    cluster.tablets.iter_mut().for_each(|tablet| tablet.restart_as(3));
-    let level = |cluster: &Cluster| {
-        let replies = cluster.block_on(cluster.client.admin().show_level());
-        replies.into_iter().find_map(|(_, answer)| answer.ok()).map_or(0, |answer| answer.level)
-    };
-    until("level 3 is active", || level(&cluster) == 3);
+    cluster.upgrade_tablets(3);
+    until("level 3 is active", || cluster.level() == Some(3));
     let auto = if auto_failover { "true" } else { "false" };
     cluster.block_on(cluster.client.admin().conf_set("auto_failover", auto)).unwrap();
     cluster.create("t", 1, 2);

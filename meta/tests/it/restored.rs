@@ -99,11 +99,7 @@ fn stale_majority_waits_for_the_third_member_if_a_tablet_knows_newer_entries() {
 fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() {
     let mut cluster = Cluster::start(1, 1);
     cluster.tablets[0].restart_as(Level::KNOWN.0);
-    let level = |cluster: &Cluster| {
-        let replies = cluster.block_on(cluster.client.admin().show_level());
-        replies.into_iter().find_map(|(_, answer)| answer.ok()).map(|reply| reply.level)
-    };
-    until("the level is raised", || level(&cluster) == Some(Level::KNOWN.0));
+    until("the level is raised", || cluster.level() == Some(Level::KNOWN.0));
     cluster.create("t0", 1, 1);
     let image = cluster.take_disk_snapshot(0);
     let tablet = cluster.tablets[0].endpoint.clone();
