@@ -480,8 +480,7 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
         if is_memory_short {
             config.runs.memtable_bytes = 512 << 10;
         }
-        let running = Running::new(open_on(Disk::real(), config));
-        running.node.raise_level(crate::store::RUNS_LEVEL).unwrap();
+        let running = runs::start_at(crate::store::RUNS_LEVEL, Disk::real(), config);
         let table = table_with_ts_index();
         running.lead_table(KEY, 1, table.clone()).await;
 
