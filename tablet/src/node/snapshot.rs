@@ -528,6 +528,16 @@ impl Node {
                         }
                     }
                 }
+                if have >= p.applied
+                    && p.store.is_applying_long_entry()
+                    && !store.is_partly_applied()
+                {
+                    let at = p.entries.position_of(&self.log, key, have.next());
+                    let at = at.map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
+                    drop(shard);
+                    self.apply_ahead(&mut store, at)?;
+                    continue;
+                }
                 if have >= p.applied {
                     let replay_from = self.replay_position(p, key, store.base(), replay_from)?;
                     let before = p.swap_store(store, replay_from);
@@ -542,6 +552,19 @@ impl Node {
             let go_on = |_: &Store| self.check_not_stopping().is_ok();
             have = source.replay(have.next(), to, &mut store, None, &go_on)?;
             self.check_not_stopping()?;
+        }
+    }
+
+    /// Applies the long entry at `at` to a store that is not live yet. The entry would otherwise start over after the
+    /// swap, so that deleted rows would reappear for a while, and frequent snapshots would keep it from ever finishing.
+    fn apply_ahead(&self, store: &mut Store, at: Position) -> Result<(), SnapshotError> {
+        let record = self.log.read(at).map_err(io::Error::other)?;
+        loop {
+            self.check_not_stopping()?;
+            let step = store.apply_step_ahead(&self.log, at, record.body());
+            if step.map_err(|e| SnapshotError::Unreadable(e.to_string()))? {
+                return Ok(());
+            }
         }
     }
 

@@ -32,6 +32,8 @@ const LONG_ENTRY_STEPS: usize = 64;
 pub(super) struct EntryProgress {
     /// The number of steps so far.
     steps: usize,
+    /// The result of an entry that was [applied ahead](Store::apply_step_ahead), which its next step returns.
+    outcome: Option<Applied>,
     /// Whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     is_put_interrupted: bool,
     /// The number of finished rows of a put, or items of another entry.
@@ -92,6 +94,27 @@ impl Store {
         }
     }
 
+    /// Applies the next step of an entry that the replica has not finished yet in its current store, which this store is
+    /// about to replace. Returns whether all steps are done. The entry then counts as partly applied until one more
+    /// step, which only returns its result. This may wait for the disk.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`apply`](Self::apply).
+    pub fn apply_step_ahead(
+        &mut self,
+        log: &Log,
+        at: Position,
+        body: &[u8],
+    ) -> Result<bool, ApplyError> {
+        let outcome = self.apply_step(log, at, body, DiskAccess::Wait)?;
+        if outcome == Applied::Partly {
+            return Ok(false);
+        }
+        let progress = EntryProgress { outcome: Some(outcome), ..EntryProgress::default() };
+        self.progress = Some(Box::new(progress));
+        Ok(true)
+    }
+
     /// Returns whether an entry is only partly applied.
     #[must_use]
     pub fn is_partly_applied(&self) -> bool {
@@ -99,7 +122,7 @@ impl Store {
     }
 
     /// Returns whether a long entry, such as a large deletion, is partly applied. A flush or a merge replaces the store,
-    /// and the entry then starts over, so neither should begin now unless it is urgent.
+    /// and must apply the entry a second time, so neither should begin now unless it is urgent.
     #[must_use]
     pub fn is_applying_long_entry(&self) -> bool {
         self.progress.as_ref().is_some_and(|progress| progress.steps >= LONG_ENTRY_STEPS)
@@ -136,6 +159,12 @@ impl Store {
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
         let mut progress = self.progress.take().map(|progress| *progress).unwrap_or_default();
+        if let Some(outcome) = progress.outcome {
+            // The size estimates may have been inherited from a store that had not finished the entry.
+            self.account_for_removals();
+            return Ok(outcome);
+        }
+
         let finished = |is_done| if is_done { Applied::Done } else { Applied::Partly };
         self.skipped_rows.clear();
         progress.is_put_interrupted = false;

@@ -471,6 +471,30 @@ async fn is_snapshot_due(node: &Arc<Node>) -> bool {
     is_due
 }
 
+/// Starts a leader whose key `k` has so many rows in two indexes that deleting it is a long entry.
+async fn leader_with_large_key(config: Config) -> Running {
+    let running = runs::start_at(crate::store::RUNS_LEVEL, Disk::real(), config);
+    let table = table_with_ts_index();
+    running.lead_table(KEY, 1, table.clone()).await;
+
+    let row_in_both_indexes = |ts: u64| {
+        let values = [Value::Varchar("k".into()), Value::BigInt(ts as i64)];
+        let mut row = row("k", ts, &row::encode(&table.columns, &values).unwrap());
+        row.dimensions.push(pb::Dimension { index: 1, key: "k".into() });
+        row
+    };
+    for first in (1..40_000).step_by(500) {
+        let rows = (first..first + 500).map(row_in_both_indexes).collect();
+        running.request(KEY, (0, 0), rows).await;
+    }
+    running
+}
+
+async fn await_long_entry(node: &Node) {
+    let is_long = || node.shard(KEY).partitions[&KEY].store.is_applying_long_entry();
+    until("the entry has taken many steps", is_long).await;
+}
+
 #[tokio::test]
 async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
     for is_memory_short in [false, true] {
@@ -480,25 +504,11 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
         if is_memory_short {
             config.runs.memtable_bytes = 512 << 10;
         }
-        let running = runs::start_at(crate::store::RUNS_LEVEL, Disk::real(), config);
-        let table = table_with_ts_index();
-        running.lead_table(KEY, 1, table.clone()).await;
-
-        let row_in_both_indexes = |ts: u64| {
-            let values = [Value::Varchar("k".into()), Value::BigInt(ts as i64)];
-            let mut row = row("k", ts, &row::encode(&table.columns, &values).unwrap());
-            row.dimensions.push(pb::Dimension { index: 1, key: "k".into() });
-            row
-        };
-        for first in (1..40_000).step_by(500) {
-            let rows = (first..first + 500).map(row_in_both_indexes).collect();
-            running.request(KEY, (0, 0), rows).await;
-        }
+        let running = leader_with_large_key(config).await;
         assert!(is_snapshot_due(&running.node).await);
 
-        let is_long = || running.node.shard(KEY).partitions[&KEY].store.is_applying_long_entry();
         let during_deletion = async {
-            until("the deletion has taken many steps", is_long).await;
+            await_long_entry(&running.node).await;
             is_snapshot_due(&running.node).await
         };
         let (was_due, ()) = tokio::join!(during_deletion, running.delete("k"));
@@ -506,4 +516,26 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
         assert_eq!(was_due, is_memory_short);
         assert!(is_snapshot_due(&running.node).await);
     }
+}
+
+#[tokio::test]
+async fn a_flush_does_not_restart_a_long_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader_with_large_key(config(dir.path())).await;
+    let node = &running.node;
+    let stored = |index| node.shard(KEY).partitions[&KEY].store.stored(index, b"k").unwrap_or(0);
+
+    let during_deletion = async {
+        await_long_entry(node).await;
+        // The test's only thread waits for the flush, so the live store makes no progress meanwhile.
+        let flush = || node.snapshot(KEY, &crate::node::snapshot::SnapshotKind::Committed).unwrap();
+        std::thread::scope(|scope| scope.spawn(flush).join().unwrap());
+        assert_eq!([stored(0), stored(1)], [0, 0]);
+    };
+    tokio::join!(during_deletion, running.delete("k"));
+
+    let replica_is_idle = !node.shard(KEY).partitions[&KEY].store.is_partly_applied();
+    assert!(replica_is_idle);
+    assert_eq!(node.make_snapshot(KEY).await.unwrap().0, base(node));
+    assert_eq!([stored(0), stored(1)], [0, 0]);
 }
