@@ -48,7 +48,7 @@ pub(crate) fn change(
     wait: bool,
     cluster: &Cluster,
 ) -> Result<ExitCode> {
-    let request = ChangeMembersRequest {
+    let mut request = ChangeMembersRequest {
         change: change.into(),
         endpoint: endpoint.to_owned(),
         instead_of: instead_of.to_owned(),
@@ -56,6 +56,13 @@ pub(crate) fn change(
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
+        if change == Change::Lead {
+            // The request names the current leader, so that its retry does not make the successor transfer again.
+            let members = admin.members().await.map(|reply| reply.members).unwrap_or_default();
+            let leader = members.into_iter().find(|member| member.leader);
+            request.instead_of = leader.map(|leader| leader.endpoint).unwrap_or_default();
+        }
+
         let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
         let mut last_error = String::new();
         while let Err(refusal) = admin.change_members(request.clone()).await {

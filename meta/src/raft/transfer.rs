@@ -4,14 +4,17 @@
 //! * The successor stands for election only once it has the leader's entire log, and the leader proposes nothing until
 //!   it has stepped down. Voters reject a candidate with a shorter log, whose attempts would then keep deposing every
 //!   other leader.
+//! * Nothing is paused before the successor has answered a probe, so a failed voter does not delay other failovers.
 //! * Proposals and heartbeats resume if the transfer fails or is cancelled.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use stela_proto::raft as pb;
 use stela_types::code::{Code, Refusal};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::channels::Lane;
 use super::node::RaftNode;
@@ -21,6 +24,8 @@ use super::voters::MemberStatus;
 
 /// The timeout of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the leader waits for a possible successor to answer. This is less than a client's first attempt lasts.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long the leader waits for its successor to receive the entries in flight.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long proposals stay paused if the successor does not stand for election.
@@ -33,12 +38,31 @@ const SLOW_RETRY_AFTER: Duration = Duration::from_millis(900);
 const SLOW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl RaftNode {
-    /// Transfers leadership to the voter at address `to`, or to the voter with the least lag.
+    /// Transfers leadership to the voter at address `to`, or to the first voter that answers.
     ///
     /// # Errors
     /// Fails if there is no eligible voter, or it does not take over in time.
     pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
-        self.hand_over_among(&self.settled_members().await, to).await
+        let mut members = self.member_statuses();
+        if !members.iter().any(|member| may_succeed(member, to)) {
+            members = self.settled_members().await;
+        }
+        self.hand_over_among(&members, to).await
+    }
+
+    /// Like [`hand_over`](Self::hand_over), for a request that may be a retry. It succeeds immediately if leadership has
+    /// already passed from the nameserver at `from` to this one, and this one satisfies the request.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as `hand_over`.
+    pub async fn hand_over_from(&self, from: &str, to: Option<&str>) -> Result<(), Refusal> {
+        let is_successor = |member: &MemberStatus| {
+            member.leader && member.endpoint != from && to.is_none_or(|to| to == member.endpoint)
+        };
+        if self.member_statuses().iter().any(is_successor) {
+            return Ok(());
+        }
+        self.hand_over(to).await
     }
 
     pub(super) async fn hand_over_among(
@@ -47,28 +71,19 @@ impl RaftNode {
         to: Option<&str>,
     ) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
-        let others = members.iter().filter(|m| m.voter && !m.leader && m.has_caught_up());
-        let next = others
-            .filter(|m| to.is_none_or(|to| to == m.endpoint))
-            .min_by_key(|m| (m.lag, m.id))
-            .ok_or_else(|| {
-                rejected(match to {
-                    Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
-                        format!("{to} leads already")
-                    }
-                    Some(to) => format!("{to} cannot lead: it does not vote, or does not answer"),
-                    None => "no other nameserver can lead".into(),
-                })
-            })?;
         let member = self.member().ok_or(Code::NotLeader)?;
-        let peers = self.peers();
-        let (endpoint, identity) = peers
-            .into_iter()
-            .find(|(_, identity)| identity.to == next.id)
-            .ok_or(Code::NotLeader)?;
+        let Some((endpoint, identity)) = self.find_successor(members, to).await else {
+            return Err(rejected(match to {
+                Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
+                    format!("{to} leads already")
+                }
+                Some(to) => format!("{to} cannot lead: it does not vote, or does not answer"),
+                None => "no other nameserver can lead".into(),
+            }));
+        };
 
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
-        let caught_up = timeout(catch_up_timeout, self.replicate_entire_log(next.id)).await;
+        let caught_up = timeout(catch_up_timeout, self.replicate_entire_log(identity.to)).await;
         let Ok(Some(proposal_pause)) = caught_up else {
             return Err(rejected(format!("{endpoint} has not received the last entries in time")));
         };
@@ -92,6 +107,48 @@ impl RaftNode {
             Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
             _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
         }
+    }
+
+    /// Probes the voters that may succeed this leader. Returns the address of the first one that answers, and the
+    /// identity for calls to it.
+    async fn find_successor(
+        &self,
+        members: &[MemberStatus],
+        to: Option<&str>,
+    ) -> Option<(String, pb::Identity)> {
+        let is_eligible = |id: u64| members.iter().any(|m| m.id == id && may_succeed(m, to));
+        let mut probes = FuturesUnordered::new();
+        for (endpoint, identity) in self.peers() {
+            if is_eligible(identity.to) {
+                probes.push(self.probe(endpoint, identity));
+            }
+        }
+
+        let deadline = Instant::now() + self.channels().scale_timeout(PROBE_TIMEOUT);
+        loop {
+            let answer = timeout_at(deadline, probes.next()).await.ok()??;
+            if answer.is_some() {
+                return answer;
+            }
+        }
+    }
+
+    /// Returns its arguments if the member answers.
+    async fn probe(
+        &self,
+        endpoint: String,
+        identity: pb::Identity,
+    ) -> Option<(String, pb::Identity)> {
+        let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
+        let request = pb::CurrentVoteRequest { from: Some(identity.clone()) };
+        let has_answered = match client.current_vote(request).await {
+            Ok(_) => true,
+            // Versions before 0.4.0 reject this call, which shows as well that they are running.
+            Err(status) => {
+                matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied)
+            }
+        };
+        has_answered.then_some((endpoint, identity))
     }
 
     /// Pauses the proposals, and waits until the member `successor` has every entry. Returns `None` if Raft has stopped.
@@ -141,6 +198,12 @@ impl RaftNode {
         }
         false
     }
+}
+
+/// Returns whether a member can become the leader, if the request names the address `to`.
+fn may_succeed(member: &MemberStatus, to: Option<&str>) -> bool {
+    let is_requested = to.is_none_or(|to| to == member.endpoint);
+    is_requested && member.voter && !member.leader && member.has_caught_up()
 }
 
 /// A guard that suspends the leader's heartbeats, so that its lease expires and the others can vote. Heartbeats resume

@@ -34,7 +34,12 @@ impl NameserverService {
             }
             RequestedChange::Lead => {
                 let to = (!endpoint.is_empty()).then_some(endpoint.as_str());
-                return write_reply(group.hand_over(to).await.map(|()| Committed::done(0)));
+                let transferred = if instead_of.is_empty() {
+                    group.hand_over(to).await
+                } else {
+                    group.hand_over_from(&instead_of, to).await
+                };
+                return write_reply(transferred.map(|()| Committed::done(0)));
             }
         };
         write_reply(group.change_members(&change).await.map(|()| Committed::done(0)))

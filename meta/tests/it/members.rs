@@ -200,24 +200,44 @@ fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
 }
 
 #[test]
-fn proposals_resume_if_the_successor_does_not_receive_the_last_entries() {
-    let mut nodes = Nodes::ready(3, RaftConfig::default());
-    let leader = nodes.leader();
-    let successor = (leader + 1) % 3;
-    let endpoint = nodes.configs[successor].endpoint.clone();
-    nodes.node(leader).propose(create_database("a")).unwrap();
-    until("the successor has responded", || nodes.node(successor).databases() == ["a"]);
+fn a_transfer_passes_over_a_voter_that_has_just_failed() {
+    for offset in [1, 2] {
+        let mut nodes = Nodes::ready(3, RaftConfig::default());
+        let leader = nodes.leader();
+        let failed = (leader + offset) % 3;
+        let endpoint = nodes.configs[failed].endpoint.clone();
+        nodes.node(leader).propose(create_database("a")).unwrap();
+        until("the voter has responded", || nodes.node(failed).databases() == ["a"]);
 
-    nodes.kill(successor);
-    let node = nodes.node(leader);
-    node.propose(create_database("b")).unwrap();
-    let refusal = node.run(node.group.hand_over(Some(&endpoint))).unwrap_err().to_string();
+        nodes.kill(failed);
+        let node = nodes.node(leader);
+        node.propose(create_database("b")).unwrap();
+        let refusal = node.run(node.group.hand_over(Some(&endpoint))).unwrap_err();
+        assert!(refusal.text.contains("does not answer"), "{refusal}");
 
-    // On a slow machine, the leader has already noticed the failure, and does not start the transfer.
-    let reasons = ["has not received the last entries", "does not answer"];
-    assert!(reasons.iter().any(|reason| refusal.contains(reason)), "{refusal}");
-    node.propose(create_database("c")).unwrap();
-    assert_eq!(node.databases(), ["a", "b", "c"]);
+        node.run(node.group.hand_over(None)).unwrap();
+        until("the remaining voter leads", || nodes.leader() == 3 - leader - failed);
+    }
+}
+
+#[test]
+fn the_retry_of_a_transfer_does_not_transfer_again() {
+    let nodes = Nodes::ready(3, RaftConfig::default());
+    let first = nodes.leader();
+    let from = &nodes.configs[first].endpoint;
+    nodes.node(first).run(nodes.node(first).group.hand_over_from(from, None)).unwrap();
+    until("another voter leads", || nodes.leader() != first);
+
+    let second = nodes.leader();
+    let node = nodes.node(second);
+    let endpoint = &nodes.configs[second].endpoint;
+    for to in [None, Some(endpoint.as_str())] {
+        node.run(node.group.hand_over_from(from, to)).unwrap();
+        assert!(node.leadership().here);
+    }
+
+    let refusal = node.run(node.group.hand_over_from(endpoint, Some(endpoint))).unwrap_err();
+    assert!(refusal.text.contains("leads already"), "{refusal}");
 }
 
 #[test]
