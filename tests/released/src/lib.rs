@@ -194,7 +194,7 @@ pub fn unescape_bytes(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The variants of an enum, each with the level that introduced it. See [`variants!`](stela_golden::variants).
+/// The variants of an enum, each with the level that introduced it. See [`variants!`](crate::variants).
 pub struct Variants<T> {
     /// The name of the enum.
     pub kind: &'static str,
