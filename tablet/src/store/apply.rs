@@ -24,7 +24,7 @@ const ROWS_PER_STEP: usize = 2048;
 const LOOKUP_ROWS_PER_STEP: usize = 256;
 /// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
 const MAX_OVERFULL_KEYS: usize = 1024;
-/// An entry counts as long once it has taken this many steps, which is about a tenth of a second.
+/// An entry counts as long once it has taken this many steps.
 const LONG_ENTRY_STEPS: usize = 64;
 
 /// The progress of an entry that is applied in several steps.

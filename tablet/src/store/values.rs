@@ -47,7 +47,7 @@ const MAX_BATCH_BYTES: usize = 16 << 10;
 /// A value of at least this size is requested from the disk as a whole, instead of page by page.
 const LARGE_VALUE_BYTES: usize = 32 << 10;
 const MIN_PAGE_BYTES: usize = 4096;
-/// One query for the residency of this many bytes costs about as much as a separate query for one value.
+/// Values share one `mincore` call if their average distance is at most this, because its cost grows with the range.
 const RESIDENCY_BYTES_PER_VALUE: u64 = 64 * MIN_PAGE_BYTES as u64;
 /// Two reads that are at most this far apart count as sequential.
 const MAX_SEQUENTIAL_GAP_BYTES: usize = 64 << 10;

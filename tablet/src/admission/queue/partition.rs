@@ -10,7 +10,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The time after which it is [`Progress::Stuck`]. This is less than the timeout of a client's first attempt.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(750);
 /// A partition with writes in flight uses at least this much of the window. Each partition is replicated and
-/// acknowledged separately, which takes about as much CPU time as this many bytes of a bulk write.
+/// acknowledged separately, which takes CPU time however small its writes are.
 pub(super) const MIN_WINDOW_USAGE_BYTES: usize = 1 << 10;
 
 /// Whether a partition's writes in flight are being acknowledged.
