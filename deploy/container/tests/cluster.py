@@ -3,7 +3,7 @@
 import json
 
 import engine
-from engine import IMAGE, SUBNET, attempt, podman, ready, until, work
+from engine import IMAGE, SUBNET, attempt, logs, podman, ready, until, work
 from rows import PARTITIONS
 
 NAMESERVERS = ["ns1", "ns2", "ns3"]
@@ -59,6 +59,14 @@ class Cluster:
         for name in names:
             del self.running[name]
             engine.stop(name)
+
+    def await_failure(self, name: str, text: str) -> None:
+        """Waits until a server exits with an error that contains `text`, and removes its container."""
+        del self.running[name]
+        until(f"{name} exits", lambda: podman("inspect", "--format={{.State.Status}}", name) == "exited")
+        assert podman("inspect", "--format={{.State.ExitCode}}", name) != "0"
+        assert text in logs(name)
+        podman("rm", name)
 
     def evict(self, *names: str) -> None:
         """Disconnects and then kills the servers, so that their peers do not see the connections close."""

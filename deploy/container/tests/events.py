@@ -111,7 +111,7 @@ def lost_nameserver_volume() -> None:
 
 
 def all_nameserver_volumes_lost() -> None:
-    """Empty nameservers wait, or form a new cluster with --bootstrap. The old volumes and an election undo that."""
+    """Empty nameservers wait, or form a new cluster that the tablets cannot join. The old volumes undo that."""
     cluster = Cluster().bootstrap()
     with Ledger(cluster.servers).writing():
         cluster.stop(*ALL)
@@ -126,14 +126,13 @@ def all_nameserver_volumes_lost() -> None:
         cluster.start(*NAMESERVERS, bootstrap=True)
         ready(*NAMESERVERS)
         cluster.start(*TABLETS)
-        ready(*TABLETS)
-        cluster.stop(*ALL)
+        for name in TABLETS:
+            cluster.await_failure(name, "this directory belongs to another cluster")
+        cluster.stop(*NAMESERVERS)
         for volume in volumes:
             (volume / "nameserver").rename(volume / "founded")
             (volume / "lost").rename(volume / "nameserver")
         cluster.start(*ALL)
-        ready(*ALL)
-        run(*cluster.command("ops", "elect", "--unclean", "--all", "--yes"))
         cluster.await_full_replication()
 
 
