@@ -63,3 +63,25 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     });
     disks[leader].slow(false);
 }
+
+#[test]
+fn proposals_resume_if_the_successor_answers_but_does_not_catch_up() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    let node = nodes.node(leader);
+    let successor = (leader + 1) % 3;
+    let endpoint = &nodes.configs[successor].endpoint;
+    node.propose(create_database("a")).unwrap();
+    until("the successor has responded", || nodes.node(successor).databases() == ["a"]);
+
+    disks[successor].slow(true);
+    node.propose(create_database("b")).unwrap();
+    let transfer = node.run(node.group.hand_over(Some(endpoint)));
+    let proposal = node.propose(create_database("c"));
+    disks[successor].slow(false);
+
+    let refusal = transfer.unwrap_err();
+    assert!(refusal.text.contains("has not received the last entries"), "{refusal}");
+    proposal.unwrap();
+    assert_eq!(node.databases(), ["a", "b", "c"]);
+}
