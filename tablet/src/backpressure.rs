@@ -66,7 +66,7 @@ pub(crate) struct Backlog {
     /// The most committed entries that any replica has yet to apply, apart from replicas that are blocked.
     unapplied_entries: u64,
     /// Whether full snapshots wait for their conversion, which occupies the flushes.
-    is_converting: bool,
+    pub(crate) is_converting: bool,
 }
 
 impl Backlog {

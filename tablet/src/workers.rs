@@ -60,6 +60,36 @@ pub(crate) fn spawn_low_priority<T: Send + 'static>(
     POOL.as_ref().map_or_else(Handle::current, |pool| pool.handle().clone()).spawn_blocking(work)
 }
 
+/// The CPU priority of blocking work that borrows its inputs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Priority {
+    Normal,
+    /// The priority of the workers. Such work must not lock a shard, because requests would wait while it is preempted.
+    Low,
+}
+
+impl Priority {
+    /// Runs `work` at this priority, and blocks until it has finished. Returns `None` if no thread can be started.
+    pub(crate) fn run<T: Send>(self, work: impl FnOnce() -> T + Send) -> Option<T> {
+        if self == Self::Normal {
+            return Some(work());
+        }
+
+        // A thread cannot raise its priority again, so the work gets a thread of its own.
+        let runtime = Handle::try_current().ok();
+        let lowered = || {
+            let _context = runtime.as_ref().map(Handle::enter);
+            lower_current_thread();
+            work()
+        };
+        std::thread::scope(|scope| {
+            let builder = std::thread::Builder::new().name("background".into());
+            let thread = builder.spawn_scoped(scope, lowered).ok()?;
+            Some(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        })
+    }
+}
+
 /// Runs `work`, then sleeps to leave the core to writes.
 pub(crate) fn with_pause<T>(work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
@@ -84,6 +114,11 @@ impl RecentWrites {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn work_at_low_priority_can_use_the_runtime() {
+        assert_eq!(Priority::Low.run(|| Handle::try_current().is_ok()), Some(true));
+    }
 
     #[test]
     fn writes_are_expected_until_the_log_stops_growing() {

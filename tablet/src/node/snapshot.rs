@@ -39,6 +39,7 @@ use crate::store::Store;
 use crate::store::error::ReadError;
 use crate::store::offset_index::OffsetIndex;
 use crate::store::replay::{ReplayError, ReplaySource};
+use crate::workers::Priority;
 use stela_shard::dedup::Dedup;
 
 /// The reason why a snapshot could not be made or installed.
@@ -91,8 +92,8 @@ impl From<SnapshotError> for Refusal {
 
 /// The purpose of a snapshot.
 pub(super) enum SnapshotKind<'a> {
-    /// It adds the committed entries to the previous snapshot.
-    Committed,
+    /// It adds the committed entries to the previous snapshot. Its files are written at this priority.
+    Committed(Priority),
     /// It saves the readable data of a corrupt replica, even while snapshots are paused.
     Salvage,
     /// It has the same rows as the previous snapshot, and replaces some runs with the output of a merge.
@@ -150,8 +151,17 @@ impl Node {
     /// # Errors
     /// Fails if the replica is missing, corrupt, loading or paused, or on an I/O error.
     pub async fn make_snapshot(self: &Arc<Self>, key: PartitionKey) -> Result<Offset, Refusal> {
-        let made =
-            self.with_snapshot_lock(move |node| node.snapshot(key, &SnapshotKind::Committed)).await;
+        self.make_snapshot_at(key, Priority::Normal).await
+    }
+
+    /// Like [`make_snapshot`](Self::make_snapshot), but writes the files at the given priority.
+    pub(super) async fn make_snapshot_at(
+        self: &Arc<Self>,
+        key: PartitionKey,
+        priority: Priority,
+    ) -> Result<Offset, Refusal> {
+        let snapshot = move |node: &Self| node.snapshot(key, &SnapshotKind::Committed(priority));
+        let made = self.with_snapshot_lock(snapshot).await;
         made.inspect_err(|e| tracing::warn!(%key, error = %e, "no snapshot was made"))
             .map_err(Into::into)
     }
@@ -190,7 +200,10 @@ impl Node {
                 let active = (plan.previous.as_deref(), plan.rebuilt);
                 self.write_merged_manifest(output, active, (&plan.header, &path), &mut new_runs)
             }
-            _ => self.write_snapshot(key, &plan, &path, &mut new_runs),
+            SnapshotKind::Committed(priority) => priority
+                .run(|| self.write_snapshot(key, &plan, &path, &mut new_runs))
+                .unwrap_or(Err(SnapshotError::Aborted("no thread can be started"))),
+            SnapshotKind::Salvage => self.write_snapshot(key, &plan, &path, &mut new_runs),
         });
         let made = written.and_then(|new| self.swap_in_snapshot(key, &plan, kind, Arc::new(new)));
         let is_merge = matches!(kind, SnapshotKind::Merge(_));

@@ -3,6 +3,8 @@
 //! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
 //! limit, or if a flush would free disk space. A full snapshot from before format level 4 is converted by a flush too.
 //! While a replica applies a long entry, only the limit on the memtables causes a flush.
+//!
+//! Snapshots yield the CPU to requests, unless memory depends on them.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use super::Node;
 use crate::backpressure::Backlog;
 use crate::replica::LocalReplica;
 use crate::snapshot::{IndexRuns, Layer};
+use crate::workers::Priority;
 
 /// Conversions stop after this time in each round, so that flushes and log trimming do not wait for all of them.
 const CONVERSION_TIME_SLICE: Duration = Duration::from_millis(500);
@@ -38,14 +41,24 @@ impl Node {
         let DueSnapshots { urgent, deferrable } = self.due_snapshots();
         for key in urgent {
             if may_try(key) {
-                let _ = self.make_snapshot(key).await;
+                let _ = self.make_snapshot_at(key, self.snapshot_priority()).await;
             }
         }
         let until = Instant::now() + CONVERSION_TIME_SLICE;
         for key in deferrable {
             if Instant::now() < until && may_try(key) {
-                let _ = self.make_snapshot(key).await;
+                let _ = self.make_snapshot_at(key, self.snapshot_priority()).await;
             }
+        }
+    }
+
+    /// Returns the priority of a snapshot that no caller is waiting for.
+    pub(super) fn snapshot_priority(&self) -> Priority {
+        let backlog = Backlog::measure(self);
+        if backlog.is_converting || backlog.memtable_bytes > backlog.memtable_limit {
+            Priority::Normal
+        } else {
+            Priority::Low
         }
     }
 

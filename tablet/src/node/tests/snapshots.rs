@@ -4,8 +4,10 @@ use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
+use crate::node::snapshot::SnapshotKind;
 use crate::store::entry::Writer;
 use crate::store::tests::{expired_ranges, table_with_ts_index};
+use crate::workers::Priority;
 use crate::write::write_internal_entry;
 use stela_shard::dedup::{Dedup, RequestStatus};
 
@@ -519,6 +521,17 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
 }
 
 #[tokio::test]
+async fn a_flush_yields_to_requests_unless_memory_is_short() {
+    for (memtable_bytes, priority) in [(64 << 20, Priority::Low), (512 << 10, Priority::Normal)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        config.runs.memtable_bytes = memtable_bytes;
+        let running = leader_with_large_key(config).await;
+        assert_eq!(running.node.snapshot_priority(), priority);
+    }
+}
+
+#[tokio::test]
 async fn a_flush_does_not_restart_a_long_deletion() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader_with_large_key(config(dir.path())).await;
@@ -528,7 +541,7 @@ async fn a_flush_does_not_restart_a_long_deletion() {
     let during_deletion = async {
         await_long_entry(node).await;
         // The test's only thread waits for the flush, so the live store makes no progress meanwhile.
-        let flush = || node.snapshot(KEY, &crate::node::snapshot::SnapshotKind::Committed).unwrap();
+        let flush = || node.snapshot(KEY, &SnapshotKind::Committed(Priority::Low)).unwrap();
         std::thread::scope(|scope| scope.spawn(flush).join().unwrap());
         assert_eq!([stored(0), stored(1)], [0, 0]);
     };
