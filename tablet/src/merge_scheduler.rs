@@ -58,7 +58,7 @@ pub(crate) async fn run(node: Arc<Node>, lane: Lane) {
 }
 
 /// Plans a merge for the index with the most runs, among those that need one.
-fn next_merge(
+pub(crate) fn next_merge(
     node: &Node,
     lane: Lane,
     failed: &BTreeMap<PartitionKey, Millis>,

@@ -19,12 +19,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stela_common::fs;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::PartitionKey;
+use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 
 use super::Node;
 use super::flush::new_run_id;
 use super::snapshot::{SnapshotError, SnapshotKind};
+use crate::replica::LocalReplica;
 use crate::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
 use crate::store::flush::{merge_runs, rows_removed_during_merge};
 use crate::transfer::ByteRateLimiter;
@@ -34,6 +35,8 @@ use crate::workers;
 const WORK_SLICE: Duration = Duration::from_millis(10);
 /// The limit on one pause, so that a merge notices soon that the tablet is stopping.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// How often a finished merge checks whether the long entry that it waits for has been applied.
+const LONG_ENTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of a tablet's merges.
 pub(crate) struct Merges {
@@ -129,10 +132,12 @@ impl Node {
             let (node, inputs, to) = (self.clone(), plan.clone(), path.clone());
             let write = move || node.write_merged_run(&inputs, &to, id);
             let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
+            if !plan.is_required {
+                self.await_long_entry(key).await?;
+            }
+
             let plan = plan.clone();
-            let install = move |node: &Self| {
-                node.snapshot(key, &SnapshotKind::Merge(MergeOutput { plan: &plan, id }))
-            };
+            let install = move |node: &Self| node.install_merge(MergeOutput { plan: &plan, id });
             self.with_snapshot_lock(install).await?;
             Ok(bytes)
         };
@@ -155,6 +160,35 @@ impl Node {
                 Err(error)
             }
         }
+    }
+
+    /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second time.
+    async fn await_long_entry(&self, key: PartitionKey) -> Result<(), SnapshotError> {
+        // A corrupt replica never finishes its entry.
+        let is_applying = |p: &LocalReplica| p.may_snapshot() && p.store.is_applying_long_entry();
+        while self.shard(key).partitions.get(&key).is_some_and(is_applying) {
+            self.check_not_stopping()?;
+            tokio::time::sleep(LONG_ENTRY_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces the inputs of a merge with its output. The caller holds [`Node::snapshots`].
+    fn install_merge(&self, output: MergeOutput<'_>) -> Result<Offset, SnapshotError> {
+        let key = output.plan.key;
+
+        // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
+        let needs_flush =
+            |p: &LocalReplica| p.store.has_applied_long_entry() && p.store.has_changed_runs();
+        let is_flushed_first = self.shard(key).partitions.get(&key).is_some_and(needs_flush);
+        if is_flushed_first {
+            let flushed = self.snapshot(key, &SnapshotKind::Committed(self.snapshot_priority()));
+            if let Err(error) = flushed {
+                tracing::warn!(%key, %error, "no snapshot was made before a merge");
+            }
+        }
+
+        self.snapshot(key, &SnapshotKind::Merge(output))
     }
 
     /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.

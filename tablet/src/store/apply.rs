@@ -128,6 +128,12 @@ impl Store {
         self.progress.as_ref().is_some_and(|progress| progress.steps >= LONG_ENTRY_STEPS)
     }
 
+    /// Returns whether the entries after the snapshot include a long one that has been applied completely.
+    #[must_use]
+    pub fn has_applied_long_entry(&self) -> bool {
+        self.has_applied_long_entry
+    }
+
     /// Returns whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     /// Reads must wait too, because a put is atomic.
     #[must_use]
@@ -185,6 +191,7 @@ impl Store {
             Ok(Applied::Partly) => {}
             Ok(applied) => {
                 self.same_time_rows = None;
+                self.has_applied_long_entry |= progress.steps >= LONG_ENTRY_STEPS;
                 if !is_put || self.has_removed_rows {
                     self.account_for_removals();
                 }

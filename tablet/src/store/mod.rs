@@ -99,6 +99,8 @@ pub struct Store {
     key_overlap: KeyOverlap,
     /// Whether rows were removed that `sizes` does not reflect yet.
     has_removed_rows: bool,
+    /// Whether the entries after the snapshot include a long one that has been applied completely.
+    has_applied_long_entry: bool,
     /// The size of the rows in each index.
     sizes: Vec<SizeEstimate>,
     /// The snapshot with the entries that precede those applied from the log.
@@ -139,6 +141,7 @@ impl Store {
             runs: Vec::new(),
             key_overlap: KeyOverlap::default(),
             has_removed_rows: false,
+            has_applied_long_entry: false,
             progress: None,
             same_time_rows: None,
             pending_read: None,

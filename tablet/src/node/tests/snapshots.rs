@@ -4,6 +4,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
+use crate::merge_scheduler::{LANES, next_merge};
 use crate::node::snapshot::SnapshotKind;
 use crate::store::entry::Writer;
 use crate::store::tests::{expired_ranges, table_with_ts_index};
@@ -492,6 +493,16 @@ async fn leader_with_large_key(config: Config) -> Running {
     running
 }
 
+/// Adds runs to the first index, each with a row of the key `other`.
+async fn flush_other_rows(running: &Running, runs: usize) {
+    let values = [Value::Varchar("other".into()), Value::BigInt(1)];
+    let value = row::encode(&table_with_ts_index().columns, &values).unwrap();
+    for _ in 0..runs {
+        running.request(KEY, (0, 0), vec![row("other", 1, &value)]).await;
+        running.node.make_snapshot(KEY).await.unwrap();
+    }
+}
+
 async fn await_long_entry(node: &Node) {
     let is_long = || node.shard(KEY).partitions[&KEY].store.is_applying_long_entry();
     until("the entry has taken many steps", is_long).await;
@@ -518,6 +529,55 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
         assert_eq!(was_due, is_memory_short);
         assert!(is_snapshot_due(&running.node).await);
     }
+}
+
+#[tokio::test]
+async fn a_long_deletion_postpones_a_merge_unless_there_are_too_many_runs() {
+    for has_too_many_runs in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        if has_too_many_runs {
+            config.runs.max_runs = 2;
+        }
+        let running = leader_with_large_key(config).await;
+        let node = &running.node;
+        let is_merge_due = || next_merge(node, LANES[0], &Default::default()).is_some();
+
+        flush_other_rows(&running, 6).await;
+        assert!(is_merge_due());
+
+        let during_deletion = async {
+            await_long_entry(node).await;
+            is_merge_due()
+        };
+        let (was_due, ()) = tokio::join!(during_deletion, running.delete("k"));
+
+        assert_eq!(was_due, has_too_many_runs);
+        assert!(is_merge_due());
+    }
+}
+
+#[tokio::test]
+async fn a_merge_waits_for_a_long_deletion_and_flushes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader_with_large_key(config(dir.path())).await;
+    let node = &running.node;
+    flush_other_rows(&running, 2).await;
+    let plan = node.plan_merge(KEY, 0, 0..2).unwrap();
+
+    let during_deletion = async {
+        await_long_entry(node).await;
+        node.merge(plan).await.unwrap();
+    };
+    tokio::join!(during_deletion, running.delete("k"));
+
+    assert_eq!(runs::run_count(node, 0), 1);
+    let shard = node.shard(KEY);
+    let replica = &shard.partitions[&KEY];
+    assert_eq!(replica.store.base(), replica.applied);
+    assert!(!replica.store.has_applied_long_entry());
+    assert_eq!(replica.store.stored(0, b"k").unwrap_or(0), 0);
+    assert_eq!(replica.store.stored(0, b"other").unwrap(), 2);
 }
 
 #[tokio::test]
