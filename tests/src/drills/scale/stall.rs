@@ -1,7 +1,7 @@
 //! Checks that large operations do not stall a small workload. Eight writers and eight readers use small tables while
 //! the following operations run in sequence:
 //!
-//! * a table of 2,000 partitions is created and dropped,
+//! * a table of 2,000 partitions is created and dropped, three times,
 //! * a table of 6 million keys is dropped,
 //! * a key of 1 million rows is deleted from a table with two indexes,
 //! * `stela import` reads a file at full speed into one partition,
@@ -11,8 +11,12 @@
 //! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
 //! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
 //! most 250 ms. The start of the cluster is not measured, and neither is loading the tables that are later dropped or
-//! deleted from. The longest stall of the machine itself ([`StallProbe`]) is printed for comparison, but is not
-//! subtracted.
+//! deleted from. Stalls of the machine ([`StallProbe`]) count, because an operation may have caused them.
+//!
+//! Two delays do not count, because they show only what the machine can do:
+//! * A pause does not include the time for which the disk stalled although it had almost no work.
+//! * Creating the table occupies three nameservers and three tablets at once, which share the machine's cores. As a
+//!   control, a second cluster creates the same table. The rise in the p99 latency that this causes is subtracted.
 
 use std::fmt::{self, Write as _};
 use std::path::Path;
@@ -43,6 +47,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
 const TRAILING_PUTS: usize = 2_000;
 /// The first phase begins after this many puts, because new servers spend some seconds zero-filling their logs.
 const WARM_UP_PUTS: usize = 15_000;
+/// A single creation is so short that its p99 latency depends on a handful of delays.
+const CREATION_ROUNDS: usize = 3;
 /// The number of rows per request when loading a table.
 const BATCH_ROWS: usize = 500;
 /// How long to wait until all tablets have dropped a table.
@@ -59,6 +65,8 @@ struct Phase {
     outcome: Result<()>,
     duration: Duration,
     puts: Gaps,
+    /// The part of the p99 latency that the same operation also causes from a second cluster.
+    contention: Duration,
     /// The longest time without an acknowledged put.
     pause: Duration,
     /// The total increase in the epochs of the small tables.
@@ -79,12 +87,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let nameserver =
         ExtraSettings { flags: vec!["--drop_keep=0".into()], ..ExtraSettings::default() };
     let setup = Setup { nameserver, ..Setup::default() };
+    let control = Cluster::start(&setup).await?;
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
     let machine = StallProbe::start(&stage.cluster.root().join("machine"))?;
     let before = epoch_sum(&stage).await?;
     let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
-    Box::pin(run_operations(&mut observer, plan)).await?;
+    Box::pin(run_operations(&mut observer, control, plan)).await?;
     let Observer { phases, .. } = observer;
 
     let elections = epoch_sum(&stage).await? - before;
@@ -103,15 +112,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs all operations in sequence, using a separate client.
-async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
+async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Plan) -> Result<()> {
     let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
     let client = &cluster.client().await?;
-    observer.stage.load.await_acked(WARM_UP_PUTS).await?;
-    observer.phase("nothing else happens", async { Ok(()) }).await?;
 
-    let what = format!("a table of {} partitions is created and dropped", sizes.partitions);
-    let work = Box::pin(create_and_drop(cluster, client, sizes.partitions));
-    observer.phase(&what, work).await?;
+    // Writing a file stalls the disk, so it must not happen close to a phase.
+    let large_file = cluster.root().join("large.csv");
+    let small_file = cluster.root().join("small.csv");
+    write_rows(&large_file, sizes.imported).await?;
+    write_rows(&small_file, sizes.imported / MERGED_RUNS).await?;
+    observer.stage.load.await_acked(WARM_UP_PUTS).await?;
+
+    Box::pin(observe_creation(observer, control, sizes.partitions)).await?;
 
     let table = create_table(client, "keys", 8, 3).await?;
     let row = |n| table.plain(format!("key{n}"), "value", 1);
@@ -132,14 +144,48 @@ async fn run_operations(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
     observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
 
     let table = create_table(client, "imported", 1, 3).await?;
-    let file = cluster.root().join("rows.csv");
-    write_rows(&file, sizes.imported).await?;
     let what = format!("a file of {} rows is imported", sizes.imported);
-    observer.phase(&what, import(cluster, &file)).await?;
+    observer.phase(&what, import(cluster, &large_file)).await?;
     observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
 
-    write_rows(&file, sizes.imported / MERGED_RUNS).await?;
-    observer.phase("runs are flushed and merged", merge_runs(cluster, &file, table.tid())).await
+    let work = merge_runs(cluster, &small_file, table.tid());
+    observer.phase("runs are flushed and merged", work).await
+}
+
+/// Observes the workload on its own, and while a large table is created in `control` and in its own cluster.
+async fn observe_creation(
+    observer: &mut Observer<'_>,
+    control: Cluster,
+    partitions: u32,
+) -> Result<()> {
+    let stage = observer.stage;
+    let idle = observer.measure("nothing else happens", async { Ok(()) }).await?;
+
+    let work = Box::pin(create_and_drop_repeatedly(stage, &control, partitions));
+    let beside = observer.measure("a second cluster creates a table, as a control", work).await?;
+    let contention = beside.p99().saturating_sub(idle.p99());
+    beside.outcome?;
+
+    let what = format!("a table of {partitions} partitions is created and dropped");
+    let work = Box::pin(create_and_drop_repeatedly(stage, &stage.cluster, partitions));
+    let creation = observer.measure(&what, work).await?;
+    observer.phases.extend([idle, Phase { contention, ..creation }]);
+    Ok(())
+}
+
+async fn create_and_drop_repeatedly(
+    stage: &Stage,
+    cluster: &Cluster,
+    partitions: u32,
+) -> Result<()> {
+    let client = cluster.client().await?;
+    for round in 0..CREATION_ROUNDS {
+        if round > 0 {
+            stage.load.await_acked(TRAILING_PUTS).await?;
+        }
+        create_and_drop(cluster, &client, partitions).await?;
+    }
+    Ok(())
 }
 
 /// Adds enough runs of equal size to partition 0 to cause a merge, and waits until each tablet has finished one.
@@ -159,8 +205,15 @@ async fn merge_runs(cluster: &Cluster, file: &Path, tid: u32) -> Result<()> {
 }
 
 impl Observer<'_> {
-    /// Runs `work`, and prints and records the metrics of the workload during that time.
+    /// Measures a phase, and records it for the verdict.
     async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let phase = self.measure(what, work).await?;
+        self.phases.push(phase);
+        Ok(())
+    }
+
+    /// Runs `work`, and prints and returns the metrics of the workload during that time.
+    async fn measure(&self, what: &str, work: impl Future<Output = Result<()>>) -> Result<Phase> {
         let stage = self.stage;
         stage.history.note(what);
         let before = epoch_sum(stage).await?;
@@ -170,41 +223,46 @@ impl Observer<'_> {
         let length = from.elapsed();
         let machine = self.machine.longest_since(from);
         let elections = epoch_sum(stage).await? - before;
-        let (puts, pause) = put_latencies(stage, from, from + length);
+        let (puts, pause) = put_latencies(stage, &self.machine, from, from + length);
         let phase = Phase {
             description: what.to_owned(),
             outcome: done,
             duration: length,
             puts,
+            contention: Duration::ZERO,
             pause,
             elections,
             machine,
         };
         println!("{phase}");
-        self.phases.push(phase);
-        Ok(())
+        Ok(phase)
     }
 
-    async fn fill(&mut self, table: &str, filling: impl Future<Output = Result<()>>) -> Result<()> {
+    async fn fill(&self, table: &str, filling: impl Future<Output = Result<()>>) -> Result<()> {
         let started = Instant::now();
         filling.await?;
         println!("  table '{table}' was filled in {:.1?}", started.elapsed());
-        Ok(())
+        self.stage.load.await_acked(TRAILING_PUTS).await
     }
 }
 
 impl Phase {
+    fn p99(&self) -> Duration {
+        self.puts.quantile(990)
+    }
+
     fn promises(&self) -> [Promise; 3] {
         let Self { description: what, outcome: done, machine, .. } = self;
         let outcome = done.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
         let about = |limited: &str| format!("{limited} while {what} ({machine})");
+        let latency = match self.contention {
+            Duration::ZERO => about("p99 of the puts"),
+            contention => about(&format!("p99 of the puts, less {contention:.1?} of contention,")),
+        };
+        let own_p99 = self.p99().saturating_sub(self.contention);
         [
             Promise::new(format!("{what}: {outcome}"), done.is_ok()),
-            Promise::strictly_within(
-                &about("p99 of the puts"),
-                self.puts.quantile(990),
-                MAX_P99_LATENCY,
-            ),
+            Promise::strictly_within(&latency, own_p99, MAX_P99_LATENCY),
             Promise::strictly_within(&about("longest pause"), self.pause, MAX_WRITE_PAUSE),
         ]
     }
@@ -214,7 +272,7 @@ impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { description: what, duration: length, puts, pause, elections, machine, .. } =
             self;
-        let (p50, p99, worst) = (puts.median(), puts.quantile(990), puts.worst());
+        let (p50, p99, worst) = (puts.median(), self.p99(), puts.worst());
         write!(
             f,
             "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
@@ -225,14 +283,21 @@ impl fmt::Display for Phase {
 }
 
 /// Returns the latencies of the puts acknowledged between `from` and `to`, and the longest time without an
-/// acknowledgement.
-fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
+/// acknowledgement, apart from stalls of an idle disk.
+fn put_latencies(
+    stage: &Stage,
+    machine: &StallProbe,
+    from: Instant,
+    to: Instant,
+) -> (Gaps, Duration) {
     let tally = stage.load.tally.lock();
     let first = tally.latencies.partition_point(|(at, _)| *at < from).saturating_sub(1);
     let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
     for pair in tally.latencies[first..].windows(2).take_while(|pair| pair[0].0 < to) {
         puts.add(pair[1].1, "");
-        pause = pause.max(pair[1].0 - pair[0].0);
+        let gap = pair[0].0..pair[1].0;
+        let length = gap.end - gap.start;
+        pause = pause.max(length.saturating_sub(machine.idle_disk_stall(&gap)));
     }
     (puts, pause)
 }
@@ -292,7 +357,7 @@ fn indexed_table() -> Table {
     table
 }
 
-/// Writes the file on another thread. A blocked workload would count as a pause of the next phase.
+/// Writes the file on another thread, so that the workload is not blocked.
 async fn write_rows(path: &Path, rows: u64) -> Result<()> {
     let path = path.to_owned();
     tokio::task::spawn_blocking(move || write_csv(&path, rows)).await?
