@@ -6,21 +6,31 @@
 //! **Invariants**
 //! * Pacing never delays a decision about an existing replica, such as a failover. A message that contains one is not
 //!   paced, and the pauses end as soon as another decision waits behind the message.
-//! * No pause ends later than [`MAX_DURATION`] after the start of its message, however slow the work itself is. A tablet
-//!   without recent writes does not pause.
+//! * No pause ends later than [`MAX_DURATION`] after the start of its message, however slow the work itself is. Only a
+//!   message that creates nothing but large tables may take their [`creation_time`], for which their leaders wait.
+//! * A tablet without recent writes does not pause.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+
+use stela_types::ids::Epoch;
 
 use crate::directives::{DropOrder, NameserverUpdate};
 use crate::node::Node;
 
 /// How many partitions are changed in one critical section.
 pub(crate) const PARTITIONS_PER_SECTION: usize = 32;
-/// The time that is allotted to one replica, unless the message would take longer than [`MAX_DURATION`].
-const TIME_PER_REPLICA: Duration = Duration::from_micros(600);
+/// The time that is allotted to one replica, unless the message would take too long.
+const TIME_PER_REPLICA: Duration = Duration::from_micros(1250);
 /// This is half of the time that the nameserver gives a new leader to start serving (R23).
 const MAX_DURATION: Duration = Duration::from_secs(1);
+/// This is less than the 3 s for which the nameserver waits for a new large table, and extends R23 for its leaders.
+const MAX_CREATION_TIME: Duration = Duration::from_millis(2500);
+
+/// Returns the longest time over which a tablet spreads the creation of a table.
+pub(crate) fn creation_time(partitions: u32) -> Duration {
+    MAX_CREATION_TIME.min(TIME_PER_REPLICA * partitions)
+}
 
 /// The schedule on which one message of the nameserver is applied.
 #[derive(Debug)]
@@ -36,13 +46,14 @@ impl Pacing {
     pub(crate) fn of(node: &Node, update: &NameserverUpdate) -> Self {
         let now = Instant::now();
         let has_writes = node.write_activity.lock().is_active(now);
-        Self::for_replicas(if has_writes { paced_replicas(node, update) } else { 0 }, now)
+        let replicas = if has_writes { paced_replicas(node, update) } else { 0 };
+        Self::for_replicas(replicas, max_duration(update), now)
     }
 
-    fn for_replicas(replicas: usize, now: Instant) -> Self {
+    fn for_replicas(replicas: usize, max_duration: Duration, now: Instant) -> Self {
         let time_per_replica = match replicas {
             ..=PARTITIONS_PER_SECTION => Duration::ZERO,
-            _ => TIME_PER_REPLICA.min(MAX_DURATION.div_f64(replicas as f64)),
+            _ => TIME_PER_REPLICA.min(max_duration.div_f64(replicas as f64)),
         };
         Self { time_per_replica, next_section_at: now }
     }
@@ -60,6 +71,15 @@ impl Pacing {
         self.next_section_at += self.time_per_replica.mul_f64(replicas as f64);
         self.next_section_at.saturating_duration_since(now)
     }
+}
+
+/// Returns the time after which the pauses of a message end.
+pub(crate) fn max_duration(update: &NameserverUpdate) -> Duration {
+    let allowed = update.views.iter().map(|(table, view)| match view.epoch {
+        Epoch(1) => creation_time(table.partition_num),
+        _ => Duration::ZERO,
+    });
+    MAX_DURATION.max(allowed.min().unwrap_or_default())
 }
 
 /// Returns the number of replicas that a message creates or drops, or 0 if it also changes any other replica.
@@ -83,14 +103,14 @@ mod tests {
     #[test]
     fn a_small_table_is_not_paced() {
         let now = Instant::now();
-        let mut pacing = Pacing::for_replicas(PARTITIONS_PER_SECTION, now);
+        let mut pacing = Pacing::for_replicas(PARTITIONS_PER_SECTION, MAX_DURATION, now);
         assert_eq!(pacing.advance(PARTITIONS_PER_SECTION, now), Duration::ZERO);
     }
 
     #[test]
     fn the_work_itself_counts_toward_the_maximum_duration() {
         let start = Instant::now();
-        let mut pacing = Pacing::for_replicas(10_000, start);
+        let mut pacing = Pacing::for_replicas(10_000, MAX_DURATION, start);
         assert_eq!(pacing.advance(2500, start), MAX_DURATION / 4);
         assert_eq!(pacing.advance(2500, start + MAX_DURATION * 3 / 4), Duration::ZERO);
         assert_eq!(pacing.advance(5000, start + MAX_DURATION * 3 / 4), MAX_DURATION / 4);

@@ -6,6 +6,7 @@
 //! * A replica that timed out stays marked as passed over until it serves or its process exits. Its timeout doubles
 //!   with each further attempt, so that if all replicas are slow, elections become rare and do not keep the partition
 //!   from serving.
+//! * The first leaders of a large table get more time, because busy tablets create its replicas gradually.
 //!
 //! This module is pure: the time is an input.
 
@@ -19,6 +20,10 @@ use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that a leader gets to start serving on its first attempt.
 const INITIAL_SERVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The additional time for the first epoch of a large table.
+const CREATION_ALLOWANCE: Duration = Duration::from_secs(3);
+/// The number of partitions above which tablets may take longer than a second to create a table.
+const GRADUAL_CREATION_PARTITIONS: u32 = 800;
 /// The maximum number of times the timeout is doubled.
 const MAX_DOUBLINGS: u32 = 4;
 
@@ -32,6 +37,7 @@ pub struct LeaderTimeouts {
 #[derive(Clone, Copy, Debug)]
 struct ServeAttempt {
     epoch: Epoch,
+    /// When the timeout begins.
     since: Millis,
 }
 
@@ -65,8 +71,9 @@ impl LeaderTimeouts {
             observed.passed_over.remove(&replica);
         }
         for (key, partition) in starting {
+            let since = now.plus(creation_allowance(state, key, partition));
             let known = self.open.get(&key).filter(|t| t.epoch == partition.epoch);
-            let trial = *known.unwrap_or(&ServeAttempt { epoch: partition.epoch, since: now });
+            let trial = *known.unwrap_or(&ServeAttempt { epoch: partition.epoch, since });
             open.insert(key, trial);
             match self.check_deadline(key, partition, trial, observed, now) {
                 Some(until) => next_deadline = Some(next_deadline.map_or(until, |d| d.min(until))),
@@ -109,6 +116,15 @@ impl LeaderTimeouts {
     }
 }
 
+fn creation_allowance(state: &State, key: PartitionKey, partition: &Partition) -> Duration {
+    let partitions = state.tables.get(&key.tid).map_or(0, |table| table.partition_num);
+    if partition.epoch == Epoch(1) && partitions > GRADUAL_CREATION_PARTITIONS {
+        CREATION_ALLOWANCE
+    } else {
+        Duration::ZERO
+    }
+}
+
 fn leader_stage(
     state: &State,
     observed: &Observed,
@@ -132,6 +148,7 @@ fn leader_stage(
 mod tests {
     use stela_meta_state::plan::TabletLiveness;
     use stela_types::ids::{Incarnation, TabletId};
+    use stela_types::schema::Table;
 
     use super::*;
     use crate::control::volatile_state::tests::{KEY, state};
@@ -177,6 +194,17 @@ mod tests {
         o.replicas.insert((KEY, TabletId(1)), Report { serving: true, ..report(1) });
         assert!(!stalled(&mut timeouts, &state, &mut o, 9999), "until it serves");
         assert!(o.passed_over.is_empty());
+    }
+
+    #[test]
+    fn r23_the_first_leader_of_a_large_table_has_more_time() {
+        for (partition_num, epoch, deadline) in [(801, 1, 5000), (800, 1, 2000), (801, 2, 2000)] {
+            let mut state = state();
+            state.tables.insert(KEY.tid, Table::new("t", partition_num, 2));
+            state.partitions.get_mut(&KEY).unwrap().epoch = Epoch(epoch);
+            let next = LeaderTimeouts::default().watch(&state, &mut observed(), Millis(0));
+            assert_eq!(next, Some(Millis(deadline)));
+        }
     }
 
     #[test]

@@ -76,6 +76,8 @@ pub struct Identity {
     pub options: Options,
     /// The protocol timeouts.
     pub timing: Timing,
+    /// How long tablets may take to create their replicas of the table, when it is new.
+    pub creation_time: Duration,
 }
 
 /// The state of a replica's log when its core is created. At process start, recovery has synced all of it (R24).

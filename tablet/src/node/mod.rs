@@ -512,6 +512,7 @@ impl Node {
             incarnation: self.incarnation,
             options: table.options,
             timing: self.config.timing,
+            creation_time: crate::pacing::creation_time(table.partition_num),
         }
     }
 

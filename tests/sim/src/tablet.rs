@@ -424,7 +424,14 @@ pub fn identity(
     options: Options,
 ) -> Identity {
     let Timeouts { timing, .. } = context.timeouts;
-    Identity { key, tablet: process.tablet, incarnation: process.incarnation, options, timing }
+    Identity {
+        key,
+        tablet: process.tablet,
+        incarnation: process.incarnation,
+        options,
+        timing,
+        creation_time: std::time::Duration::ZERO,
+    }
 }
 
 impl SimReplica {

@@ -12,7 +12,7 @@
 //!   group would rather elect that follower while it appears healthy (R20b);
 //! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
-//!   same slow links;
+//!   same slow links. In a new partition, a responsive member also gets the time that creating its table may take;
 //! * if its disk has delayed every write for some time, and a majority of faster replicas remains that satisfies
 //!   `min_insync` and `min_insync_zones` ([`pace`](crate::slow_followers)). The other removals ignore these options,
 //!   because an unresponsive member blocks reads.
@@ -24,7 +24,7 @@
 use std::time::Duration;
 
 use stela_types::clock::Millis;
-use stela_types::ids::{TabletId, Version};
+use stela_types::ids::{Epoch, TabletId, Version};
 use stela_types::wire::{Member, View};
 
 use super::base::{CommonState, StepContext};
@@ -252,8 +252,10 @@ impl Leader {
         let lag = base.me.timing.replica_lag;
         let broken =
             follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= broken_for);
+        let is_new = base.log.epoch() == Epoch(1) && !self.serving;
+        let max_lag = if is_new { lag + base.me.creation_time } else { lag };
         let behind =
-            follower.behind_since().is_some_and(|since| self.has_elapsed(since, lag, ctx.now));
+            follower.behind_since().is_some_and(|since| self.has_elapsed(since, max_lag, ctx.now));
         member.untrusted
             || follower.untrusted
             || broken

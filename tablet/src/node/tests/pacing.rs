@@ -7,7 +7,7 @@ use stela_proto::heartbeat::HeartbeatDown;
 use super::*;
 use crate::decisions::DecisionQueue;
 use crate::directives::{DrainOrder, DropOrder};
-use crate::pacing::paced_replicas;
+use crate::pacing::{max_duration, paced_replicas};
 
 #[tokio::test]
 async fn a_message_that_also_changes_a_hosted_table_is_not_paced() {
@@ -27,6 +27,38 @@ async fn a_message_that_also_changes_a_hosted_table_is_not_paced() {
     let drain = DrainOrder { key: KEY, epoch: Epoch(1), timeout: Duration::from_secs(1) };
     let with_drain = NameserverUpdate { drains: vec![drain], ..dropping() };
     assert_eq!(paced_replicas(&run.node, &with_drain), 0);
+}
+
+#[test]
+fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
+    let view = |&(partitions, epoch): &(u32, u64)| {
+        let view = View {
+            key: KEY,
+            epoch: Epoch(epoch),
+            version: Version(1),
+            leader: ME,
+            leader_incarnation: Incarnation(1),
+            in_sync: Vec::new(),
+            replicas: vec![ME],
+            last_unclean: Epoch(0),
+            uncleans: 0,
+            surrendered: None,
+            held: Vec::new(),
+            zones: Vec::new(),
+        };
+        (Arc::new(Table::new("t", partitions, 1)), view)
+    };
+    let max_ms = |views: &[(u32, u64)]| {
+        let views = views.iter().map(view).collect();
+        max_duration(&NameserverUpdate { views, ..NameserverUpdate::default() }).as_millis()
+    };
+
+    assert_eq!(max_ms(&[(800, 1)]), 1000);
+    assert_eq!(max_ms(&[(1600, 1)]), 2000);
+    assert_eq!(max_ms(&[(6000, 1)]), 2500);
+    assert_eq!(max_ms(&[(6000, 2)]), 1000);
+    assert_eq!(max_ms(&[(6000, 1), (8, 1)]), 1000);
+    assert_eq!(max_ms(&[]), 1000);
 }
 
 #[tokio::test]

@@ -148,6 +148,25 @@ fn lead_is_resent_to_a_follower_that_does_not_join() {
     assert_eq!(b.elapse_with_permits(600, &[2]), []);
 }
 
+/// Tablets create the replicas of a large table at different times. That excuses neither silence nor a later epoch.
+#[test]
+fn follower_of_a_new_partition_gets_the_creation_time_to_join() {
+    let cases: [(u64, &[u32], u64); 3] = [(1, &[2, 3], 3000), (1, &[2], 1000), (2, &[2, 3], 1000)];
+    for (epoch, responsive, removed_after) in cases {
+        let large_table = |me: &mut Identity| me.creation_time = std::time::Duration::from_secs(2);
+        let mut b: Harness = Harness::with_identity(stored(0, &[]), large_table);
+        b.decide(view(1, epoch, ME, &[1, 2, 3]));
+        b.sync();
+        b.connect(2);
+        b.connect(3);
+        b.hello(2, epoch, 1, &[]);
+        b.ack(2, epoch, 1, 0);
+
+        assert!(proposed(&b.elapse_with_permits(removed_after - 100, responsive)).is_empty());
+        assert_eq!(proposed(&b.elapse_with_permits(200, responsive)), [[1, 2]]);
+    }
+}
+
 /// A replica that is rebuilt after a failed write counts nothing as synced before the log reports it.
 #[test]
 fn rebuilt_core_acknowledges_only_after_sync() {

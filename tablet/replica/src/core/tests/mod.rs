@@ -119,6 +119,7 @@ impl<V: Mutations> Harness<V> {
             incarnation: incarnation_of(ME),
             options: Options::default(),
             timing: Timing::default(),
+            creation_time: std::time::Duration::ZERO,
         };
         change(&mut me);
         let mut permits = Permits::default();
