@@ -54,7 +54,7 @@ pub struct Stage {
     tables: Vec<String>,
     started: Instant,
     /// Measures machine stalls if time limits are enforced ([`Plan::enforce_time_limits`]).
-    stall_probe: Option<StallProbe>,
+    pub stall_probe: Option<StallProbe>,
 }
 
 /// The configuration of a [`Stage`].

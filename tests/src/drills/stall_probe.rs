@@ -22,6 +22,8 @@ const MAX_IDLE_DISK_BYTES: u64 = 8 << 20;
 /// The fields in the statistics of a block device that count read, written and discarded sectors.
 const SECTOR_FIELDS: [usize; 3] = [2, 6, 13];
 const SECTOR_BYTES: u64 = 512;
+/// The statistics are read only once in this many iterations, because that costs as much CPU time as the probe itself.
+const ITERATIONS_PER_READING: u64 = 16;
 
 /// A handle to the probe thread, which exits when the handle is dropped.
 pub struct StallProbe(Arc<Mutex<Vec<(Instant, ProbeDelay)>>>);
@@ -48,8 +50,15 @@ impl StallProbe {
         let delays = Arc::new(Mutex::new(Vec::new()));
         let weak = Arc::downgrade(&delays);
         std::thread::Builder::new().name("machine".into()).spawn(move || {
-            while let Some(delays) = weak.upgrade() {
-                match measure_delay(&file, statistics.as_deref()) {
+            let read_statistics = || statistics.as_deref().and_then(transferred_bytes);
+            let mut bytes_before = None;
+            for iteration in 0.. {
+                let Some(delays) = weak.upgrade() else { return };
+                if iteration % ITERATIONS_PER_READING == 0 {
+                    bytes_before = read_statistics();
+                }
+                let bytes_since = || read_statistics()?.checked_sub(bytes_before?);
+                match measure_delay(&file, bytes_since) {
                     Ok(delay) => delays.lock().push((Instant::now(), delay)),
                     Err(e) => return println!("the stall probe has stopped: {e}"),
                 }
@@ -99,8 +108,7 @@ fn transferred_bytes(statistics: &Path) -> Option<u64> {
     total.map(|total| total * SECTOR_BYTES)
 }
 
-fn measure_delay(file: &File, statistics: Option<&Path>) -> std::io::Result<ProbeDelay> {
-    let bytes_before = statistics.and_then(transferred_bytes);
+fn measure_delay(file: &File, disk_bytes: impl Fn() -> Option<u64>) -> std::io::Result<ProbeDelay> {
     let started = Instant::now();
     std::thread::sleep(PROBE_INTERVAL);
     let woken = Instant::now();
@@ -108,11 +116,10 @@ fn measure_delay(file: &File, statistics: Option<&Path>) -> std::io::Result<Prob
     file.sync(SyncReason::Commit)?;
     let sync = woken.elapsed();
 
-    let bytes_after = statistics.filter(|_| sync >= MIN_DISK_STALL).and_then(transferred_bytes);
     Ok(ProbeDelay {
         oversleep: (woken - started).saturating_sub(PROBE_INTERVAL),
         sync,
-        disk_bytes: bytes_after.zip(bytes_before).map(|(to, from)| to.wrapping_sub(from)),
+        disk_bytes: if sync >= MIN_DISK_STALL { disk_bytes() } else { None },
     })
 }
 

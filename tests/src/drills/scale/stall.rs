@@ -11,14 +11,15 @@
 //! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no request of the workload
 //! fails. In each phase, the p99 put latency is at most 50 ms, and the longest time without an acknowledged put is at
 //! most 250 ms. The start of the cluster is not measured, and neither is loading the tables that are later dropped or
-//! deleted from. Stalls of the machine ([`StallProbe`]) count, because an operation may have caused them.
+//! deleted from. Stalls of the machine count, because an operation may have caused them.
 //!
 //! Two delays do not count, because they show only what the machine can do:
-//! * A pause does not include the time for which the disk stalled although it had almost no work.
+//! * Latencies and pauses do not include the time for which the disk stalled although it had almost no work.
 //! * Creating the table occupies three nameservers and three tablets at once, which share the machine's cores. As a
 //!   control, a second cluster creates the same table. The rise in the p99 latency that this causes is subtracted.
 
 use std::fmt::{self, Write as _};
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -35,7 +36,7 @@ use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig, TABLES};
-use crate::drills::stall_probe::{ProbeDelay, StallProbe};
+use crate::drills::stall_probe::ProbeDelay;
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, LoadOptions, create_table, fill, plain};
 
@@ -77,7 +78,6 @@ struct Phase {
 /// Runs operations and records their effect on the workload.
 struct Observer<'a> {
     stage: &'a Stage,
-    machine: StallProbe,
     phases: Vec<Phase>,
 }
 
@@ -90,9 +90,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let control = Cluster::start(&setup).await?;
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
-    let machine = StallProbe::start(&stage.cluster.root().join("machine"))?;
     let before = epoch_sum(&stage).await?;
-    let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
+    let mut observer = Observer { stage: &stage, phases: Vec::new() };
     Box::pin(run_operations(&mut observer, control, plan)).await?;
     let Observer { phases, .. } = observer;
 
@@ -221,9 +220,10 @@ impl Observer<'_> {
         let done = work.await;
         stage.load.await_acked(TRAILING_PUTS).await?;
         let length = from.elapsed();
-        let machine = self.machine.longest_since(from);
+        let probe = stage.stall_probe.as_ref();
+        let machine = probe.map(|probe| probe.longest_since(from)).unwrap_or_default();
         let elections = epoch_sum(stage).await? - before;
-        let (puts, pause) = put_latencies(stage, &self.machine, from, from + length);
+        let (puts, pause) = put_latencies(stage, from, from + length);
         let phase = Phase {
             description: what.to_owned(),
             outcome: done,
@@ -284,20 +284,20 @@ impl fmt::Display for Phase {
 
 /// Returns the latencies of the puts acknowledged between `from` and `to`, and the longest time without an
 /// acknowledgement, apart from stalls of an idle disk.
-fn put_latencies(
-    stage: &Stage,
-    machine: &StallProbe,
-    from: Instant,
-    to: Instant,
-) -> (Gaps, Duration) {
+fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
+    let counted = |period: Range<Instant>| {
+        let stalled = stage.stall_probe.as_ref().map(|probe| probe.idle_disk_stall(&period));
+        (period.end - period.start).saturating_sub(stalled.unwrap_or_default())
+    };
+
     let tally = stage.load.tally.lock();
     let first = tally.latencies.partition_point(|(at, _)| *at < from).saturating_sub(1);
     let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
     for pair in tally.latencies[first..].windows(2).take_while(|pair| pair[0].0 < to) {
-        puts.add(pair[1].1, "");
-        let gap = pair[0].0..pair[1].0;
-        let length = gap.end - gap.start;
-        pause = pause.max(length.saturating_sub(machine.idle_disk_stall(&gap)));
+        let (acknowledged, latency) = pair[1];
+        let sent = acknowledged.checked_sub(latency).unwrap_or(acknowledged);
+        puts.add(counted(sent..acknowledged), "");
+        pause = pause.max(counted(pair[0].0..acknowledged));
     }
     (puts, pause)
 }
