@@ -163,6 +163,15 @@ impl Tablet {
         })
     }
 
+    /// Returns the highest log index that a replica has acknowledged, or 0.
+    #[must_use]
+    pub fn acknowledged(&self, tid: u32, pid: u32) -> u64 {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
+            let acked = partition.replicas.iter().filter_map(|replica| *replica.acked_index.lock());
+            acked.max().unwrap_or(0)
+        })
+    }
+
     /// Waits until the partition has at least one replica, and every replica has acknowledged the entire log.
     pub async fn caught_up(&self, tid: u32, pid: u32) {
         let mut changed = self.shared.changed.subscribe();

@@ -1,8 +1,8 @@
 //! Applies the log entries of one OpenMLDB partition in order.
 //!
 //! Invariants:
-//! * Everything that the [`PartitionProgress`] records is stored, and nothing beyond it is acknowledged. While more entries
-//!   are pending, its checkpoint may lag by one batch, as long as that batch can be retried.
+//! * Everything that the [`PartitionProgress`] records is stored, and nothing beyond its checkpoint is acknowledged,
+//!   because the leader may delete acknowledged entries from its binlog.
 //! * Rows are stored in batches. Each batch has a request id and a checkpoint of its end, so a retry forms the same
 //!   batch and is stored only once.
 //! * A delete starts only after all earlier rows are stored, and is checkpointed before any later row is stored. A
@@ -156,29 +156,12 @@ impl FollowedPartition {
             }
         }
         self.store_batch(to, checkpoint, (&done, &mut next), rows).await?;
-        let more_follow = self.status.lock().leader_offset().is_some_and(|end| end > next.last);
-        if more_follow {
-            // The checkpoint of the next batch will cover this progress.
-            self.set_progress(checkpoint, next);
-            return Ok(());
-        }
         self.write_checkpoint(to, checkpoint, &next).await
     }
 
     /// Blocks new entries while the guard is held. The leader retains them and resends them.
     pub(super) async fn pause_writes(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
         self.compare_lock.write().await
-    }
-
-    /// Writes a final checkpoint, because no further batch will follow.
-    pub(super) async fn flush_checkpoint(&self, to: WriteContext<'_>) -> Result<()> {
-        let mut checkpoint = self.checkpoint.lock().await;
-        let last = checkpoint.1.clone();
-        let known = to.marks.newest::<PartitionProgress>(&progress_key(to.table, self.pid)).await?;
-        if known.is_some_and(|(_, known)| known != last) {
-            self.write_checkpoint(to, &mut checkpoint, &last).await?;
-        }
-        Ok(())
     }
 
     /// Stores rows as one batch and adds them to `next`, which the caller checkpoints afterwards.
@@ -281,14 +264,9 @@ impl FollowedPartition {
         // The clock may have been set back.
         let time = wall_ms().max(checkpoint.0 + 1);
         to.marks.set_at(&progress_key(to.table, self.pid), next, time).await?;
-        checkpoint.0 = time;
-        self.set_progress(checkpoint, next.clone());
+        *checkpoint = (time, next.clone());
+        self.status.lock().progress = next.clone();
         Ok(())
-    }
-
-    fn set_progress(&self, checkpoint: &mut (u64, PartitionProgress), next: PartitionProgress) {
-        checkpoint.1 = next.clone();
-        self.status.lock().progress = next;
     }
 }
 

@@ -215,18 +215,12 @@ async fn follow(args: Args) -> Result<ExitCode> {
             "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
         ));
     }
-    let checkpointed = match *lease.command.borrow() {
-        FollowCommand::GiveWay => Ok(()), // the new process resumes from the last checkpoints
-        FollowCommand::GoOn | FollowCommand::Compare(_) | FollowCommand::Finish => {
-            store.flush_checkpoints().await
-        }
-    };
     let is_released = release::release(&from, &listen, None).await;
     let outcome = outcome
         .map(|status| if status == 0 && !is_released { super::EXIT_PARTIAL } else { status });
     let lease_released = lease.release_with_status(*outcome.as_ref().unwrap_or(&1)).await;
     let status = outcome?;
-    lease_released.and(checkpointed)?;
+    lease_released?;
     marks.drop_if_complete().await?;
     Ok(status.into())
 }

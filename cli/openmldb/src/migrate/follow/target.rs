@@ -193,17 +193,6 @@ impl FollowSink {
         Some(change(&mut part.status.lock()))
     }
 
-    /// Writes a final checkpoint for every partition.
-    pub(super) async fn flush_checkpoints(&self) -> Result<()> {
-        for (_, target) in self.followed_tables() {
-            let Some(table) = target.handle.get() else { continue };
-            for part in &target.parts {
-                part.flush_checkpoint(self.write_context(table)).await?;
-            }
-        }
-        Ok(())
-    }
-
     fn write_context<'a>(&'a self, table: &'a TableHandle) -> WriteContext<'a> {
         WriteContext { client: &self.client, marks: &self.marks, table, encoding: self.encoding }
     }

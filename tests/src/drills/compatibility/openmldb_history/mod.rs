@@ -29,6 +29,8 @@ use crate::drills::{Outcome, Plan};
 const DEFAULT_SEEDS: usize = 500;
 /// The maximum number of clusters that run seeds concurrently. A seed spends most of its time waiting.
 const MAX_CLUSTERS: usize = 12;
+/// One in this many seeds starts with a backlog, during which the command is killed and the source trims its logs.
+const SEEDS_PER_BACKLOG: u64 = 6;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -123,11 +125,19 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
             .args(extra_args);
         anyhow::Ok(command)
     };
+    let backlog = seed.is_multiple_of(SEEDS_PER_BACKLOG).then(|| source.write_backlog(&mut random));
     let mut follow = Process::new(home.path().join("follow.log"));
     follow.launch(command(&[])?)?;
 
-    let (may_lose, mut events) = (random.random(), Vec::new());
     let mut launches = 1;
+    if let Some(log_ends) = backlog {
+        kill_during_backlog(&mut follow, &source, &log_ends).await?;
+        source.trim_logs();
+        launches += 1;
+        follow.launch(command(&[])?)?;
+    }
+
+    let (may_lose, mut events) = (random.random(), Vec::new());
     for _ in 0..random.random_range(4..12) {
         // The event occurs either after the command has caught up, or while it is still working.
         let pause =
@@ -179,6 +189,23 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     let verdict = check_outcome(cluster, &source, status, &follow.printed()).await;
     verdict
         .with_context(|| format!("{events:?}, {status}\n{}{}", follow.printed(), finish.printed()))
+}
+
+/// Kills the command as soon as it has acknowledged a part of the backlog that follows `log_ends`.
+async fn kill_during_backlog(
+    follow: &mut Process,
+    source: &Source,
+    log_ends: &[u64],
+) -> Result<()> {
+    let started = Instant::now();
+    while !source.is_acknowledged_beyond(log_ends) {
+        let is_working = follow.exit_status().is_none() && started.elapsed() < EXIT_TIMEOUT;
+        ensure!(is_working, "the command did not acknowledge the backlog:\n{}", follow.tail());
+        sleep(Duration::from_millis(1)).await;
+    }
+
+    follow.signal(Signal::KILL)?;
+    await_exit(follow).await.map(drop)
 }
 
 /// Returns whether each of the `launches` invocations has acquired the lease.

@@ -19,6 +19,7 @@ pub(super) const DB: &str = "plant";
 pub(super) const LOGIN: (&str, &str) = ("mover", "password-of-the-source");
 const PARTITIONS: u32 = 2;
 const KEYS: u32 = 12;
+const BACKLOG_ENTRIES: usize = 1000;
 /// The byte offset of the number within an encoded row.
 const NUMBER_OFFSET: usize = 7;
 
@@ -185,6 +186,27 @@ impl Source {
             }
         }
         self.publish();
+    }
+
+    /// Writes many batches of entries. Returns the last log index of each partition before them.
+    pub(super) fn write_backlog(&mut self, random: &mut StdRng) -> Vec<u64> {
+        self.finish_loading();
+        let log_end = |pid: u32| self.leader(pid).log(self.tid, pid).len() as u64;
+        let ends = (0..PARTITIONS).map(log_end).collect();
+        (0..BACKLOG_ENTRIES).for_each(|_| self.write(random));
+        ends
+    }
+
+    /// Returns whether a replica has acknowledged an entry after `ends` in every partition.
+    pub(super) fn is_acknowledged_beyond(&self, ends: &[u64]) -> bool {
+        (0..).zip(ends).all(|(pid, end)| self.leader(pid).acknowledged(self.tid, pid) > *end)
+    }
+
+    /// Deletes the binlogs that the replicas have acknowledged.
+    pub(super) fn trim_logs(&self) {
+        for pid in 0..PARTITIONS {
+            self.leader(pid).trim(self.tid, pid);
+        }
     }
 
     /// Puts a row, or deletes all rows of a key.
