@@ -124,6 +124,18 @@ impl FollowerLatencies {
             && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
     }
 
+    /// Returns whether the follower is slow, and has been so since `time` or earlier.
+    pub(crate) fn is_slow_since(
+        &self,
+        tablet: TabletId,
+        time: Millis,
+        now: Millis,
+        timing: &Timing,
+    ) -> bool {
+        let slow = self.slow_since(tablet, now, timing);
+        !timing.slow_follower.is_zero() && slow.is_some_and(|since| since <= time)
+    }
+
     /// Returns the followers that have been slow for long enough to be removed.
     pub fn too_slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = TabletId> {
         self.by_tablet

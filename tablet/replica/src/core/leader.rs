@@ -27,6 +27,8 @@ pub(super) struct Leader {
     /// The time at which the permits that this replica granted to earlier leaders have expired. It neither reads nor
     /// acknowledges before then (R11).
     pub(super) wait_until: Millis,
+    /// The time at which this replica learned of its election.
+    pub(super) elected_at: Millis,
     /// Whether the epoch is synced, so that messages may be sent.
     pub(super) announced: bool,
     /// Whether the leader has passed its barrier.
@@ -69,6 +71,7 @@ impl Leader {
         let mut leader = Self {
             barrier_offset: start,
             wait_until: granted.plus(wait),
+            elected_at: ctx.now,
             announced: false,
             serving: false,
             followers: Vec::new(),

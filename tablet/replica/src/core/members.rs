@@ -230,8 +230,17 @@ impl Leader {
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
         let (me, timing) = (base.me.tablet, &base.me.timing);
-        let slow =
-            |m: &Member| m.tablet != me && ctx.env.paces.should_remove(m.tablet, ctx.now, timing);
+        let paces = &ctx.env.paces;
+        // A predecessor that is slow right after its handover has most likely lost the leadership for that reason.
+        let is_slow_predecessor = |tablet: TabletId| {
+            let shortly_after = self.elected_at.plus(timing.slow_for);
+            view.surrendered == Some(tablet)
+                && paces.is_slow_since(tablet, shortly_after, ctx.now, timing)
+        };
+        let slow = |m: &Member| {
+            m.tablet != me
+                && (paces.should_remove(m.tablet, ctx.now, timing) || is_slow_predecessor(m.tablet))
+        };
         if !self.serving || !view.in_sync.iter().any(slow) {
             return None;
         }

@@ -24,7 +24,7 @@ fn assert_read_only(b: &mut Harness) {
 
 /// Makes `count` writes that follower `slow` acknowledges after 100 ms and follower `fast` immediately. Returns the
 /// proposed sets.
-fn write_with_slow_follower(
+pub(super) fn write_with_slow_follower(
     b: &mut Harness,
     count: u64,
     fast: u32,
