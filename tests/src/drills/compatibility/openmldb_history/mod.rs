@@ -66,7 +66,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     Ok(if count(None) == 0 { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Draws a random event. Events that lose data require `may_lose`, which is set for half of the seeds.
+/// Draws a random event. Events that lose data require `may_lose`, which is set for almost half of the seeds.
 fn random_event(random: &mut StdRng, may_lose: bool) -> Event {
     let lost = if may_lose && random.random() { random.random_range(1..6) } else { 0 };
     match random.random_range(0..40) {
@@ -130,14 +130,16 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     follow.launch(command(&[])?)?;
 
     let mut launches = 1;
-    if let Some(log_ends) = backlog {
-        kill_during_backlog(&mut follow, &source, &log_ends).await?;
+    if let Some(log_ends) = &backlog {
+        kill_during_backlog(&mut follow, &source, log_ends).await?;
         source.trim_logs();
         launches += 1;
         follow.launch(command(&[])?)?;
     }
 
-    let (may_lose, mut events) = (random.random(), Vec::new());
+    // A later loss would excuse a failure to resume after the backlog.
+    let may_lose = random.random::<bool>() && backlog.is_none();
+    let mut events = Vec::new();
     for _ in 0..random.random_range(4..12) {
         // The event occurs either after the command has caught up, or while it is still working.
         let pause =
