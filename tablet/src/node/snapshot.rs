@@ -92,7 +92,7 @@ impl From<SnapshotError> for Refusal {
 
 /// The purpose of a snapshot.
 pub(super) enum SnapshotKind<'a> {
-    /// It adds the committed entries to the previous snapshot. Its files are written at this priority.
+    /// The snapshot adds the committed entries to the previous one, and is written at the given CPU priority.
     Committed(Priority),
     /// It saves the readable data of a corrupt replica, even while snapshots are paused.
     Salvage,
