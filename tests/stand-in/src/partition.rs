@@ -1,5 +1,6 @@
 //! A partition on a fake tablet: its log, and the progress of each replica.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -88,13 +89,19 @@ impl Partition {
     /// Returns the puts among the first `count` entries that have not been deleted.
     pub(crate) fn live_puts(&self, count: usize) -> Vec<Entry> {
         let mut live: Vec<Entry> = Vec::new();
-        for entry in &self.log[self.truncated.min(count)..count] {
+        let mut deleted_later: HashSet<Vec<(u32, &[u8])>> = HashSet::new();
+
+        for entry in self.log[self.truncated.min(count)..count].iter().rev() {
+            let keys = entry.dimensions.iter().map(|dimension| (dimension.index, &*dimension.key));
+            let keys: Vec<(u32, &[u8])> = keys.collect();
             if entry.method == Some(DELETE) {
-                live.retain(|put| put.dimensions != entry.dimensions);
-            } else {
+                deleted_later.insert(keys);
+            } else if !deleted_later.contains(&keys) {
                 live.push(entry.clone());
             }
         }
+
+        live.reverse();
         live
     }
 
