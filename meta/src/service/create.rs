@@ -18,6 +18,10 @@ use super::nameserver::{NameserverService, Peer, Routed, write_reply};
 
 /// The number of partitions from which tablets need longer to create a table than a client needs for its first retry.
 const LARGE_TABLE_PARTITIONS: u32 = 256;
+/// How often a table is placed, if a tablet goes offline each time before the placement is applied.
+const PLACEMENT_ATTEMPTS: u32 = 3;
+/// The distance between the client IDs of two attempts. It is far from the small numbers that a caller may choose.
+const ATTEMPT_CLIENT_OFFSET: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl NameserverService {
     /// Raises the format level of a cluster without tables immediately, instead of after the controller's delay.
@@ -65,10 +69,30 @@ impl NameserverService {
                     return Ok(reply);
                 }
             }
-            let placement = self.control().place_table(&table).await.unwrap_or_default();
-            Ok(self.commit_table(table, placement, id).await)
+            Ok(self.place_and_commit(&table, id).await)
         };
         Ok(Response::new(manual::reply_or_error(created.await)))
+    }
+
+    /// Places a new table and proposes it. The table is placed again if one of its tablets has gone offline in between.
+    async fn place_and_commit(
+        &self,
+        table: &Table,
+        mut request: Option<pb::RequestId>,
+    ) -> pb::WriteReply {
+        let mut attempts_left = PLACEMENT_ATTEMPTS;
+        loop {
+            let placement = self.control().place_table(table).await.unwrap_or_default();
+            let reply = self.commit_table(table.clone(), placement, request).await;
+            attempts_left -= 1;
+
+            let refusal = wire::outcome(reply.status.as_ref()).err();
+            let is_outdated = refusal.is_some_and(|refusal| refusal.code == Code::TabletNotHealthy);
+            if !is_outdated || attempts_left == 0 {
+                return reply;
+            }
+            request = request.and_then(id_of_next_attempt);
+        }
     }
 
     /// Proposes a new table. The reply for a large one waits until the tablets have created its replicas, because the
@@ -89,4 +113,12 @@ impl NameserverService {
         }
         reply
     }
+}
+
+/// Returns the request ID for the next placement, since the state machine has cached the refusal under `request`. A
+/// retry by the caller derives the same IDs, so it gets the cached reply of the attempt that created the table.
+fn id_of_next_attempt(request: pb::RequestId) -> Option<pb::RequestId> {
+    let client = request.client.wrapping_add(ATTEMPT_CLIENT_OFFSET);
+    // The client ID 0 means that the caller has sent no request ID.
+    (request.client != 0).then_some(pb::RequestId { client, ..request })
 }

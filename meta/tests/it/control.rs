@@ -63,6 +63,10 @@ impl Nameserver {
         Self { endpoint: config.endpoint.clone(), runtime, stop, server_task: ended }
     }
 
+    pub fn runtime_id(&self) -> tokio::runtime::Id {
+        self.runtime.handle().id()
+    }
+
     pub fn kill(self) {
         self.runtime.shutdown_background();
     }

@@ -8,6 +8,7 @@ mod assignments;
 mod blocked_elections;
 mod bootstrap;
 mod control;
+mod create;
 mod divergence;
 mod interleavings;
 mod level;
