@@ -3,9 +3,10 @@
 //! Each operation first runs once without faults, to record the failpoints that the nameservers pass. It then runs once
 //! per recorded failpoint, and the first nameserver to reach that failpoint is killed.
 //!
-//! Pass: a kill occurs at every recorded failpoint. Each time, the operation either completes, or is reported as failed
-//! and leaves nothing behind. The replicas are the desired ones, each tablet holds exactly what the catalog lists, both
-//! in memory and on disk, and no table is partially created.
+//! Pass: a kill occurs at every recorded failpoint, apart from a progress report that no later run makes. Each time,
+//! the operation either completes, or is reported as failed and leaves nothing behind. The replicas are the desired
+//! ones, each tablet holds exactly what the catalog lists, both in memory and on disk, and no table is partially
+//! created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::{Client, Options};
 use stela_common::fs;
+use stela_meta_state::op::Task;
 use stela_proto::{nameserver as ns, tablet as tp};
 
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
@@ -126,10 +128,17 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if missed.is_empty() { String::new() } else { format!("; never reached: {missed:?}") }
     );
     ensure!(harness.cluster.panics().is_empty(), "panics: {:?}", harness.cluster.panics());
-    Ok(match (missed.is_empty(), recorded >= 2 * OPERATIONS.len()) {
+    let has_killed_at_every_step = missed.iter().all(|name| is_progress_report(name));
+    Ok(match (has_killed_at_every_step, recorded >= 2 * OPERATIONS.len()) {
         (true, true) => Outcome::Pass,
         _ => Outcome::Unknown,
     })
+}
+
+/// Whether a failpoint belongs to the report that a replica is catching up. The nameserver omits that report if the
+/// replica is in sync before the next planning pass, so one run may record a failpoint that the others do not reach.
+fn is_progress_report(failpoint: &str) -> bool {
+    failpoint.split('.').nth(1) == Some(Task::CheckBinlogSyncProgress.word())
 }
 
 impl Harness {
