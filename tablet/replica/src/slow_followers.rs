@@ -124,7 +124,8 @@ impl FollowerLatencies {
             && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
     }
 
-    /// Returns whether the follower is slow, and has been so since `time` or earlier.
+    /// Returns whether the follower has been slow since `time` or earlier, and for longer than a single stall would
+    /// make it.
     pub(crate) fn is_slow_since(
         &self,
         tablet: TabletId,
@@ -133,7 +134,9 @@ impl FollowerLatencies {
         timing: &Timing,
     ) -> bool {
         let slow = self.slow_since(tablet, now, timing);
-        !timing.slow_follower.is_zero() && slow.is_some_and(|since| since <= time)
+        let has_lasted = |since: Millis| now.since(since) >= timing.replica_lag;
+        !timing.slow_follower.is_zero()
+            && slow.is_some_and(|since| since <= time && has_lasted(since))
     }
 
     /// Returns the followers that have been slow for long enough to be removed.

@@ -350,13 +350,14 @@ fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
 
 /// The new leader may have led nothing before, so that it only now begins to time its followers.
 #[test]
-fn a_predecessor_that_is_slow_right_after_its_handover_leaves_without_delay() {
-    for (predecessor, fast_ms, is_removed) in [(3, 0, true), (2, 0, false), (3, 5000, false)] {
+fn a_predecessor_that_is_slow_right_after_its_handover_leaves_early() {
+    let cases = [(3, 0, 25, true), (3, 0, 12, false), (2, 0, 25, false), (3, 5000, 25, false)];
+    for (predecessor, fast_ms, slow_writes, is_removed) in cases {
         let mut b = leader(&[1, 2, 3]);
         b.decide(View { surrendered: Some(TabletId(predecessor)), ..view(6, 2, ME, &[1, 2, 3]) });
         b.elapse_with_permits(fast_ms, &[2, 3]);
 
-        let proposals = super::zones::write_with_slow_follower(&mut b, 15, 2, (3, 1));
+        let proposals = super::zones::write_with_slow_follower(&mut b, slow_writes, 2, (3, 1));
         assert_eq!(proposals.first(), is_removed.then_some(&vec![1, 2]));
     }
 }
