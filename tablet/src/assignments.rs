@@ -16,7 +16,7 @@ use stela_shard::outputs::commit;
 use stela_shard::restart::{apply_view, suspend};
 use stela_shard::step::step;
 use stela_types::ids::{Offset, PartitionKey, TableId};
-use stela_types::schema::Table;
+use stela_types::schema::{Hidden, Table};
 use stela_types::wire::{Member, View};
 
 use crate::directives::{DrainOrder, DropOrder, NameserverUpdate};
@@ -39,7 +39,10 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     let mut pacing = Pacing::of(node, &update);
     let views = filter_applicable_views(node, update.views);
     let held = tables_to_persist(node, &update.tables, &views);
-    let untrusted_keys = views.iter().map(|(_, view)| view).filter(|view| {
+    // The replicas of a table that is being restored are untrusted and empty until they are loaded.
+    let expected =
+        views.iter().filter(|(table, _)| !matches!(table.hidden, Some(Hidden::Restoring(_))));
+    let untrusted_keys = expected.map(|(_, view)| view).filter(|view| {
         view.in_sync.iter().any(|member| member.tablet == node.tablet() && member.untrusted)
     });
     let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
