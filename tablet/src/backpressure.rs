@@ -66,7 +66,7 @@ pub(crate) struct Backlog {
     /// The most committed entries that any replica has yet to apply, apart from replicas that are blocked.
     unapplied_entries: u64,
     /// Whether full snapshots wait for their conversion, which occupies the flushes.
-    pub(crate) is_converting: bool,
+    is_converting: bool,
 }
 
 impl Backlog {
@@ -104,6 +104,11 @@ impl Backlog {
         backlog
     }
 
+    /// Returns whether flushes are needed to free memory. A full snapshot keeps all of its rows indexed in memory.
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.is_converting || self.memtable_bytes > self.memtable_limit
+    }
+
     fn pause_ms(&self) -> u64 {
         if self.unapplied_entries >= UNAPPLIED_ENTRIES.end {
             return PERIOD_MS;
@@ -127,6 +132,7 @@ impl Backlog {
 pub(crate) fn update(node: &Node) {
     let backlog = Backlog::measure(node);
     node.backpressure.pause_ms.store(backlog.pause_ms(), Ordering::Relaxed);
+    node.snapshot_demand.set_memory_short(backlog.is_memory_short());
     if backlog.memtable_bytes > backlog.memtable_limit {
         node.flush_needed.notify_one();
     }

@@ -60,7 +60,7 @@ pub(crate) fn spawn_low_priority<T: Send + 'static>(
     POOL.as_ref().map_or_else(Handle::current, |pool| pool.handle().clone()).spawn_blocking(work)
 }
 
-/// The CPU priority of blocking work that borrows its inputs.
+/// The CPU priority of background work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Priority {
     Normal,
@@ -68,26 +68,21 @@ pub(crate) enum Priority {
     Low,
 }
 
-impl Priority {
-    /// Runs `work` at this priority, and blocks until it has finished. Returns `None` if no thread can be started.
-    pub(crate) fn run<T: Send>(self, work: impl FnOnce() -> T + Send) -> Option<T> {
-        if self == Self::Normal {
-            return Some(work());
-        }
-
-        // A thread cannot raise its priority again, so the work gets a thread of its own.
-        let runtime = Handle::try_current().ok();
-        let lowered = || {
-            let _context = runtime.as_ref().map(Handle::enter);
-            lower_current_thread();
-            work()
-        };
-        std::thread::scope(|scope| {
-            let builder = std::thread::Builder::new().name("background".into());
-            let thread = builder.spawn_scoped(scope, lowered).ok()?;
-            Some(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-        })
-    }
+/// Runs `work`, which may borrow its inputs, at [`Priority::Low`], and blocks until it has finished. Returns `None` if no
+/// thread can be started.
+pub(crate) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
+    // A thread cannot raise its priority again, so the work gets a thread of its own.
+    let runtime = Handle::try_current().ok();
+    let lowered = || {
+        let _context = runtime.as_ref().map(Handle::enter);
+        lower_current_thread();
+        work()
+    };
+    std::thread::scope(|scope| {
+        let builder = std::thread::Builder::new().name("background".into());
+        let thread = builder.spawn_scoped(scope, lowered).ok()?;
+        Some(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 /// Runs `work`, then sleeps to leave the core to writes.
@@ -117,7 +112,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_at_low_priority_can_use_the_runtime() {
-        assert_eq!(Priority::Low.run(|| Handle::try_current().is_ok()), Some(true));
+        assert_eq!(run_at_low_priority(|| Handle::try_current().is_ok()), Some(true));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use stela_common::fs::SyncReason;
 
 use super::Node;
 use super::snapshot::SnapshotError;
+use super::snapshot_priority::MustStop;
 use crate::config::Format;
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
@@ -37,16 +38,20 @@ impl Node {
     }
 
     /// Writes the memtables of `store` to runs in `dir`, and returns the resulting runs. The path of every new file is
-    /// added to `created`, even after a failure.
+    /// added to `created`, even after a failure. The flush fails as soon as it must stop.
     pub(super) fn flush_store(
         &self,
         store: &Store,
         dir: &Path,
         max_merged_bytes: u64,
         created: &mut Vec<PathBuf>,
+        must_stop: MustStop<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
         let (check, unchecked) = (self.write_check(), Cell::new(CHECK_INTERVAL_BYTES));
         let on_write = |bytes: usize| {
+            if must_stop() {
+                return Err(io::Error::other("the flush has stopped to change its priority"));
+            }
             unchecked.set(unchecked.get() + bytes);
             if unchecked.get() < CHECK_INTERVAL_BYTES {
                 return Ok(());

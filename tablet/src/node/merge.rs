@@ -29,7 +29,7 @@ use crate::replica::LocalReplica;
 use crate::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
 use crate::store::flush::{merge_runs, rows_removed_during_merge};
 use crate::transfer::ByteRateLimiter;
-use crate::workers;
+use crate::workers::{self, Priority};
 
 /// How long a merge works between two pauses.
 const WORK_SLICE: Duration = Duration::from_millis(10);
@@ -136,9 +136,11 @@ impl Node {
                 self.await_long_entry(key).await?;
             }
 
+            let priority = if plan.is_required { Priority::Normal } else { Priority::Low };
             let plan = plan.clone();
-            let install = move |node: &Self| node.install_merge(MergeOutput { plan: &plan, id });
-            self.with_snapshot_lock(install).await?;
+            let install =
+                move |node: &Self| node.install_merge(MergeOutput { plan: &plan, id }, priority);
+            self.with_snapshot_lock_at(priority, install).await?;
             Ok(bytes)
         };
         let merged = merged.await;
@@ -174,7 +176,11 @@ impl Node {
     }
 
     /// Replaces the inputs of a merge with its output. The caller holds [`Node::snapshots`].
-    fn install_merge(&self, output: MergeOutput<'_>) -> Result<Offset, SnapshotError> {
+    fn install_merge(
+        &self,
+        output: MergeOutput<'_>,
+        priority: Priority,
+    ) -> Result<Offset, SnapshotError> {
         let key = output.plan.key;
 
         // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
@@ -182,7 +188,7 @@ impl Node {
             |p: &LocalReplica| p.store.has_applied_long_entry() && p.store.has_changed_runs();
         let is_flushed_first = self.shard(key).partitions.get(&key).is_some_and(needs_flush);
         if is_flushed_first {
-            let flushed = self.snapshot(key, &SnapshotKind::Committed(self.snapshot_priority()));
+            let flushed = self.snapshot(key, &SnapshotKind::Committed(priority));
             if let Err(error) = flushed {
                 tracing::warn!(%key, %error, "no snapshot was made before a merge");
             }

@@ -14,8 +14,9 @@
 //!   decisions.
 //! * `restored` appends the log of a backup. `load` fills the stores of replicas at startup.
 //! * `snapshot` makes snapshots, for which `flush` writes runs and `merge` combines them. `install` replaces a replica
-//!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `retain` how much log is kept,
-//!   and `budget` limits the writes that this causes. `checkpoint` stores the memtables at a clean shutdown.
+//!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `snapshot_priority` at which
+//!   CPU priority it is written, and `retain` how much log is kept. `budget` limits the writes that this causes.
+//!   `checkpoint` stores the memtables at a clean shutdown.
 //! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
 //!   else.
 
@@ -34,6 +35,7 @@ mod section;
 mod shard;
 mod snapshot;
 mod snapshot_policy;
+mod snapshot_priority;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -162,6 +164,8 @@ pub struct Node {
     pub(crate) sites: Sites,
     /// Serializes making, installing and removing snapshots.
     pub snapshots: Arc<tokio::sync::Mutex<()>>,
+    /// What depends on the running snapshot.
+    pub(crate) snapshot_demand: snapshot_priority::SnapshotDemand,
     /// The running merges.
     pub(crate) merges: Arc<Merges>,
     /// Slows writes while flushes or merges fall behind.
@@ -264,6 +268,7 @@ impl Node {
             busiest: Mutex::default(),
             load: AtomicU32::new(0),
             snapshots: Arc::default(),
+            snapshot_demand: snapshot_priority::SnapshotDemand::default(),
             merges: Arc::new(Merges::new(config.runs.merge_bytes_s)),
             backpressure: Backpressure::default(),
             flush_needed: Notify::new(),

@@ -30,6 +30,7 @@ use stela_shard::replica::{Applied, ApplyError};
 use stela_shard::step::step;
 
 use super::merge::MergeOutput;
+use super::snapshot_priority::SnapshotPriority;
 use super::{Node, SECTION_TIME_LIMIT, Shard};
 use crate::replica::LocalReplica;
 use crate::snapshot::manifest::Manifest;
@@ -92,7 +93,7 @@ impl From<SnapshotError> for Refusal {
 
 /// The purpose of a snapshot.
 pub(super) enum SnapshotKind<'a> {
-    /// The snapshot adds the committed entries to the previous one, and is written at the given CPU priority.
+    /// The snapshot adds the committed entries to the previous one, and begins at the given CPU priority.
     Committed(Priority),
     /// It saves the readable data of a corrupt replica, even while snapshots are paused.
     Salvage,
@@ -154,14 +155,14 @@ impl Node {
         self.make_snapshot_at(key, Priority::Normal).await
     }
 
-    /// Like [`make_snapshot`](Self::make_snapshot), but writes the files at the given priority.
+    /// Like [`make_snapshot`](Self::make_snapshot), but begins at the given priority.
     pub(super) async fn make_snapshot_at(
         self: &Arc<Self>,
         key: PartitionKey,
         priority: Priority,
     ) -> Result<Offset, Refusal> {
         let snapshot = move |node: &Self| node.snapshot(key, &SnapshotKind::Committed(priority));
-        let made = self.with_snapshot_lock(snapshot).await;
+        let made = self.with_snapshot_lock_at(priority, snapshot).await;
         made.inspect_err(|e| tracing::warn!(%key, error = %e, "no snapshot was made"))
             .map_err(Into::into)
     }
@@ -171,7 +172,20 @@ impl Node {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
-        let (lock, node) = (self.snapshots.clone().lock_owned().await, self.clone());
+        self.with_snapshot_lock_at(Priority::Normal, work).await
+    }
+
+    /// Like [`with_snapshot_lock`](Self::with_snapshot_lock). The running snapshot inherits `priority` during the wait.
+    pub(super) async fn with_snapshot_lock_at<T: Send + 'static>(
+        self: &Arc<Self>,
+        priority: Priority,
+        work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
+    ) -> Result<T, SnapshotError> {
+        let waiter = (priority == Priority::Normal).then(|| self.snapshot_demand.add_waiter());
+        let lock = self.snapshots.clone().lock_owned().await;
+        drop(waiter);
+
+        let node = self.clone();
         let done = tokio::task::spawn_blocking(move || {
             let _lock = lock;
             work(&node)
@@ -200,10 +214,12 @@ impl Node {
                 let active = (plan.previous.as_deref(), plan.rebuilt);
                 self.write_merged_manifest(output, active, (&plan.header, &path), &mut new_runs)
             }
-            SnapshotKind::Committed(priority) => priority
-                .run(|| self.write_snapshot(key, &plan, &path, &mut new_runs))
-                .unwrap_or(Err(SnapshotError::Aborted("no thread can be started"))),
-            SnapshotKind::Salvage => self.write_snapshot(key, &plan, &path, &mut new_runs),
+            SnapshotKind::Committed(priority) => {
+                self.write_snapshot(&plan, &path, *priority, &mut new_runs)
+            }
+            SnapshotKind::Salvage => {
+                self.write_snapshot(&plan, &path, Priority::Normal, &mut new_runs)
+            }
         });
         let made = written.and_then(|new| self.swap_in_snapshot(key, &plan, kind, Arc::new(new)));
         let is_merge = matches!(kind, SnapshotKind::Merge(_));
@@ -399,19 +415,27 @@ impl Node {
     /// Writes and verifies the files of a snapshot with the committed entries. New runs are added to `new_runs`.
     fn write_snapshot(
         &self,
-        key: PartitionKey,
         plan: &SnapshotPlan,
         path: &Path,
+        priority: Priority,
         new_runs: &mut Vec<PathBuf>,
     ) -> Result<Snapshot, SnapshotError> {
+        let key = plan.header.key;
+        let priority = SnapshotPriority::new(priority, &self.snapshot_demand, Instant::now());
         let space_left = self.snapshot_space_left();
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
         let dir = self.files.snapshots_of(key);
-        let mut flush =
-            |store: &Store| self.flush_store(store, &dir, plan.max_merged_bytes, new_runs);
+        let mut flush = |store: &mut Store| {
+            let store = &mut *store;
+            let (dir, new_runs) = (&dir, &mut *new_runs);
+            priority.run(move |must_stop| {
+                self.flush_store(store, dir, plan.max_merged_bytes, new_runs, must_stop)
+            })
+        };
         let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
         let slice_bytes = plan.safe_slice_bytes(source)?.unwrap_or(u64::MAX);
-        let is_slice_full = |store: &Store| store.memtable_bytes() > slice_bytes;
+        let is_slice_full =
+            |store: &Store| store.memtable_bytes() > slice_bytes && !store.is_partly_applied();
         let mut flush_full_slice = |store: &mut Store| -> io::Result<()> {
             if is_slice_full(store) {
                 let runs = flush(store)?;
@@ -432,14 +456,11 @@ impl Node {
         let (mut replayed, to) = (store.base(), plan.header.offset);
         while replayed < to && go_on() {
             flush_full_slice(&mut store)?;
-            let should_continue = |store: &Store| go_on() && !is_slice_full(store);
-            replayed = source.replay(
-                replayed.next(),
-                to,
-                &mut store,
-                Some(&mut dedup),
-                &should_continue,
-            )?;
+            replayed = priority.run(|must_stop| {
+                let should_continue =
+                    |store: &Store| go_on() && !is_slice_full(store) && !must_stop();
+                source.replay(replayed.next(), to, &mut store, Some(&mut dedup), &should_continue)
+            })?;
         }
         self.check_not_stopping()?;
         let does_not_fit =
@@ -450,7 +471,7 @@ impl Node {
 
         let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
         if header.manifest.is_some() {
-            let runs = flush(&store)?;
+            let runs = flush(&mut store)?;
             drop(store);
             return self.write_manifest(&header, runs, path);
         }

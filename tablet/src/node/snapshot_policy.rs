@@ -4,7 +4,7 @@
 //! limit, or if a flush would free disk space. A full snapshot from before format level 4 is converted by a flush too.
 //! While a replica applies a long entry, only the limit on the memtables causes a flush.
 //!
-//! Snapshots yield the CPU to requests, unless memory depends on them.
+//! These snapshots begin at a [low priority](super::snapshot_priority).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -41,24 +41,14 @@ impl Node {
         let DueSnapshots { urgent, deferrable } = self.due_snapshots();
         for key in urgent {
             if may_try(key) {
-                let _ = self.make_snapshot_at(key, self.snapshot_priority()).await;
+                let _ = self.make_snapshot_at(key, Priority::Low).await;
             }
         }
         let until = Instant::now() + CONVERSION_TIME_SLICE;
         for key in deferrable {
             if Instant::now() < until && may_try(key) {
-                let _ = self.make_snapshot_at(key, self.snapshot_priority()).await;
+                let _ = self.make_snapshot_at(key, Priority::Low).await;
             }
-        }
-    }
-
-    /// Returns the priority of a snapshot that no caller is waiting for.
-    pub(super) fn snapshot_priority(&self) -> Priority {
-        let backlog = Backlog::measure(self);
-        if backlog.is_converting || backlog.memtable_bytes > backlog.memtable_limit {
-            Priority::Normal
-        } else {
-            Priority::Low
         }
     }
 
@@ -85,7 +75,9 @@ impl Node {
     fn due_snapshots(&self) -> DueSnapshots {
         let policy = self.config.snapshots;
         let (may_rewrite, free) = (self.has_write_budget(), self.free_disk_bytes());
-        let Backlog { mut memtable_bytes, memtable_limit, .. } = Backlog::measure(self);
+        let backlog = Backlog::measure(self);
+        self.snapshot_demand.set_memory_short(backlog.is_memory_short());
+        let Backlog { mut memtable_bytes, memtable_limit, .. } = backlog;
         let (mut due, mut grown, mut memtables) = (DueSnapshots::default(), Vec::new(), Vec::new());
         for shard in self.shards() {
             for (key, p) in &shard.partitions {

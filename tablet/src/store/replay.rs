@@ -2,6 +2,7 @@
 //! rolled back.
 
 use stela_common::log::{self, Log};
+use stela_runs::DiskAccess;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::Store;
@@ -96,7 +97,8 @@ impl ReplaySource<'_> {
     }
 
     /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
-    /// `should_continue` returns false, which is called before each batch. Returns the offset of the last applied entry.
+    /// `should_continue` returns false, which is called before each batch and during a long entry. Returns the offset of
+    /// the last completely applied entry, after which another call can resume.
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied, or refers to an index that the store's table does not have.
@@ -125,10 +127,17 @@ impl ReplaySource<'_> {
                     Some(Err(cause)) => return Err(ReplayError::CorruptRecord { offset, cause }),
                     None => return Err(ReplayError::Missing { offset }),
                 }
-                let applied = store.apply(self.log, record.position(), record.body());
-                if applied.map_err(|cause| ReplayError::Apply { offset, cause })? == Applied::NotYet
-                {
-                    return Err(ReplayError::UnknownIndex { offset });
+                loop {
+                    let (at, body) = (record.position(), record.body());
+                    let applied = store.apply_step(self.log, at, body, DiskAccess::Wait);
+                    match applied.map_err(|cause| ReplayError::Apply { offset, cause })? {
+                        Applied::Done | Applied::Existed => break,
+                        Applied::NotYet => return Err(ReplayError::UnknownIndex { offset }),
+                        Applied::Partly => {}
+                    }
+                    if store.is_applying_long_entry() && !should_continue(store) {
+                        return Ok(Offset(offset.0 - 1));
+                    }
                 }
                 if let Some(dedup) = dedup.as_deref_mut() {
                     let entry = Entry::parse(record.body())

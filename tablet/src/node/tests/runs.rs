@@ -37,13 +37,13 @@ pub(super) fn run_count(node: &Node, index: usize) -> usize {
     node.shard(KEY).partitions[&KEY].store.runs()[index].layers().len()
 }
 
-fn run_files(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn run_files(dir: &Path) -> Vec<PathBuf> {
     snapshots(dir).into_iter().filter(|path| files::is_run(path)).collect()
 }
 
 /// Asserts that the partition's directory has exactly the files of its active snapshot.
 #[track_caller]
-fn assert_no_stray_files(dir: &Path, node: &Node, context: &str) {
+pub(super) fn assert_no_stray_files(dir: &Path, node: &Node, context: &str) {
     let snapshot = node.shard(KEY).partitions[&KEY].store.snapshot().cloned().unwrap();
     let mut active: Vec<_> = snapshot.files().map(|file| file.path().to_owned()).collect();
     active.sort();

@@ -6,7 +6,9 @@ use stela_types::schema::TtlKind;
 use super::*;
 use crate::merge_scheduler::{LANES, next_merge};
 use crate::node::snapshot::SnapshotKind;
+use crate::store::Store;
 use crate::store::entry::Writer;
+use crate::store::replay::ReplaySource;
 use crate::store::tests::{expired_ranges, table_with_ts_index};
 use crate::workers::Priority;
 use crate::write::write_internal_entry;
@@ -582,13 +584,75 @@ async fn a_merge_waits_for_a_long_deletion_and_flushes_it() {
 
 #[tokio::test]
 async fn a_flush_yields_to_requests_unless_memory_is_short() {
-    for (memtable_bytes, priority) in [(64 << 20, Priority::Low), (512 << 10, Priority::Normal)] {
+    for (memtable_bytes, is_urgent) in [(64 << 20, false), (512 << 10, true)] {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.runs.memtable_bytes = memtable_bytes;
         let running = leader_with_large_key(config).await;
-        assert_eq!(running.node.snapshot_priority(), priority);
+        crate::backpressure::update(&running.node);
+        assert_eq!(running.node.snapshot_demand.is_urgent(), is_urgent);
     }
+}
+
+#[tokio::test]
+async fn a_flush_that_a_caller_waits_for_repeats_its_runs_at_the_normal_priority() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader_with_large_key(config(dir.path())).await;
+    let node = &running.node;
+
+    // The flush locks the budget after each run, so it cannot begin the run of the second index yet.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (report_lock, is_locked) = tokio::sync::oneshot::channel();
+    let holder = node.clone();
+    std::thread::spawn(move || {
+        let _budget = holder.budget.lock();
+        report_lock.send(()).unwrap();
+        released.recv()
+    });
+    is_locked.await.unwrap();
+
+    let run_files = || runs::run_files(dir.path());
+    let request_meanwhile = async {
+        until("the flush has begun a run", || !run_files().is_empty()).await;
+        let first_attempt = run_files();
+        let release_for_caller = async {
+            until("the caller waits", || node.snapshot_demand.is_urgent()).await;
+            drop(release);
+        };
+        tokio::join!(node.make_snapshot(KEY), release_for_caller).0.unwrap();
+        first_attempt
+    };
+    let automatic = node.make_snapshot_at(KEY, Priority::Low);
+    let (flushed, first_attempt) = tokio::join!(automatic, request_meanwhile);
+
+    assert_eq!(flushed.unwrap().0, base(node));
+    assert!(run_files().iter().all(|run| !first_attempt.contains(run)));
+    runs::assert_no_stray_files(dir.path(), node, "after the repeated flush");
+    let stored = |index| node.shard(KEY).partitions[&KEY].store.stored(index, b"k").unwrap();
+    assert_eq!([stored(0), stored(1)], [40_000; 2]);
+    assert!(!node.snapshot_demand.is_urgent());
+}
+
+#[tokio::test]
+async fn a_replay_stops_within_a_long_entry_and_resumes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader_with_large_key(config(dir.path())).await;
+    running.delete("k").await;
+    let (table, offset_index, last) = {
+        let shard = running.node.shard(KEY);
+        let replica = &shard.partitions[&KEY];
+        (replica.store.table().clone(), replica.entries.offset_index.clone(), replica.applied)
+    };
+    let source = ReplaySource { log: &running.node.log, offset_index: &offset_index, key: KEY };
+    let mut store = Store::new(table);
+
+    let is_between_entries = |store: &Store| !store.is_partly_applied();
+    let stopped = source.replay(Offset(1), last, &mut store, None, &is_between_entries).unwrap();
+    assert_eq!(stopped.next(), last);
+    assert!(store.is_partly_applied());
+
+    assert_eq!(source.replay(last, last, &mut store, None, &|_| true).unwrap(), last);
+    assert_eq!([0, 1].map(|index| store.stored(index, b"k").unwrap_or(0)), [0, 0]);
 }
 
 #[tokio::test]
