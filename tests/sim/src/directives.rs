@@ -98,6 +98,9 @@ impl CriticalSection<'_> {
             node_of(view.leader),
             view.in_sync.iter().map(|m| (node_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
         );
+        if let Some(replica) = self.process.shard.partitions.get_mut(&key) {
+            replica.record_min_insync();
+        }
         if apply_view(self, view) {
             self.schedule_soon(TabletAction::Heartbeat);
         }
@@ -120,6 +123,7 @@ impl CriticalSection<'_> {
             if options.min_insync_zones > replica.options.min_insync_zones {
                 replica.zones_raised_at = replica.core.commit();
             }
+            replica.record_min_insync();
             replica.options = options;
             step(self, key, Input::Options(options), &[]);
             apply_if_leader_ack(self, key);

@@ -188,7 +188,8 @@ impl Host for CriticalSection<'_> {
         let process = (self.node, self.process.incarnation);
         let (epoch, unclean_elections, min_insync) =
             (replica.core.epoch(), replica.uncleans, u64::from(replica.options.min_insync));
-        let members = replica.core.view().map_or(0, |v| v.in_sync.len()) as u64;
+        let members = replica.in_sync_count();
+        let min_insync_met_at = replica.min_insync_met_at;
         let (min_zones, zones_raised_at) =
             (replica.options.min_insync_zones, replica.zones_raised_at);
         let waiters = done.into_iter().flat_map(|(entry_offset, waiters)| {
@@ -207,7 +208,7 @@ impl Host for CriticalSection<'_> {
                 self.acknowledge_early(waiter, ReadPosition { unclean_elections, offset });
                 continue;
             }
-            if min_insync > members {
+            if min_insync > members && offset > min_insync_met_at {
                 self.context.oracle.report_violation(format_args!(
                     "{key}: {} acknowledges in epoch {epoch} with {members} in sync; {min_insync} are required (R36)",
                     self.node

@@ -102,6 +102,9 @@ pub struct SimReplica {
     /// The commit offset at the time `min_insync_zones` was last raised. The core may have released the writes up to it
     /// under the former value, and their replies only wait until they are applied.
     pub zones_raised_at: Offset,
+    /// The commit offset before the last change of the view or the options at which `min_insync` was met. The core may
+    /// have released the writes up to it, although their replies are sent only after the change.
+    pub min_insync_met_at: Offset,
 }
 
 impl Deref for SimReplica {
@@ -435,6 +438,18 @@ pub fn identity(
 }
 
 impl SimReplica {
+    /// Returns the size of the decided in-sync set.
+    pub fn in_sync_count(&self) -> u64 {
+        self.core.view().map_or(0, |view| view.in_sync.len()) as u64
+    }
+
+    /// Records which writes meet `min_insync`, before the view or the options change.
+    pub fn record_min_insync(&mut self) {
+        if self.in_sync_count() >= u64::from(self.options.min_insync) {
+            self.min_insync_met_at = self.core.commit();
+        }
+    }
+
     /// Builds a replica from the log. Entries that are known to be committed are readable immediately. With
     /// `ack=leader`, all entries are (R34).
     pub fn load(
@@ -456,6 +471,7 @@ impl SimReplica {
             options,
             exposed_commit: commit,
             zones_raised_at: Offset(0),
+            min_insync_met_at: Offset(0),
         };
         replica.reload_entries(
             disk,

@@ -22,6 +22,13 @@ fn a_panic_of_a_worker_fails_the_batch() {
     run_batch(1, 1, None, |seed| panic!("seed {seed} has no profile"));
 }
 
+/// With this seed, one message relaxes `min_insync_zones`, which releases a write, and then shrinks the in-sync set.
+#[test]
+fn a_write_that_was_released_before_the_in_sync_set_shrank_is_no_violation() {
+    let report = run_batch(3856, 1, None, profile::for_seed);
+    assert!(report.violations.is_empty(), "{report}");
+}
+
 #[test]
 fn same_seed_produces_same_run() {
     let (one, two) = (run(7, profile::MIXED, None, false), run(7, profile::MIXED, None, false));
