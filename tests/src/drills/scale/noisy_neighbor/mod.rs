@@ -3,7 +3,8 @@
 //! bulk load uses the machine's CPUs and disk in both phases, so the difference is what the two tables share inside a
 //! cluster. Each round measures both loads through the native client, and then both through HTTP. It starts new
 //! clusters, which bounds the disk space of a long run. Flushes and the preparation of log segments continue after a
-//! load has ended, so the rounds alternate the order of the two loads, and both are equally exposed to that work.
+//! load has ended, and most of all after the native load on the second cluster, which is the fastest. Four rounds
+//! therefore cover every combination of the two protocols' orders, so that both sides are equally exposed to that work.
 //!
 //! Pass: for each protocol, the small table's p99 latency beside the bulk load is at most twice that with the load on
 //! the second cluster. The drill prints both values, their ratio and the bulk throughputs. In addition, a table at the
@@ -64,7 +65,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     while plan.should_continue(rounds, started.elapsed(), 60) {
         rounds += 1;
         let (own, other) = tokio::try_join!(Box::pin(start_cluster()), Box::pin(start_cluster()))?;
-        let is_reversed = rounds % 2 == 0;
+        let is_reversed = [rounds % 2 == 0, rounds % 4 >= 2];
         let measured = Box::pin(run_round(&own, &other, is_reversed, &mut comparisons)).await;
         let own_outcome = verdict::conclude(plan, own, measured.map(|()| Vec::new()));
         if own_outcome.max(verdict::conclude(plan, other, Ok(Vec::new()))) == Outcome::Fail {
@@ -93,10 +94,11 @@ async fn start_cluster() -> Result<Cluster> {
 async fn run_round(
     own: &Cluster,
     other: &Cluster,
-    is_reversed: bool,
+    is_reversed: [bool; PROTOCOLS.len()],
     comparisons: &mut [Comparison],
 ) -> Result<()> {
-    for (protocol, comparison) in PROTOCOLS.into_iter().zip(comparisons) {
+    let protocols = PROTOCOLS.into_iter().zip(is_reversed);
+    for ((protocol, is_reversed), comparison) in protocols.zip(comparisons) {
         let small = Writer::connect(own.nameservers(), SMALL_TABLE, protocol).await?;
         let mut phases =
             [(own, &mut comparison.same_cluster), (other, &mut comparison.other_cluster)];
