@@ -1,7 +1,7 @@
 //! Deliberate bugs that the simulation enables one at a time, to prove that its checks detect them.
 //!
 //! Tablets always use [`NoMutations`]. Each switch is a constant, so the compiler removes the mutated code. The
-//! mutations from `B1` to `B17` that are missing here are in the meta group's code.
+//! mutations from `B1` to `B18` that are missing here are in the meta group's code.
 
 /// Selects the active mutations. Each constant violates one rule.
 pub trait Mutations {
@@ -37,6 +37,8 @@ pub trait Mutations {
     const ZONES_ONLY_AT_ADMISSION: bool = false;
     /// B17: a write that requests `ack=leader` is exempt from `min_insync_zones` (violates R36b).
     const LEADER_ACK_IGNORES_ZONES: bool = false;
+    /// B18: a leader checks `min_insync` on admission, but not on acknowledgement (violates R36).
+    const REPLICAS_ONLY_AT_ADMISSION: bool = false;
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     const KEEP_JOINED: bool = false;
 }

@@ -75,6 +75,7 @@ mistakes! {
         B15: WEAKER_LEVEL, "the leader acknowledges alone what all must have", profile::LEADER_ALONE;
         B16: ZONES_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has lost a required zone", profile::TWO_ZONES;
         B17: LEADER_ACK_IGNORES_ZONES, "a write with ack=leader bypasses min_insync_zones", profile::TWO_ZONES;
+        B18: REPLICAS_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has shrunk below min_insync", profile::TWO_COPIES;
     }
     metadata {
         B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;

@@ -80,4 +80,5 @@ noticed! {
     b15_weaker_level: "B15", 550;
     b16_zones_only_at_admission: "B16", 550;
     b17_leader_ack_ignores_zones: "B17", 550;
+    b18_replicas_only_at_admission: "B18", 550;
 }

@@ -163,7 +163,7 @@ impl Leader {
             Err(Refusal::NotServing)
         } else if !self.may_commit(base, now) {
             Err(Refusal::LeaseExpired)
-        } else if !self.minimums.has_replicas
+        } else if !(self.minimums.has_replicas || V::REPLICAS_ONLY_AT_ADMISSION)
             || !(self.minimums.has_zones || V::ZONES_ONLY_AT_ADMISSION)
         {
             Err(Refusal::NotEnoughInSync)

@@ -33,6 +33,7 @@ planted! {
     B15: WEAKER_LEVEL,
     B16: ZONES_ONLY_AT_ADMISSION,
     B17: LEADER_ACK_IGNORES_ZONES,
+    B18: REPLICAS_ONLY_AT_ADMISSION,
 }
 
 fn bench<V: Mutations>(stored: Stored) -> Harness<V> {
@@ -225,4 +226,20 @@ shows!(
     leader_ack_with_two_zones,
     (Ack::All, None),
     (Ack::Leader, Some(Offset(1)))
+);
+
+fn acknowledged_after_the_set_has_shrunk<V: Mutations>() -> Option<u64> {
+    let mut b = Harness::<V>::with_identity(stored(1, &[]), |me| me.options.min_insync = 2);
+    b.elect(5, 2, &[1, 2]);
+    b.lease(5000);
+    b.write();
+    b.disconnect(2);
+    acknowledged(&b.decide(view(6, 2, ME, &[1])))
+}
+shows!(
+    b18_checks_min_insync_only_at_admission,
+    B18,
+    acknowledged_after_the_set_has_shrunk,
+    None,
+    Some(1)
 );
