@@ -1,7 +1,8 @@
 //! Backs up a table twice, each time with a snapshot. The older backup is then deleted, and the newer one is restored.
 //!
-//! Pass: the second backup refers to the runs of the first and uploads only new ones, a full backup refers to no earlier
-//! file, and the restored table has every row.
+//! Pass: the second backup refers to the runs of the first and uploads only new ones, a full backup refers to no
+//! earlier file, and the restored table has every row. The tablet does not take the empty replica of a restore for lost
+//! data.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -34,6 +35,8 @@ const ROWS_PER_REQUEST: usize = 50;
 const FIRST_ROWS: Range<u64> = 0..400;
 const SECOND_ROWS: Range<u64> = 400..440;
 const FILLER_ROWS: Range<u64> = 0..400;
+/// A part of the warning that a tablet logs if it was started with the wrong directory.
+const WRONG_DIRECTORY_WARNING: &str = "has no entries of partitions";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -117,11 +120,14 @@ async fn back_up_and_restore(cluster: &Cluster) -> Result<Vec<Promise>> {
         let row = client.get(&restored, 0, key(n).as_bytes(), 0, ReadFrom::Leader).await?;
         lost += usize::from(row.is_none_or(|(_, found)| found != value(n)));
     }
+    let warnings = cluster.log_lines_containing(WRONG_DIRECTORY_WARNING);
+
     Ok(vec![
         Promise::new("the second backup refers to the runs of the first", shares_runs),
         Promise::new("each run is stored once", run_files == second.runs.len()),
         Promise::new("a full backup uploads every run", full.uploaded_runs() == full.runs.len()),
         Promise::new(format!("every row is restored ({lost} are missing or changed)"), lost == 0),
+        Promise::new("the restore causes no warning of a wrong directory", warnings.is_empty()),
     ])
 }
 
