@@ -164,7 +164,7 @@ pub struct Node {
     pub(crate) sites: Sites,
     /// Serializes making, installing and removing snapshots.
     pub snapshots: Arc<tokio::sync::Mutex<()>>,
-    /// What depends on the running snapshot.
+    /// Tracks whether memory or other tasks wait for the running snapshot, which then must not run at the low priority.
     pub(crate) snapshot_demand: snapshot_priority::SnapshotDemand,
     /// The running merges.
     pub(crate) merges: Arc<Merges>,

@@ -424,10 +424,13 @@ impl Node {
         let priority = SnapshotPriority::new(priority, &self.snapshot_demand, Instant::now());
         let space_left = self.snapshot_space_left();
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
+
+        // The separate store is flushed whenever its memtables hold a full slice, and once more at the end.
         let dir = self.files.snapshots_of(key);
         let mut flush = |store: &mut Store| {
             let store = &mut *store;
-            let (dir, new_runs) = (&dir, &mut *new_runs);
+            let dir = &dir;
+            let new_runs = &mut *new_runs;
             priority.run(move |must_stop| {
                 self.flush_store(store, dir, plan.max_merged_bytes, new_runs, must_stop)
             })
@@ -443,6 +446,8 @@ impl Node {
             }
             Ok(())
         };
+
+        // The store begins with the rows of the previous snapshot.
         let (mut store, mut dedup) = match &plan.previous {
             Some(below) => {
                 // Data that was corrupted since it was opened must not get a new checksum.
@@ -453,7 +458,10 @@ impl Node {
             None => (Store::new(plan.table.clone()), Dedup::default()),
         };
         store.set_expires(plan.expires);
-        let (mut replayed, to) = (store.base(), plan.header.offset);
+
+        // The replay pauses when a slice is full or the priority rises, and then continues where it stopped.
+        let to = plan.header.offset;
+        let mut replayed = store.base();
         while replayed < to && go_on() {
             flush_full_slice(&mut store)?;
             replayed = priority.run(|must_stop| {
@@ -469,12 +477,15 @@ impl Node {
             return Err(does_not_fit().into());
         }
 
+        // From format level 4 on, a snapshot is a manifest of runs.
         let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
         if header.manifest.is_some() {
             let runs = flush(&mut store)?;
             drop(store);
             return self.write_manifest(&header, runs, path);
         }
+
+        // Below that level, one file holds all rows.
         let temp_path = files::temp_path_for(path);
         let mut writer = Writer::create(self.files.disk(), &temp_path, self.config.data_format)?;
         store
