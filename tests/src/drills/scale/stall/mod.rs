@@ -17,8 +17,13 @@
 //! * Latencies and pauses do not include the time for which the disk stalled although it had almost no work.
 //! * Creating the table occupies three nameservers and three tablets at once, which share the machine's cores. As a
 //!   control, a second cluster creates the same table. The rise in the p99 latency that this causes is subtracted.
+//!
+//! On a virtual machine, the host may withhold the CPUs until even the idle workload misses the limits. A phase that
+//! misses a time limit during high steal time is therefore repeated, at most twice, and must then meet the same limits.
+//! Elections and failed requests count in every attempt.
 
 mod observer;
+mod steal;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -64,9 +69,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
     let before = epoch_sum(&stage).await?;
-    let mut observer = Observer { stage: &stage, phases: Vec::new() };
-    Box::pin(run_operations(&mut observer, control, plan)).await?;
-    let Observer { phases, .. } = observer;
+    let observer = Observer { stage: &stage, enforce_time_limits: plan.enforce_time_limits };
+    let phases = Box::pin(run_operations(&observer, control, plan)).await?;
 
     let elections = epoch_sum(&stage).await? - before;
     let offline = stage.cluster.log_lines_containing("tablet is offline").len();
@@ -84,8 +88,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs all operations in sequence, using a separate client.
-async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Plan) -> Result<()> {
-    let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
+async fn run_operations(
+    observer: &Observer<'_>,
+    control: Cluster,
+    plan: Plan,
+) -> Result<Vec<Phase>> {
+    let cluster = &observer.stage.cluster;
+    let sizes = plan.sizes;
     let client = &cluster.client().await?;
 
     // Writing a file stalls the disk, so it must not happen close to a phase.
@@ -95,53 +104,104 @@ async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Pla
     write_rows(&small_file, sizes.imported / MERGED_RUNS).await?;
     observer.stage.load.await_acked(WARM_UP_PUTS).await?;
 
-    Box::pin(observe_creation(observer, control, sizes.partitions)).await?;
+    let creation = async || observe_creation(observer, &control, sizes.partitions).await;
+    let mut phases = observer.repeat_if_disturbed(creation).await?;
+    drop(control);
 
-    let table = create_table(client, "keys", 8, 3).await?;
-    let row = |n| table.plain(format!("key{n}"), "value", 1);
-    observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH_ROWS)).await?;
-    let what = format!("a table of {} keys is dropped", sizes.keys);
-    observer.phase(&what, Box::pin(drop_table(cluster, client, "keys"))).await?;
+    let dropping = async || observe_drop(observer, client, sizes.keys).await;
+    phases.extend(observer.repeat_if_disturbed(dropping).await?);
 
-    client.admin().create(&indexed_table()).await?;
-    let table = client.table(DB, "indexed").await?;
-    let text = |text: &str| Value::Varchar(text.into());
-    let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
-    let rows = (0..sizes.rows).map(row).collect::<Result<Vec<_>, _>>()?;
-    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
-    // The flushes that the load has caused would otherwise continue during the deletion.
-    make_snapshots(cluster, table.tid()).await?;
-    let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
-    let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
-    observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
+    let deletion = async || observe_deletion(observer, client, sizes.rows).await;
+    phases.extend(observer.repeat_if_disturbed(deletion).await?);
 
-    let table = create_table(client, "imported", 1, 3).await?;
-    let what = format!("a file of {} rows is imported", sizes.imported);
-    observer.phase(&what, import(cluster, &large_file)).await?;
-    observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
-
-    let work = merge_runs(cluster, &small_file, table.tid());
-    observer.phase("runs are flushed and merged", work).await
+    let importing =
+        async || observe_import(observer, client, sizes.imported, &large_file, &small_file).await;
+    phases.extend(observer.repeat_if_disturbed(importing).await?);
+    Ok(phases)
 }
 
 /// Observes the workload on its own, and while a large table is created in `control` and in its own cluster.
 async fn observe_creation(
-    observer: &mut Observer<'_>,
-    control: Cluster,
+    observer: &Observer<'_>,
+    control: &Cluster,
     partitions: u32,
-) -> Result<()> {
+) -> Result<Vec<Phase>> {
     let stage = observer.stage;
     let idle = observer.measure("nothing else happens", async { Ok(()) }).await?;
 
-    let work = Box::pin(create_and_drop_repeatedly(stage, &control, partitions));
+    let work = Box::pin(create_and_drop_repeatedly(stage, control, partitions));
     let beside = observer.measure("a second cluster creates a table, as a control", work).await?;
-    let contention = beside.p99().saturating_sub(idle.p99());
-    beside.outcome?;
 
     let what = format!("a table of {partitions} partitions is created and dropped");
     let work = Box::pin(create_and_drop_repeatedly(stage, &stage.cluster, partitions));
-    let creation = observer.measure(&what, work).await?;
-    observer.phases.extend([idle, Phase { contention, ..creation }]);
+    let creation = observer.measure(&what, work).await?.less_contention(&idle, beside)?;
+    Ok(vec![idle, creation])
+}
+
+async fn observe_drop(observer: &Observer<'_>, client: &Client, keys: u64) -> Result<Vec<Phase>> {
+    let table = create_table(client, "keys", 8, 3).await?;
+    let row = |n| table.plain(format!("key{n}"), "value", 1);
+    observer.fill("keys", fill(client, &table, (0..keys).map(row), BATCH_ROWS)).await?;
+
+    let what = format!("a table of {keys} keys is dropped");
+    let work = Box::pin(drop_table(&observer.stage.cluster, client, "keys"));
+    Ok(vec![observer.measure(&what, work).await?])
+}
+
+async fn observe_deletion(
+    observer: &Observer<'_>,
+    client: &Client,
+    row_count: u64,
+) -> Result<Vec<Phase>> {
+    let cluster = &observer.stage.cluster;
+    drop_if_present(observer.stage, client, "indexed").await?;
+    client.admin().create(&indexed_table()).await?;
+    let table = client.table(DB, "indexed").await?;
+
+    let text = |text: &str| Value::Varchar(text.into());
+    let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
+    let rows = (0..row_count).map(row).collect::<Result<Vec<_>, _>>()?;
+    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
+    // The flushes that the load has caused would otherwise continue during the deletion.
+    make_snapshots(cluster, table.tid()).await?;
+
+    let what = format!("a key of {row_count} rows is deleted from two indexes");
+    let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
+    let work = async { delete.await.map(drop).map_err(Into::into) };
+    Ok(vec![observer.measure(&what, work).await?])
+}
+
+/// Observes the import of `large_file`, which has `row_count` rows, and then the snapshots and merges of its table.
+async fn observe_import(
+    observer: &Observer<'_>,
+    client: &Client,
+    row_count: u64,
+    large_file: &Path,
+    small_file: &Path,
+) -> Result<Vec<Phase>> {
+    let cluster = &observer.stage.cluster;
+    drop_if_present(observer.stage, client, "imported").await?;
+    let tid = create_table(client, "imported", 1, 3).await?.tid();
+
+    let what = format!("a file of {row_count} rows is imported");
+    let imported = observer.measure(&what, import(cluster, large_file)).await?;
+
+    let work = make_snapshots(cluster, tid);
+    let snapshots = observer.measure("snapshots of them are made", work).await?;
+
+    let work = merge_runs(cluster, small_file, tid);
+    let merges = observer.measure("runs are flushed and merged", work).await?;
+    Ok(vec![imported, snapshots, merges])
+}
+
+/// Drops the table of an earlier attempt.
+async fn drop_if_present(stage: &Stage, client: &Client, name: &str) -> Result<()> {
+    let shown = client.admin().show_table(DB, "", false).await?;
+    let mut tables = shown.tables.iter().filter_map(|row| row.table.as_ref());
+    if tables.any(|table| table.name == name) {
+        drop_table(&stage.cluster, client, name).await?;
+        stage.load.await_acked(TRAILING_PUTS).await?;
+    }
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use super::steal::CpuTime;
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, TABLES};
@@ -18,38 +19,50 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
 /// after they have responded.
 pub(super) const TRAILING_PUTS: usize = 2_000;
+/// The steal time from which a missed time limit may be the fault of the machine's host.
+const MIN_DISTURBING_STEAL_PERCENT: u64 = 5;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The measurements of the workload during one operation.
 pub(super) struct Phase {
-    pub(super) description: String,
-    pub(super) outcome: Result<()>,
-    pub(super) duration: Duration,
-    pub(super) puts: Gaps,
+    description: String,
+    outcome: Result<()>,
+    duration: Duration,
+    puts: Gaps,
     /// The part of the p99 latency that the same operation also causes from a second cluster.
-    pub(super) contention: Duration,
+    contention: Duration,
     /// The longest time without an acknowledged put.
-    pub(super) pause: Duration,
+    pause: Duration,
     /// The total increase in the epochs of the small tables.
-    pub(super) elections: u64,
-    pub(super) machine: ProbeDelay,
+    elections: u64,
+    machine: ProbeDelay,
+    steal_percent: u64,
 }
 
-/// Runs operations and records their effect on the workload.
+/// Runs operations and measures their effect on the workload.
 pub(super) struct Observer<'a> {
     pub(super) stage: &'a Stage,
-    pub(super) phases: Vec<Phase>,
+    pub(super) enforce_time_limits: bool,
 }
 
 impl Observer<'_> {
-    /// Measures a phase, and records it for the verdict.
-    pub(super) async fn phase(
-        &mut self,
-        what: &str,
-        work: impl Future<Output = Result<()>>,
-    ) -> Result<()> {
-        let phase = self.measure(what, work).await?;
-        self.phases.push(phase);
-        Ok(())
+    /// Returns the phases of `attempt`, which is repeated if the machine's host has disturbed it. The last attempt
+    /// counts even if it was disturbed.
+    pub(super) async fn repeat_if_disturbed(
+        &self,
+        attempt: impl AsyncFn() -> Result<Vec<Phase>>,
+    ) -> Result<Vec<Phase>> {
+        for _ in 1..MAX_ATTEMPTS {
+            let phases = Box::pin(attempt()).await?;
+            if !self.enforce_time_limits || !is_disturbed(&phases) {
+                return Ok(phases);
+            }
+            println!(
+                "  a time limit was missed during high steal time, so these phases are repeated"
+            );
+            self.stage.load.await_acked(TRAILING_PUTS).await?;
+        }
+        Box::pin(attempt()).await
     }
 
     /// Runs `work`, and prints and returns the metrics of the workload during that time.
@@ -61,10 +74,13 @@ impl Observer<'_> {
         let stage = self.stage;
         stage.history.note(what);
         let before = epoch_sum(stage).await?;
+        let cpu_before = CpuTime::now()?;
         let from = Instant::now();
         let done = work.await;
         stage.load.await_acked(TRAILING_PUTS).await?;
         let length = from.elapsed();
+        let steal_percent = CpuTime::now()?.steal_percent_since(cpu_before);
+
         let probe = stage.stall_probe.as_ref();
         let machine = probe.map(|probe| probe.longest_since(from)).unwrap_or_default();
         let elections = epoch_sum(stage).await? - before;
@@ -78,6 +94,7 @@ impl Observer<'_> {
             pause,
             elections,
             machine,
+            steal_percent,
         };
         println!("{phase}");
         Ok(phase)
@@ -95,8 +112,32 @@ impl Observer<'_> {
     }
 }
 
+/// Returns whether the phases have missed a time limit, and steal time can explain all their violations.
+fn is_disturbed(phases: &[Phase]) -> bool {
+    let has_violation = |phase: &&Phase| phase.promises().iter().any(|p| p.is_violated(true));
+    let is_explained = |phase: &Phase| {
+        phase.outcome.is_ok() && phase.steal_percent >= MIN_DISTURBING_STEAL_PERCENT
+    };
+
+    let mut failed = phases.iter().filter(has_violation).peekable();
+    failed.peek().is_some() && failed.all(is_explained)
+}
+
 impl Phase {
-    pub(super) fn p99(&self) -> Duration {
+    /// Subtracts the rise in the p99 latency from `idle` to `control`.
+    ///
+    /// # Errors
+    /// Fails if the operation of the control has failed.
+    pub(super) fn less_contention(self, idle: &Self, control: Self) -> Result<Self> {
+        let contention = control.p99().saturating_sub(idle.p99());
+        control.outcome?;
+
+        // A disturbed idle phase makes the contention appear too small.
+        let steal_percent = self.steal_percent.max(idle.steal_percent);
+        Ok(Self { contention, steal_percent, ..self })
+    }
+
+    fn p99(&self) -> Duration {
         self.puts.quantile(990)
     }
 
@@ -125,8 +166,9 @@ impl fmt::Display for Phase {
         write!(
             f,
             "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
-             {elections} elections; {machine}",
-            puts.len()
+             {elections} elections, {}% steal time; {machine}",
+            puts.len(),
+            self.steal_percent
         )
     }
 }
@@ -159,4 +201,38 @@ pub(super) async fn epoch_sum(stage: &Stage) -> Result<u64> {
         sum += shown.tables.iter().flat_map(|t| &t.partitions).map(|p| p.epoch).sum::<u64>();
     }
     Ok(sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    fn phase(latency_ms: u64, steal_percent: u64) -> Phase {
+        let mut puts = Gaps::default();
+        puts.add(Duration::from_millis(latency_ms), "");
+        Phase {
+            description: String::new(),
+            outcome: Ok(()),
+            duration: Duration::ZERO,
+            puts,
+            contention: Duration::ZERO,
+            pause: Duration::ZERO,
+            elections: 0,
+            machine: ProbeDelay::default(),
+            steal_percent,
+        }
+    }
+
+    #[test]
+    fn only_time_limits_that_were_missed_during_high_steal_time_cause_a_repetition() {
+        assert!(is_disturbed(&[phase(10, 0), phase(60, 5)]));
+
+        assert!(!is_disturbed(&[phase(10, 30)]), "no limit was missed");
+        assert!(!is_disturbed(&[phase(60, 4)]), "the steal time was low");
+        assert!(!is_disturbed(&[phase(60, 30), phase(60, 0)]), "one miss is unexplained");
+        let failed = Phase { outcome: Err(anyhow!("refused")), ..phase(60, 30) };
+        assert!(!is_disturbed(&[failed]), "the operation failed");
+    }
 }
