@@ -18,12 +18,11 @@
 //! * Creating the table occupies three nameservers and three tablets at once, which share the machine's cores. As a
 //!   control, a second cluster creates the same table. The rise in the p99 latency that this causes is subtracted.
 //!
-//! On a virtual machine, the host may withhold the CPUs until even the idle workload misses the limits. A phase that
-//! misses a time limit during high steal time is therefore repeated, at most twice, and must then meet the same limits.
-//! Elections and failed requests count in every attempt.
+//! A shared machine has slow periods, in which the workload misses the limits without any operation. If a phase misses
+//! a time limit, and the p99 latency without an operation then exceeds 25 ms, the phase is repeated, at most twice. The
+//! same limits apply to the repetition. Elections and failed requests count in every attempt.
 
 mod observer;
-mod steal;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -127,7 +126,7 @@ async fn observe_creation(
     partitions: u32,
 ) -> Result<Vec<Phase>> {
     let stage = observer.stage;
-    let idle = observer.measure("nothing else happens", async { Ok(()) }).await?;
+    let idle = observer.measure_idle().await?;
 
     let work = Box::pin(create_and_drop_repeatedly(stage, control, partitions));
     let beside = observer.measure("a second cluster creates a table, as a control", work).await?;

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::steal::CpuTime;
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, TABLES};
@@ -19,8 +18,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
 /// after they have responded.
 pub(super) const TRAILING_PUTS: usize = 2_000;
-/// The steal time from which a missed time limit may be the fault of the machine's host.
-const MIN_DISTURBING_STEAL_PERCENT: u64 = 5;
+/// If the workload's p99 latency exceeds this without any operation, the machine is too slow to judge one.
+const MAX_IDLE_P99_LATENCY: Duration = Duration::from_millis(25);
 const MAX_ATTEMPTS: usize = 3;
 
 /// The measurements of the workload during one operation.
@@ -36,7 +35,8 @@ pub(super) struct Phase {
     /// The total increase in the epochs of the small tables.
     elections: u64,
     machine: ProbeDelay,
-    steal_percent: u64,
+    /// The p99 latency without any operation. It is measured only next to a phase that has missed a limit.
+    idle_p99: Duration,
 }
 
 /// Runs operations and measures their effect on the workload.
@@ -46,8 +46,8 @@ pub(super) struct Observer<'a> {
 }
 
 impl Observer<'_> {
-    /// Returns the phases of `attempt`, which is repeated if the machine's host has disturbed it. The last attempt
-    /// counts even if it was disturbed.
+    /// Returns the phases of `attempt`, which is repeated if a slow period of the machine has disturbed it. The last
+    /// attempt counts even if it was disturbed.
     pub(super) async fn repeat_if_disturbed(
         &self,
         attempt: impl AsyncFn() -> Result<Vec<Phase>>,
@@ -58,28 +58,40 @@ impl Observer<'_> {
                 return Ok(phases);
             }
             println!(
-                "  a time limit was missed during high steal time, so these phases are repeated"
+                "  the machine is slow even without an operation, so these phases are repeated"
             );
-            self.stage.load.await_acked(TRAILING_PUTS).await?;
         }
         Box::pin(attempt()).await
     }
 
-    /// Runs `work`, and prints and returns the metrics of the workload during that time.
+    /// Measures the workload during `work`. If it misses a limit, it is then measured without an operation too.
     pub(super) async fn measure(
         &self,
         what: &str,
         work: impl Future<Output = Result<()>>,
     ) -> Result<Phase> {
+        let mut phase = self.run_phase(what, work).await?;
+        if self.enforce_time_limits && phase.has_violation() {
+            phase.idle_p99 = self.measure_idle().await?.p99();
+        }
+        Ok(phase)
+    }
+
+    /// Measures the workload without an operation.
+    pub(super) async fn measure_idle(&self) -> Result<Phase> {
+        let idle = self.run_phase("nothing else happens", async { Ok(()) }).await?;
+        Ok(Phase { idle_p99: idle.p99(), ..idle })
+    }
+
+    /// Runs `work`, and prints and returns the metrics of the workload during that time.
+    async fn run_phase(&self, what: &str, work: impl Future<Output = Result<()>>) -> Result<Phase> {
         let stage = self.stage;
         stage.history.note(what);
         let before = epoch_sum(stage).await?;
-        let cpu_before = CpuTime::now()?;
         let from = Instant::now();
         let done = work.await;
         stage.load.await_acked(TRAILING_PUTS).await?;
         let length = from.elapsed();
-        let steal_percent = CpuTime::now()?.steal_percent_since(cpu_before);
 
         let probe = stage.stall_probe.as_ref();
         let machine = probe.map(|probe| probe.longest_since(from)).unwrap_or_default();
@@ -94,7 +106,7 @@ impl Observer<'_> {
             pause,
             elections,
             machine,
-            steal_percent,
+            idle_p99: Duration::ZERO,
         };
         println!("{phase}");
         Ok(phase)
@@ -112,14 +124,11 @@ impl Observer<'_> {
     }
 }
 
-/// Returns whether the phases have missed a time limit, and steal time can explain all their violations.
+/// Returns whether the phases have missed a time limit, and a slow machine can explain all their violations.
 fn is_disturbed(phases: &[Phase]) -> bool {
-    let has_violation = |phase: &&Phase| phase.promises().iter().any(|p| p.is_violated(true));
-    let is_explained = |phase: &Phase| {
-        phase.outcome.is_ok() && phase.steal_percent >= MIN_DISTURBING_STEAL_PERCENT
-    };
-
-    let mut failed = phases.iter().filter(has_violation).peekable();
+    let is_explained =
+        |phase: &Phase| phase.outcome.is_ok() && phase.idle_p99 > MAX_IDLE_P99_LATENCY;
+    let mut failed = phases.iter().filter(|phase| phase.has_violation()).peekable();
     failed.peek().is_some() && failed.all(is_explained)
 }
 
@@ -133,8 +142,12 @@ impl Phase {
         control.outcome?;
 
         // A disturbed idle phase makes the contention appear too small.
-        let steal_percent = self.steal_percent.max(idle.steal_percent);
-        Ok(Self { contention, steal_percent, ..self })
+        let idle_p99 = self.idle_p99.max(idle.p99());
+        Ok(Self { contention, idle_p99, ..self })
+    }
+
+    fn has_violation(&self) -> bool {
+        self.promises().iter().any(|promise| promise.is_violated(true))
     }
 
     fn p99(&self) -> Duration {
@@ -166,9 +179,8 @@ impl fmt::Display for Phase {
         write!(
             f,
             "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
-             {elections} elections, {}% steal time; {machine}",
-            puts.len(),
-            self.steal_percent
+             {elections} elections; {machine}",
+            puts.len()
         )
     }
 }
@@ -209,7 +221,7 @@ mod tests {
 
     use super::*;
 
-    fn phase(latency_ms: u64, steal_percent: u64) -> Phase {
+    fn phase(latency_ms: u64, idle_p99_ms: u64) -> Phase {
         let mut puts = Gaps::default();
         puts.add(Duration::from_millis(latency_ms), "");
         Phase {
@@ -221,16 +233,16 @@ mod tests {
             pause: Duration::ZERO,
             elections: 0,
             machine: ProbeDelay::default(),
-            steal_percent,
+            idle_p99: Duration::from_millis(idle_p99_ms),
         }
     }
 
     #[test]
-    fn only_time_limits_that_were_missed_during_high_steal_time_cause_a_repetition() {
-        assert!(is_disturbed(&[phase(10, 0), phase(60, 5)]));
+    fn only_time_limits_that_were_missed_on_a_slow_machine_cause_a_repetition() {
+        assert!(is_disturbed(&[phase(10, 0), phase(60, 26)]));
 
         assert!(!is_disturbed(&[phase(10, 30)]), "no limit was missed");
-        assert!(!is_disturbed(&[phase(60, 4)]), "the steal time was low");
+        assert!(!is_disturbed(&[phase(60, 25)]), "the machine was fast enough");
         assert!(!is_disturbed(&[phase(60, 30), phase(60, 0)]), "one miss is unexplained");
         let failed = Phase { outcome: Err(anyhow!("refused")), ..phase(60, 30) };
         assert!(!is_disturbed(&[failed]), "the operation failed");
