@@ -16,8 +16,6 @@ use crate::drills::{Drill, STANDBY_LEVEL, UPGRADE_FROM_VARIABLE, release_binary,
 
 /// The time limit of one drill. The longest short form takes a fraction of it.
 const DRILL_TIMEOUT_SECONDS: u64 = 600;
-/// The time limit of `stall`, which may run each of its phases three times.
-const STALL_TIMEOUT_SECONDS: u64 = 3 * DRILL_TIMEOUT_SECONDS;
 /// The number of lines that are printed from the output of a drill that did not pass.
 const FAILURE_EXCERPT_LINES: usize = 40;
 
@@ -158,9 +156,7 @@ pub fn drill_command(drill: Drill, timeout_seconds: u64, dir: &Path) -> Result<C
 /// Runs one drill, stores its output in `dir`, and returns whether it passed.
 fn execute(run: &Run, dir: &Path) -> Result<bool> {
     let started = Instant::now();
-    let timeout =
-        if run.drill == Drill::Stall { STALL_TIMEOUT_SECONDS } else { DRILL_TIMEOUT_SECONDS };
-    let mut command = drill_command(run.drill, timeout, dir)?;
+    let mut command = drill_command(run.drill, DRILL_TIMEOUT_SECONDS, dir)?;
     command.args(run.arguments.split_whitespace());
     match &run.upgrade_from {
         Some(binary) => command.env(UPGRADE_FROM_VARIABLE, binary),

@@ -17,14 +17,9 @@
 //! * Latencies and pauses do not include the time for which the disk stalled although it had almost no work.
 //! * Creating the table occupies three nameservers and three tablets at once, which share the machine's cores. As a
 //!   control, a second cluster creates the same table. The rise in the p99 latency that this causes is subtracted.
-//!
-//! A shared machine has slow periods, in which the workload misses the limits without any operation. If a phase misses
-//! a time limit, and the p99 latency without an operation then exceeds 25 ms, the phase is repeated, at most twice. The
-//! same limits apply to the repetition. Elections and failed requests count in every attempt.
 
-mod observer;
-
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -37,13 +32,20 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType, Index, Options, Table};
 use stela_types::wire;
 
-use self::observer::{Observer, Phase, TRAILING_PUTS, epoch_sum};
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
+use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::stage::{Stage, StageConfig};
+use crate::drills::stage::{Stage, StageConfig, TABLES};
+use crate::drills::stall_probe::ProbeDelay;
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, LoadOptions, create_table, fill, plain};
 
+const MAX_P99_LATENCY: Duration = Duration::from_millis(50);
+/// The longest allowed time without an acknowledged put.
+const MAX_WRITE_PAUSE: Duration = Duration::from_millis(250);
+/// A phase lasts for this many more puts after its operation returns, because tablets keep working on an operation
+/// after they have responded.
+const TRAILING_PUTS: usize = 2_000;
 /// The first phase begins after this many puts, because new servers spend some seconds zero-filling their logs.
 const WARM_UP_PUTS: usize = 15_000;
 /// A single creation is so short that its p99 latency depends on a handful of delays.
@@ -58,6 +60,27 @@ const MERGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The key whose rows are deleted.
 const LARGE_KEY: &str = "large";
 
+/// The measurements of the workload during one operation.
+struct Phase {
+    description: String,
+    outcome: Result<()>,
+    duration: Duration,
+    puts: Gaps,
+    /// The part of the p99 latency that the same operation also causes from a second cluster.
+    contention: Duration,
+    /// The longest time without an acknowledged put.
+    pause: Duration,
+    /// The total increase in the epochs of the small tables.
+    elections: u64,
+    machine: ProbeDelay,
+}
+
+/// Runs operations and records their effect on the workload.
+struct Observer<'a> {
+    stage: &'a Stage,
+    phases: Vec<Phase>,
+}
+
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let parties = LoadOptions { readers: 8, ..LoadOptions::default() };
     // Remove dropped tables immediately.
@@ -68,8 +91,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
     let before = epoch_sum(&stage).await?;
-    let observer = Observer { stage: &stage, enforce_time_limits: plan.enforce_time_limits };
-    let phases = Box::pin(run_operations(&observer, control, plan)).await?;
+    let mut observer = Observer { stage: &stage, phases: Vec::new() };
+    Box::pin(run_operations(&mut observer, control, plan)).await?;
+    let Observer { phases, .. } = observer;
 
     let elections = epoch_sum(&stage).await? - before;
     let offline = stage.cluster.log_lines_containing("tablet is offline").len();
@@ -87,13 +111,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs all operations in sequence, using a separate client.
-async fn run_operations(
-    observer: &Observer<'_>,
-    control: Cluster,
-    plan: Plan,
-) -> Result<Vec<Phase>> {
-    let cluster = &observer.stage.cluster;
-    let sizes = plan.sizes;
+async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Plan) -> Result<()> {
+    let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
     let client = &cluster.client().await?;
 
     // Writing a file stalls the disk, so it must not happen close to a phase.
@@ -103,104 +122,53 @@ async fn run_operations(
     write_rows(&small_file, sizes.imported / MERGED_RUNS).await?;
     observer.stage.load.await_acked(WARM_UP_PUTS).await?;
 
-    let creation = async || observe_creation(observer, &control, sizes.partitions).await;
-    let mut phases = observer.repeat_if_disturbed(creation).await?;
-    drop(control);
+    Box::pin(observe_creation(observer, control, sizes.partitions)).await?;
 
-    let dropping = async || observe_drop(observer, client, sizes.keys).await;
-    phases.extend(observer.repeat_if_disturbed(dropping).await?);
+    let table = create_table(client, "keys", 8, 3).await?;
+    let row = |n| table.plain(format!("key{n}"), "value", 1);
+    observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH_ROWS)).await?;
+    let what = format!("a table of {} keys is dropped", sizes.keys);
+    observer.phase(&what, Box::pin(drop_table(cluster, client, "keys"))).await?;
 
-    let deletion = async || observe_deletion(observer, client, sizes.rows).await;
-    phases.extend(observer.repeat_if_disturbed(deletion).await?);
+    client.admin().create(&indexed_table()).await?;
+    let table = client.table(DB, "indexed").await?;
+    let text = |text: &str| Value::Varchar(text.into());
+    let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
+    let rows = (0..sizes.rows).map(row).collect::<Result<Vec<_>, _>>()?;
+    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
+    // The flushes that the load has caused would otherwise continue during the deletion.
+    make_snapshots(cluster, table.tid()).await?;
+    let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
+    let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
+    observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
 
-    let importing =
-        async || observe_import(observer, client, sizes.imported, &large_file, &small_file).await;
-    phases.extend(observer.repeat_if_disturbed(importing).await?);
-    Ok(phases)
+    let table = create_table(client, "imported", 1, 3).await?;
+    let what = format!("a file of {} rows is imported", sizes.imported);
+    observer.phase(&what, import(cluster, &large_file)).await?;
+    observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
+
+    let work = merge_runs(cluster, &small_file, table.tid());
+    observer.phase("runs are flushed and merged", work).await
 }
 
 /// Observes the workload on its own, and while a large table is created in `control` and in its own cluster.
 async fn observe_creation(
-    observer: &Observer<'_>,
-    control: &Cluster,
+    observer: &mut Observer<'_>,
+    control: Cluster,
     partitions: u32,
-) -> Result<Vec<Phase>> {
+) -> Result<()> {
     let stage = observer.stage;
-    let idle = observer.measure_idle().await?;
+    let idle = observer.measure("nothing else happens", async { Ok(()) }).await?;
 
-    let work = Box::pin(create_and_drop_repeatedly(stage, control, partitions));
+    let work = Box::pin(create_and_drop_repeatedly(stage, &control, partitions));
     let beside = observer.measure("a second cluster creates a table, as a control", work).await?;
+    let contention = beside.p99().saturating_sub(idle.p99());
+    beside.outcome?;
 
     let what = format!("a table of {partitions} partitions is created and dropped");
     let work = Box::pin(create_and_drop_repeatedly(stage, &stage.cluster, partitions));
-    let creation = observer.measure(&what, work).await?.less_contention(&idle, beside)?;
-    Ok(vec![idle, creation])
-}
-
-async fn observe_drop(observer: &Observer<'_>, client: &Client, keys: u64) -> Result<Vec<Phase>> {
-    let table = create_table(client, "keys", 8, 3).await?;
-    let row = |n| table.plain(format!("key{n}"), "value", 1);
-    observer.fill("keys", fill(client, &table, (0..keys).map(row), BATCH_ROWS)).await?;
-
-    let what = format!("a table of {keys} keys is dropped");
-    let work = Box::pin(drop_table(&observer.stage.cluster, client, "keys"));
-    Ok(vec![observer.measure(&what, work).await?])
-}
-
-async fn observe_deletion(
-    observer: &Observer<'_>,
-    client: &Client,
-    row_count: u64,
-) -> Result<Vec<Phase>> {
-    let cluster = &observer.stage.cluster;
-    drop_if_present(observer.stage, client, "indexed").await?;
-    client.admin().create(&indexed_table()).await?;
-    let table = client.table(DB, "indexed").await?;
-
-    let text = |text: &str| Value::Varchar(text.into());
-    let row = |n| table.row(&[text(LARGE_KEY), text(&format!("other{}", n % 1000))], 1 + n);
-    let rows = (0..row_count).map(row).collect::<Result<Vec<_>, _>>()?;
-    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
-    // The flushes that the load has caused would otherwise continue during the deletion.
-    make_snapshots(cluster, table.tid()).await?;
-
-    let what = format!("a key of {row_count} rows is deleted from two indexes");
-    let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
-    let work = async { delete.await.map(drop).map_err(Into::into) };
-    Ok(vec![observer.measure(&what, work).await?])
-}
-
-/// Observes the import of `large_file`, which has `row_count` rows, and then the snapshots and merges of its table.
-async fn observe_import(
-    observer: &Observer<'_>,
-    client: &Client,
-    row_count: u64,
-    large_file: &Path,
-    small_file: &Path,
-) -> Result<Vec<Phase>> {
-    let cluster = &observer.stage.cluster;
-    drop_if_present(observer.stage, client, "imported").await?;
-    let tid = create_table(client, "imported", 1, 3).await?.tid();
-
-    let what = format!("a file of {row_count} rows is imported");
-    let imported = observer.measure(&what, import(cluster, large_file)).await?;
-
-    let work = make_snapshots(cluster, tid);
-    let snapshots = observer.measure("snapshots of them are made", work).await?;
-
-    let work = merge_runs(cluster, small_file, tid);
-    let merges = observer.measure("runs are flushed and merged", work).await?;
-    Ok(vec![imported, snapshots, merges])
-}
-
-/// Drops the table of an earlier attempt.
-async fn drop_if_present(stage: &Stage, client: &Client, name: &str) -> Result<()> {
-    let shown = client.admin().show_table(DB, "", false).await?;
-    let mut tables = shown.tables.iter().filter_map(|row| row.table.as_ref());
-    if tables.any(|table| table.name == name) {
-        drop_table(&stage.cluster, client, name).await?;
-        stage.load.await_acked(TRAILING_PUTS).await?;
-    }
+    let creation = observer.measure(&what, work).await?;
+    observer.phases.extend([idle, Phase { contention, ..creation }]);
     Ok(())
 }
 
@@ -233,6 +201,115 @@ async fn merge_runs(cluster: &Cluster, file: &Path, tid: u32) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())
+}
+
+impl Observer<'_> {
+    /// Measures a phase, and records it for the verdict.
+    async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let phase = self.measure(what, work).await?;
+        self.phases.push(phase);
+        Ok(())
+    }
+
+    /// Runs `work`, and prints and returns the metrics of the workload during that time.
+    async fn measure(&self, what: &str, work: impl Future<Output = Result<()>>) -> Result<Phase> {
+        let stage = self.stage;
+        stage.history.note(what);
+        let before = epoch_sum(stage).await?;
+        let from = Instant::now();
+        let done = work.await;
+        stage.load.await_acked(TRAILING_PUTS).await?;
+        let length = from.elapsed();
+        let probe = stage.stall_probe.as_ref();
+        let machine = probe.map(|probe| probe.longest_since(from)).unwrap_or_default();
+        let elections = epoch_sum(stage).await? - before;
+        let (puts, pause) = put_latencies(stage, from, from + length);
+        let phase = Phase {
+            description: what.to_owned(),
+            outcome: done,
+            duration: length,
+            puts,
+            contention: Duration::ZERO,
+            pause,
+            elections,
+            machine,
+        };
+        println!("{phase}");
+        Ok(phase)
+    }
+
+    async fn fill(&self, table: &str, filling: impl Future<Output = Result<()>>) -> Result<()> {
+        let started = Instant::now();
+        filling.await?;
+        println!("  table '{table}' was filled in {:.1?}", started.elapsed());
+        self.stage.load.await_acked(TRAILING_PUTS).await
+    }
+}
+
+impl Phase {
+    fn p99(&self) -> Duration {
+        self.puts.quantile(990)
+    }
+
+    fn promises(&self) -> [Promise; 3] {
+        let Self { description: what, outcome: done, machine, .. } = self;
+        let outcome = done.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
+        let about = |limited: &str| format!("{limited} while {what} ({machine})");
+        let latency = match self.contention {
+            Duration::ZERO => about("p99 of the puts"),
+            contention => about(&format!("p99 of the puts, less {contention:.1?} of contention,")),
+        };
+        let own_p99 = self.p99().saturating_sub(self.contention);
+        [
+            Promise::new(format!("{what}: {outcome}"), done.is_ok()),
+            Promise::strictly_within(&latency, own_p99, MAX_P99_LATENCY),
+            Promise::strictly_within(&about("longest pause"), self.pause, MAX_WRITE_PAUSE),
+        ]
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { description: what, duration: length, puts, pause, elections, machine, .. } =
+            self;
+        let (p50, p99, worst) = (puts.median(), self.p99(), puts.worst());
+        write!(
+            f,
+            "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
+             {elections} elections; {machine}",
+            puts.len()
+        )
+    }
+}
+
+/// Returns the latencies of the puts acknowledged between `from` and `to`, and the longest time without an
+/// acknowledgement, apart from stalls of an idle disk.
+fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
+    let counted = |period: Range<Instant>| {
+        let stalled = stage.stall_probe.as_ref().map(|probe| probe.idle_disk_stall(&period));
+        (period.end - period.start).saturating_sub(stalled.unwrap_or_default())
+    };
+
+    let tally = stage.load.tally.lock();
+    let first = tally.latencies.partition_point(|(at, _)| *at < from).saturating_sub(1);
+    let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
+    for pair in tally.latencies[first..].windows(2).take_while(|pair| pair[0].0 < to) {
+        let (acknowledged, latency) = pair[1];
+        let sent = acknowledged.checked_sub(latency).unwrap_or(acknowledged);
+        puts.add(counted(sent..acknowledged), "");
+        pause = pause.max(counted(pair[0].0..acknowledged));
+    }
+    (puts, pause)
+}
+
+/// Returns the sum of the epochs of all partitions of the small tables.
+async fn epoch_sum(stage: &Stage) -> Result<u64> {
+    let mut sum = 0;
+    for table in TABLES {
+        let shown = stage.client.admin().show_table(DB, table, false).await?;
+        sum += shown.tables.iter().flat_map(|t| &t.partitions).map(|p| p.epoch).sum::<u64>();
+    }
+    Ok(sum)
 }
 
 /// Creates a table, puts rows into most of its partitions, and drops it.
