@@ -1,19 +1,23 @@
 //! Measures the throughput of backup and restore relative to the disk, and the effect of a backup on write latency. The
 //! rows are incompressible, and all servers share one disk with the backup location.
 //!
-//! Pass: backup and restore are each at least half as fast as `dd`, and the 99th percentile of put latency at most
-//! doubles during the backup. `--stored-mb` sets the size of the table.
+//! The table is backed up twice: right after it is loaded, while the tablets still flush and merge, and again when they
+//! are idle. `--stored-mb` sets its size.
+//!
+//! Pass: the first backup at most doubles the 99th percentile of put latency. The second backup and its restore, which
+//! like `dd` have the disk to themselves, are each at least half as fast as `dd`. The throughput of the first backup and
+//! the latency during the second are only reported.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use stela_client::{Client, TableHandle};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Setup, stela};
+use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, await_fully_replicated, create_table, fill};
 
@@ -24,6 +28,28 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 const WRITERS: u64 = 4;
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
 const BASELINE_DURATION: Duration = Duration::from_secs(20);
+/// The tablets count as idle if they read and write less than `MAX_IDLE_BYTES` in this period.
+const IDLE_PERIOD: Duration = Duration::from_secs(3);
+const MAX_IDLE_BYTES: u64 = 8 << 20;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The measurements of one backup.
+struct BackupTiming {
+    mb_per_second: f64,
+    /// The 99th percentile of put latency just before the backup.
+    baseline_p99: Duration,
+    /// The 99th percentile of put latency during the backup.
+    backup_p99: Duration,
+}
+
+impl BackupTiming {
+    fn print(&self, situation: &str, disk_mb_per_second: f64) {
+        let Self { mb_per_second, baseline_p99, backup_p99 } = self;
+        let ratio = mb_per_second / disk_mb_per_second;
+        println!("backup {situation}: {mb_per_second:.0} MB/s, {ratio:.2} of the disk");
+        println!("p99 of puts: {baseline_p99:.2?} before the backup, {backup_p99:.2?} during it");
+    }
+}
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
@@ -42,15 +68,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     fill(&client, &table, (0..rows).map(row), 64).await?;
     println!("{mb} MB in {rows} rows written in {:.1?}", started.elapsed());
 
-    let baseline_p99 =
-        with_concurrent_puts(&client, &table, tokio::time::sleep(BASELINE_DURATION)).await?.1;
+    let first_dir = tempfile::tempdir()?;
+    let first_location = first_dir.path().to_string_lossy();
+    let busy = measure_backup(&cluster, &client, &table, &first_location, mb).await?;
+    busy.print("beside flushes and merges", disk);
+
+    await_idle_tablets(&cluster).await?;
     let location = home.path().to_string_lossy().into_owned();
-    let create = ["backup", "create", "--to", &location, "--nameservers", cluster.nameservers()];
-    let (saved, backup_p99) =
-        with_concurrent_puts(&client, &table, time_stela_command(&create)).await?;
-    let saved = mb as f64 / saved?.as_secs_f64();
-    println!("backup: {saved:.0} MB/s, {:.2} of the disk", saved / disk);
-    println!("99 % of puts take {baseline_p99:.2?} alone, {backup_p99:.2?} beside it");
+    let idle = measure_backup(&cluster, &client, &table, &location, mb).await?;
+    idle.print("of idle tablets", disk);
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
     drop(client);
     drop(cluster);
@@ -61,13 +87,64 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     println!("restore: {restored:.0} MB/s, {:.2} of the disk", restored / disk);
     let client = cluster.client().await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
-    let is_fast_enough = saved.min(restored) >= disk / 2.0;
-    let is_latency_ok = backup_p99 <= baseline_p99 * 2;
+
+    let is_fast_enough = idle.mb_per_second.min(restored) >= disk / 2.0;
+    let is_latency_ok = busy.backup_p99 <= busy.baseline_p99 * 2;
     Ok(if is_fast_enough && is_latency_ok || !plan.enforce_time_limits {
         Outcome::Pass
     } else {
         Outcome::Fail
     })
+}
+
+/// Backs up `mb` megabytes of rows to an empty location, and measures the puts before and during the backup.
+async fn measure_backup(
+    cluster: &Cluster,
+    client: &Client,
+    table: &Arc<TableHandle>,
+    location: &str,
+    mb: u64,
+) -> Result<BackupTiming> {
+    let baseline = tokio::time::sleep(BASELINE_DURATION);
+    let ((), baseline_p99) = with_concurrent_puts(client, table, baseline).await?;
+
+    let create = ["backup", "create", "--to", location, "--nameservers", cluster.nameservers()];
+    let backup = time_stela_command(&create);
+    let (elapsed, backup_p99) = with_concurrent_puts(client, table, backup).await?;
+    let mb_per_second = mb as f64 / elapsed?.as_secs_f64();
+    Ok(BackupTiming { mb_per_second, baseline_p99, backup_p99 })
+}
+
+/// Waits until the tablets no longer use the disk.
+async fn await_idle_tablets(cluster: &Cluster) -> Result<()> {
+    let started = Instant::now();
+    let mut before = tablet_disk_bytes(cluster)?;
+    loop {
+        let waited = started.elapsed();
+        ensure!(
+            waited < IDLE_TIMEOUT,
+            "the tablets still use the disk {waited:.0?} after the load"
+        );
+
+        tokio::time::sleep(IDLE_PERIOD).await;
+        let after = tablet_disk_bytes(cluster)?;
+        if after - before < MAX_IDLE_BYTES {
+            return Ok(());
+        }
+        before = after;
+    }
+}
+
+/// Returns the number of bytes that the tablets have read from the disk and written to it.
+fn tablet_disk_bytes(cluster: &Cluster) -> Result<u64> {
+    let mut total = 0;
+    for tablet in cluster.servers_with_role(Role::Tablet) {
+        for counter in ["read_bytes:", "write_bytes:"] {
+            let bytes = cluster.proc_stat(tablet, "io", counter);
+            total += bytes.context("cannot read the I/O counters of a tablet")?;
+        }
+    }
+    Ok(total)
 }
 
 fn random_value() -> Vec<u8> {
