@@ -4,9 +4,8 @@
 //! The table is backed up twice: right after it is loaded, while the tablets still flush and merge, and again when they
 //! are idle. `--stored-mb` sets its size.
 //!
-//! Pass: the first backup at most doubles the 99th percentile of put latency. The second backup and its restore, which
-//! like `dd` have the disk to themselves, are each at least half as fast as `dd`. The throughput of the first backup and
-//! the latency during the second are only reported.
+//! Pass: both backups and the restore are each at least half as fast as `dd`, and the first backup at most doubles the
+//! 99th percentile of put latency. The latency during the second backup is only reported.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -88,7 +87,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
 
-    let is_fast_enough = idle.mb_per_second.min(restored) >= disk / 2.0;
+    let slowest = busy.mb_per_second.min(idle.mb_per_second).min(restored);
+    let is_fast_enough = slowest >= disk / 2.0;
     let is_latency_ok = busy.backup_p99 <= busy.baseline_p99 * 2;
     Ok(if is_fast_enough && is_latency_ok || !plan.enforce_time_limits {
         Outcome::Pass
