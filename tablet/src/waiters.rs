@@ -1,5 +1,6 @@
 //! Clients that are waiting for a write, and the replies sent to them.
 
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use stela_common::budget::{Account, Charge};
@@ -17,15 +18,20 @@ use crate::batch_queue::{BatchQueue, Batchable};
 /// Replies queued for the stream of one session.
 #[derive(Default)]
 pub struct Answers {
-    /// The next message of the stream.
+    /// The message to which replies are added.
     pub message: pb::SessionAnswer,
     charge: Option<Charge>,
+    /// The messages that are sent before `message`, oldest first.
+    full_messages: VecDeque<Self>,
     /// Whether the client has asked for progress reports.
     reports_progress: bool,
 }
 
 /// Answers are charged in steps of this size, so that most small ones touch no shared counter.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
+/// A message of this size takes no further reply. The gRPC encoder and the client's decoder each keep a buffer as large
+/// as the largest message of a session, and the budget does not count these buffers.
+const FULL_MESSAGE_BYTES: usize = 1 << 20;
 
 impl Answers {
     /// Charges all future replies to `account`.
@@ -47,28 +53,35 @@ impl Answers {
 
     /// Adds replies and charges their size to the account.
     pub fn add(&mut self, push: impl FnOnce(&mut pb::SessionAnswer)) {
+        if self.message.bytes() >= FULL_MESSAGE_BYTES {
+            let full = self.take_open_message();
+            self.full_messages.push_back(full);
+        }
+
         push(&mut self.message);
         if let Some(charge) = &mut self.charge {
             charge.resize(self.message.bytes().next_multiple_of(CHARGE_STEP_BYTES));
+        }
+    }
+
+    /// Removes the message to which replies are added, with its charge, and starts an empty one.
+    fn take_open_message(&mut self) -> Self {
+        let next = self.charge.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
+        Self {
+            message: std::mem::take(&mut self.message),
+            charge: std::mem::replace(&mut self.charge, next),
+            ..Self::default()
         }
     }
 }
 
 impl Batchable for Answers {
     fn is_empty(&self) -> bool {
-        self.message.is_empty()
+        self.message.is_empty() && self.full_messages.is_empty()
     }
 
     fn take_batch(&mut self) -> Self {
-        let next = self.charge.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
-        std::mem::replace(
-            self,
-            Self {
-                message: pb::SessionAnswer::default(),
-                charge: next,
-                reports_progress: self.reports_progress,
-            },
-        )
+        self.full_messages.pop_front().unwrap_or_else(|| self.take_open_message())
     }
 }
 
@@ -171,4 +184,62 @@ pub fn condition_unmet_reply(answer: &pb::PutReply) -> pb::PutReply {
         status.msg = wire::EXISTED.into(); // for clients of earlier versions
     }
     answer
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use prost::Message as _;
+    use stela_common::budget::Budget;
+
+    use super::*;
+
+    const REPLY_BYTES: usize = 300_000;
+
+    /// Queues a scan reply of about `REPLY_BYTES` for each ID.
+    fn add_scan_replies(answers: &mut Answers, ids: std::ops::Range<u64>) {
+        let mut rows = pb::EncodedRows::default();
+        rows.push(1, &vec![7; REPLY_BYTES]);
+        for id in ids {
+            answers.add(|to| to.push_scan(id, &pb::ScanReply::default(), &rows));
+        }
+    }
+
+    #[test]
+    fn a_backlog_of_replies_is_sent_in_order_in_messages_of_limited_size() {
+        let mut answers = Answers::default();
+        add_scan_replies(&mut answers, 1..41);
+
+        let mut ids = Vec::new();
+        while !answers.is_empty() {
+            let encoded = answers.take_batch().message.encode_to_vec();
+            assert!(encoded.len() < FULL_MESSAGE_BYTES + 2 * REPLY_BYTES, "{}", encoded.len());
+            let received = pb::SessionAnswer::decode(&encoded[..]).unwrap();
+            ids.extend(received.answers.iter().map(|answer| answer.id));
+        }
+
+        assert_eq!(ids, Vec::from_iter(1..41));
+    }
+
+    #[test]
+    fn each_queued_message_is_charged_until_it_is_sent() {
+        let budget = Arc::new(Budget::default());
+        let mut answers = Answers::default();
+        answers.charge_to(&budget.account("reader", None));
+        add_scan_replies(&mut answers, 1..41);
+        assert!(budget.used() >= 40 * REPLY_BYTES);
+
+        // The first message has four replies.
+        drop(answers.take_batch());
+        assert!((36 * REPLY_BYTES..37 * REPLY_BYTES).contains(&budget.used()));
+
+        while !answers.is_empty() {
+            drop(answers.take_batch());
+        }
+        assert_eq!(budget.used(), 0);
+
+        add_scan_replies(&mut answers, 41..42);
+        assert!(budget.used() >= REPLY_BYTES);
+    }
 }
