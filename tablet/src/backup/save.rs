@@ -117,6 +117,9 @@ async fn save(
         );
         return Err(Refusal::new(Code::BackupFailed, text));
     }
+
+    // A backup without a rate limit competes with merges for the disk.
+    let _priority = (request.bytes_s == 0).then(|| saving.node.merges.yield_to_backup());
     let mut chunks = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
         chunks.push(saving.write_snapshot_chunk(snapshot, &request.stored_runs).await?);

@@ -33,8 +33,11 @@ use crate::workers::{self, Priority};
 
 /// How long a merge works between two pauses.
 const WORK_SLICE: Duration = Duration::from_millis(10);
-/// The limit on one pause, so that a merge notices soon that the tablet is stopping.
+/// The limit on one sleep, so that a merge notices soon that the tablet is stopping.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// How many times as long as it has worked an optional merge pauses, while writes arrive and while a backup runs.
+const PAUSE_FACTOR_FOR_WRITES: u32 = 1;
+const PAUSE_FACTOR_FOR_BACKUP: u32 = 9;
 /// How often a finished merge checks whether the long entry that it waits for has been applied.
 const LONG_ENTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -43,6 +46,8 @@ pub(crate) struct Merges {
     /// The partition and the ID of each run that a merge is reading. The lock may be taken while a shard is locked.
     inputs: Mutex<BTreeSet<(PartitionKey, u64)>>,
     rate_limit: ByteRateLimiter,
+    /// The number of backups to which optional merges yield the disk.
+    backups: AtomicU64,
     /// The number of merges that are running.
     pub(crate) running: AtomicU64,
     /// The total size of the runs that merges have written.
@@ -54,6 +59,7 @@ impl Merges {
         Self {
             inputs: Mutex::default(),
             rate_limit: ByteRateLimiter::new(bytes_s),
+            backups: AtomicU64::new(0),
             running: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
         }
@@ -68,6 +74,33 @@ impl Merges {
     pub(crate) fn is_merging(&self, key: PartitionKey) -> bool {
         self.inputs.lock().range((key, 0)..=(key, u64::MAX)).next().is_some()
     }
+
+    /// Slows optional merges until the guard is dropped. They do not stop, because a backup can take hours.
+    pub(crate) fn yield_to_backup(&self) -> BackupGuard<'_> {
+        self.backups.fetch_add(1, Ordering::Relaxed);
+        BackupGuard(self)
+    }
+
+    /// Returns how long an optional merge pauses after it has worked for the time `worked`.
+    fn optional_pause(&self, worked: Duration, are_writes_expected: bool) -> Duration {
+        let factor = if self.backups.load(Ordering::Relaxed) > 0 {
+            PAUSE_FACTOR_FOR_BACKUP
+        } else if are_writes_expected {
+            PAUSE_FACTOR_FOR_WRITES
+        } else {
+            0
+        };
+        worked.min(MAX_PAUSE) * factor
+    }
+}
+
+/// Counts a backup as running until it is dropped.
+pub(crate) struct BackupGuard<'a>(&'a Merges);
+
+impl Drop for BackupGuard<'_> {
+    fn drop(&mut self) {
+        self.0.backups.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The inputs of a merge. No other merge reads them until the plan is dropped.
@@ -78,7 +111,7 @@ pub(crate) struct MergePlan {
     inputs: Vec<Layer>,
     table: Arc<Table>,
     rebuilt: u64,
-    /// Whether the index has too many runs, in which case the merge does not pause for writes.
+    /// Whether the index has too many runs, in which case the merge does not pause for writes or backups.
     pub(crate) is_required: bool,
 }
 
@@ -208,9 +241,9 @@ impl Node {
                 return Ok(());
             }
             let mut pause = self.merges.rate_limit.reserve_now(slice_bytes.take());
-            if !plan.is_required && self.recent_writes.are_expected(self.log.end(), Instant::now())
-            {
-                pause = pause.max(worked.min(MAX_PAUSE));
+            if !plan.is_required {
+                let has_writes = self.recent_writes.are_expected(self.log.end(), Instant::now());
+                pause = pause.max(self.merges.optional_pause(worked, has_writes));
             }
             loop {
                 check()?;
@@ -268,5 +301,25 @@ impl Node {
         let paths = files::list(&self.files.snapshots())?.into_values().flatten();
         let mut unfinished = paths.filter(|path| files::is_merge_output(path));
         unfinished.try_for_each(|path| fs::remove(self.files.disk(), &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_optional_merge_works_a_tenth_of_the_time_until_the_last_backup_ends() {
+        let merges = Merges::new(0);
+        let first = merges.yield_to_backup();
+        let second = merges.yield_to_backup();
+
+        drop(first);
+        assert_eq!(merges.optional_pause(WORK_SLICE, false), 9 * WORK_SLICE);
+        assert_eq!(merges.optional_pause(WORK_SLICE, true), 9 * WORK_SLICE);
+
+        drop(second);
+        assert_eq!(merges.optional_pause(WORK_SLICE, false), Duration::ZERO);
+        assert_eq!(merges.optional_pause(WORK_SLICE, true), WORK_SLICE);
     }
 }
