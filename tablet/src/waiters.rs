@@ -1,7 +1,7 @@
 //! Clients that are waiting for a write, and the replies sent to them.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use stela_common::budget::{Account, Charge};
 use stela_common::log::AppendError;
@@ -25,6 +25,8 @@ pub struct Answers {
     full_messages: VecDeque<Self>,
     /// Whether the client has asked for progress reports.
     reports_progress: bool,
+    /// When the backlog of full messages began, or was last reported.
+    backlog_unreported_since: Option<Instant>,
 }
 
 /// Answers are charged in steps of this size, so that most small ones touch no shared counter.
@@ -32,6 +34,12 @@ const CHARGE_STEP_BYTES: usize = 4 << 10;
 /// A message of this size takes no further reply. The gRPC encoder and the client's decoder each keep a buffer as large
 /// as the largest message of a session, and the budget does not count these buffers.
 const FULL_MESSAGE_BYTES: usize = 1 << 20;
+/// While full messages are queued, progress is reported at this interval. The client would otherwise retry the calls
+/// whose replies are queued, and each retry would add a copy to the backlog. A report postpones the client's timeouts
+/// by at least 1 s.
+const BACKLOG_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// The call ID that is reserved for progress reports of the whole session, if the client asks for them.
+const PROGRESS_ID: u64 = 0;
 
 impl Answers {
     /// Charges all future replies to `account`.
@@ -39,7 +47,7 @@ impl Answers {
         self.charge = Some(account.charge(0).in_transfer(true));
     }
 
-    /// Sets whether the client understands progress reports. Released clients do not.
+    /// Sets whether the client understands progress reports. Clients before 0.4.0 do not.
     pub(crate) fn set_reports_progress(&mut self, reports_progress: bool) {
         self.reports_progress = reports_progress;
     }
@@ -49,6 +57,11 @@ impl Answers {
         if self.reports_progress {
             self.add(|to| to.push(&pb::Answer { id, kind: None }));
         }
+    }
+
+    /// Reports that a large frame is still arriving, if the client has asked for progress reports.
+    pub(crate) fn report_upload(&mut self) {
+        self.report_queued(PROGRESS_ID);
     }
 
     /// Adds replies and charges their size to the account.
@@ -62,6 +75,25 @@ impl Answers {
         if let Some(charge) = &mut self.charge {
             charge.resize(self.message.bytes().next_multiple_of(CHARGE_STEP_BYTES));
         }
+    }
+
+    /// Returns the next message to send, which is a progress report if one is due.
+    fn take_message(&mut self, now: Instant) -> Self {
+        let Some(full) = self.full_messages.pop_front() else {
+            self.backlog_unreported_since = None;
+            return self.take_open_message();
+        };
+
+        let since = *self.backlog_unreported_since.get_or_insert(now);
+        if !self.reports_progress || now - since < BACKLOG_REPORT_INTERVAL {
+            return full;
+        }
+
+        self.full_messages.push_front(full);
+        self.backlog_unreported_since = Some(now);
+        let mut report = Self::default();
+        report.message.push(&pb::Answer { id: PROGRESS_ID, kind: None });
+        report
     }
 
     /// Removes the message to which replies are added, with its charge, and starts an empty one.
@@ -81,7 +113,7 @@ impl Batchable for Answers {
     }
 
     fn take_batch(&mut self) -> Self {
-        self.full_messages.pop_front().unwrap_or_else(|| self.take_open_message())
+        self.take_message(Instant::now())
     }
 }
 
@@ -220,6 +252,48 @@ mod tests {
         }
 
         assert_eq!(ids, Vec::from_iter(1..41));
+    }
+
+    /// Sends all queued messages, one per `interval`, and returns the call IDs in them.
+    fn send_all(answers: &mut Answers, start: Instant, interval: Duration) -> Vec<u64> {
+        let mut now = start;
+        let mut ids = Vec::new();
+        while !answers.is_empty() {
+            let encoded = answers.take_message(now).message.encode_to_vec();
+            let received = pb::SessionAnswer::decode(&encoded[..]).unwrap();
+            ids.extend(received.answers.iter().map(|answer| answer.id));
+            now += interval;
+        }
+        ids
+    }
+
+    #[test]
+    fn a_lasting_backlog_is_reported_at_intervals_to_a_client_that_asks() {
+        let interval = BACKLOG_REPORT_INTERVAL / 2;
+        let mut answers = Answers::default();
+        add_scan_replies(&mut answers, 1..18);
+        assert_eq!(send_all(&mut answers, Instant::now(), interval), Vec::from_iter(1..18));
+
+        answers.set_reports_progress(true);
+        add_scan_replies(&mut answers, 1..18);
+        assert_eq!(
+            send_all(&mut answers, Instant::now(), interval),
+            [1, 2, 3, 4, 5, 6, 7, 8, PROGRESS_ID, 9, 10, 11, 12, PROGRESS_ID, 13, 14, 15, 16, 17]
+        );
+    }
+
+    #[test]
+    fn short_backlogs_are_not_reported() {
+        let start = Instant::now();
+        let mut answers = Answers::default();
+        answers.set_reports_progress(true);
+
+        for round in 0..3 {
+            add_scan_replies(&mut answers, 1..18);
+            let now = start + BACKLOG_REPORT_INTERVAL * round;
+            let ids = send_all(&mut answers, now, BACKLOG_REPORT_INTERVAL / 10);
+            assert_eq!(ids, Vec::from_iter(1..18));
+        }
     }
 
     #[test]

@@ -76,8 +76,7 @@ pub(super) fn serve(
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
                     if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_capacity(0) {
-                        // Call ID 0 is reserved for progress reports if the client asks for them.
-                        queue.fill(|answers| answers.add(|to| to.push(&pb::Answer { id: 0, kind: None })));
+                        queue.fill(Answers::report_upload);
                     }
                     continue;
                 }

@@ -164,6 +164,16 @@ impl Net {
         self.shared.links.send_replace(Arc::default());
     }
 
+    /// The number of bytes that arrived at this party from any other.
+    pub fn delivered_to(&self, party: Party) -> u64 {
+        let carried = self.shared.carried.lock();
+        carried
+            .iter()
+            .filter(|((_, to), _)| *to == party)
+            .map(|(_, traffic)| traffic.delivered_bytes)
+            .sum()
+    }
+
     /// The number of bytes that arrived at this server from other servers.
     pub fn received(&self, server: usize) -> u64 {
         let carried = self.shared.carried.lock();

@@ -1,14 +1,15 @@
 //! Sends a row of almost 8 MB over links limited to 10 Mbit/s. The transfer takes longer than any timeout between
-//! tablets.
+//! tablets. One client then starts so many reads at once that their replies take 6 s to send.
 //!
 //! Pass: the row is stored and can be read back, each follower receives it only once, and all replicas are in sync
-//! afterwards.
+//! afterwards. Every read succeeds, and the client receives each reply only once.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use rand::{Rng as _, SeedableRng as _};
-use stela_client::ReadFrom;
+use stela_client::{Client, ReadFrom};
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
@@ -18,6 +19,11 @@ use crate::workload::{DB, await_fully_replicated, create_table};
 const BYTES_PER_SECOND: u32 = 1_250_000;
 const ROW_BYTES: usize = 8_000_000;
 const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// At this rate, complete messages arrive all the time, so the client cannot infer the backlog from a partial one.
+const BACKLOG_BYTES_PER_SECOND: u32 = 50_000_000;
+const BACKLOG_READS: usize = 300;
+const REPLY_BYTES: usize = 1_000_000;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster =
@@ -46,8 +52,30 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         "all replicas are in sync after {:.1?}, and received the row {copies:.1?} times",
         started.elapsed()
     );
+
+    net.set(between(&parties, &parties, Flow::Bottleneck(BACKLOG_BYTES_PER_SECOND)));
+    let reply_copies = read_backlog(&cluster, &client, &value[..REPLY_BYTES]).await?;
+    println!("the client received each of {BACKLOG_READS} large replies {reply_copies:.2} times");
+
     let passed = copies.iter().sum::<f64>() >= 2.0
         && copies.iter().all(|copies| *copies < 1.5)
+        && (1.0..1.1).contains(&reply_copies)
         && cluster.panics().is_empty();
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Stores `value` and reads it many times at once. Returns how often the client received each reply, on average.
+async fn read_backlog(cluster: &Cluster, client: &Client, value: &[u8]) -> Result<f64> {
+    let table = client.table(DB, "large").await?;
+    client.put(&table, vec![table.plain("backlog", value.to_vec(), 1)]).await?;
+
+    let net = cluster.net()?;
+    let before = net.delivered_to(Party::Clients(0));
+    let reads = (0..BACKLOG_READS).map(|_| client.get(&table, 0, b"backlog", 0, ReadFrom::Leader));
+    for found in try_join_all(reads).await? {
+        ensure!(found.is_some_and(|(_, found)| found == value), "a read returned a wrong row");
+    }
+
+    let received = net.delivered_to(Party::Clients(0)) - before;
+    Ok(received as f64 / (BACKLOG_READS * value.len()) as f64)
 }
