@@ -59,8 +59,8 @@ impl Answers {
         }
     }
 
-    /// Reports that a large frame is still arriving, if the client has asked for progress reports.
-    pub(crate) fn report_upload(&mut self) {
+    /// Postpones the timeouts of all calls of the session, if the client has asked for progress reports.
+    pub(crate) fn report_progress(&mut self) {
         self.report_queued(PROGRESS_ID);
     }
 
@@ -81,7 +81,11 @@ impl Answers {
     fn take_message(&mut self, now: Instant) -> Self {
         let Some(full) = self.full_messages.pop_front() else {
             self.backlog_unreported_since = None;
-            return self.take_open_message();
+            let last = self.take_open_message();
+            if last.delays_other_calls() {
+                self.report_progress();
+            }
+            return last;
         };
 
         let since = *self.backlog_unreported_since.get_or_insert(now);
@@ -94,6 +98,13 @@ impl Answers {
         let mut report = Self::default();
         report.message.push(&pb::Answer { id: PROGRESS_ID, kind: None });
         report
+    }
+
+    /// Returns whether this message is large and the budget is exhausted. The session's backlog then consists of calls
+    /// that wait for the budget, rather than of replies.
+    fn delays_other_calls(&self) -> bool {
+        self.message.bytes() >= FULL_MESSAGE_BYTES
+            && self.charge.as_ref().is_some_and(|charge| !charge.account().has_capacity(0))
     }
 
     /// Removes the message to which replies are added, with its charge, and starts an empty one.
@@ -294,6 +305,29 @@ mod tests {
             let ids = send_all(&mut answers, now, BACKLOG_REPORT_INTERVAL / 10);
             assert_eq!(ids, Vec::from_iter(1..18));
         }
+    }
+
+    #[test]
+    fn a_large_message_is_followed_by_one_report_while_the_budget_is_exhausted() {
+        let budget = Arc::new(Budget::default());
+        budget.set_limit(32 << 20);
+        let account = budget.account("reader", None);
+        let mut answers = Answers::default();
+        answers.charge_to(&account);
+        answers.set_reports_progress(true);
+
+        add_scan_replies(&mut answers, 1..5);
+        assert_eq!(send_all(&mut answers, Instant::now(), Duration::ZERO), [1, 2, 3, 4]);
+
+        let _in_transfer = account.charge(16 << 20);
+        add_scan_replies(&mut answers, 1..5);
+        assert_eq!(
+            send_all(&mut answers, Instant::now(), Duration::ZERO),
+            [1, 2, 3, 4, PROGRESS_ID]
+        );
+
+        add_scan_replies(&mut answers, 5..6);
+        assert_eq!(send_all(&mut answers, Instant::now(), Duration::ZERO), [5]);
     }
 
     #[test]

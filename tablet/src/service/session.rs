@@ -76,7 +76,7 @@ pub(super) fn serve(
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
                     if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_capacity(0) {
-                        queue.fill(Answers::report_upload);
+                        queue.fill(Answers::report_progress);
                     }
                     continue;
                 }
