@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from release import NAME, Release
@@ -24,6 +25,20 @@ KEYS = ["key1", "key6", "key2", "key7", "key10", "key0"]
 WRITE_INTERVAL_SECONDS = 0.1
 RETRY_DELAY_SECONDS = 0.02
 REQUEST_TIMEOUT_SECONDS = 10
+MAX_PRINTED_ATTEMPTS = 5
+
+
+class Pause(NamedTuple):
+    """The time between two acknowledgements of a key, including the write interval, and the requests within it."""
+
+    seconds: float
+    ended: str
+    attempts: list[str]
+
+
+def time_of_day() -> str:
+    """Returns the current time as the servers' logs show it."""
+    return datetime.now(UTC).time().isoformat(timespec="milliseconds") + "Z"
 
 
 class Connection(http.client.HTTPConnection):
@@ -85,30 +100,42 @@ class Load:
                 self._wait_for_progress()
             finally:
                 stop.set()
-        self.longest_pause_seconds, ended = max(writer.result() for writer in writers)
+        longest = max(writer.result() for writer in writers)
+        self.longest_pause_seconds = longest.seconds
         self.verify()
         print(
             f"    {sum(self.acknowledged.values())} rows acknowledged so far, none lost or duplicated;",
-            f"longest pause {self.longest_pause_seconds:.2f} s, until {ended}",
+            f"longest pause {longest.seconds:.2f} s, until {longest.ended}",
         )
+        for attempt in longest.attempts[-MAX_PRINTED_ATTEMPTS:]:
+            print(f"      {attempt}")
 
-    def _write(self, key: str, stop: threading.Event) -> tuple[float, str]:
-        """Returns the longest time between two acknowledgements, including the write interval, and when it ended."""
-        longest, previous = (0.0, ""), None
+    def _write(self, key: str, stop: threading.Event) -> Pause:
+        """Writes the key's rows until the event is set, and returns the longest pause."""
+        longest = Pause(0.0, "", [])
+        last_acknowledged = None
+        attempts: list[str] = []
         with closing(Connection(self.release, self.address)) as connection:
             while not stop.is_set():
                 number = self.acknowledged[key]
+                attempt = f"{time_of_day()}: {'connection and request' if connection.sock is None else 'request'}"
                 try:
                     connection.call(f"/tables/{TABLE}/rows", {"key": key, "value": str(number)}, f"{key}-{number}")
-                except OSError:
+                except OSError as error:
+                    attempts.append(f"{attempt} failed at {time_of_day()}: {error}")
                     stop.wait(RETRY_DELAY_SECONDS)
                     continue
+
                 self.acknowledged[key] += 1
                 now = time.monotonic()
-                longest = max(longest, (now - (previous or now), time.strftime("%TZ", time.gmtime())))
-                previous = now
+                attempts.append(f"{attempt} succeeded")
+                longest = max(longest, Pause(now - (last_acknowledged or now), time_of_day(), attempts))
+                last_acknowledged = now
+                attempts = []
                 stop.wait(WRITE_INTERVAL_SECONDS)
-        return max(longest, (time.monotonic() - (previous or time.monotonic()), "the end"))
+
+        now = time.monotonic()
+        return max(longest, Pause(now - (last_acknowledged or now), "the end", attempts))
 
     def _wait_for_progress(self) -> None:
         before = dict(self.acknowledged)

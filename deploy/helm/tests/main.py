@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from events import EVENTS, PauseError, install
-from node import Node
+from node import RETAINED_LOGS, Node
 from templates import check_rendering, check_scheduling
 
 
@@ -23,13 +23,10 @@ def step(name: str) -> Iterator[None]:
 
 
 def save_logs(work: Path, destination: Path) -> None:
-    """Copies the logs of Kubernetes and of the pods that still exist."""
+    """Copies the logs of Kubernetes and of the pods, including deleted ones."""
     destination.mkdir(parents=True)
-    for log in work.glob("*.log"):
+    for log in [*work.glob("*.log"), *RETAINED_LOGS.glob("*.log")]:
         shutil.copy(log, destination)
-    for log in Path("/var/log/containers").glob("*.log"):
-        if log.exists():
-            shutil.copy(log, destination)
     print(f"The logs are in {destination}")
 
 

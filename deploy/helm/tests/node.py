@@ -10,9 +10,12 @@ import os
 import shutil
 import subprocess
 import tarfile
+import threading
+import time
+from contextlib import suppress
 from pathlib import Path
 
-from shell import apply, manifest, run, wait_until
+from shell import POLL_INTERVAL_SECONDS, apply, manifest, run, wait_until
 
 NODE_NAME = "node-a"
 NODE_ZONE = "zone-a"
@@ -25,6 +28,8 @@ SANDBOX_IMAGE = "localhost/sandbox:test"
 VOLUME_COUNT = 32
 # The volumes are in memory, so that a stall of a shared disk does not count as a pause in writes.
 VOLUME_ROOT = Path("/var/lib/volumes")
+# The kubelet deletes a container's log with its pod. This directory has a hard link to each log.
+RETAINED_LOGS = Path("/var/log/retained")
 # The kubelet exits unless it reads these values, or can set them for the whole machine.
 KUBELET_SYSCTLS = {
     "kernel/keys/root_maxbytes": 25_000_000,
@@ -34,6 +39,16 @@ KUBELET_SYSCTLS = {
     "vm/overcommit_memory": 1,
     "vm/panic_on_oom": 0,
 }
+
+
+def retain_container_logs() -> None:
+    """Links the log of every new container into RETAINED_LOGS, and never returns."""
+    RETAINED_LOGS.mkdir()
+    while True:
+        for log in Path("/var/log/containers").glob("*.log"):
+            with suppress(FileExistsError, FileNotFoundError):
+                (RETAINED_LOGS / log.name).hardlink_to(log.resolve())
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
 class Node:
@@ -61,6 +76,7 @@ class Node:
         wait_until("the API server is ready", lambda: run("kubectl", "get", "--raw=/readyz"))
         self._start_controllers()
         self._start_kubelet()
+        threading.Thread(target=retain_container_logs, daemon=True).start()
         self._start_dns()
         self._create_volumes()
         wait_until("the node is ready", lambda: run("kubectl", "wait", "--for=condition=Ready", "node", NODE_NAME))
