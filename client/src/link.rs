@@ -48,8 +48,6 @@ const TRANSFER_GRACE: Duration = Duration::from_secs(1);
 const MAX_TRANSFER_GRACE: Duration = Duration::from_secs(30);
 /// The minimum number of bytes between two sweeps that counts as progress. Less may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
-/// The reserved call id with which a tablet reports that a large frame is still arriving.
-const PROGRESS_ID: u64 = 0;
 
 /// The times of the first and the latest progress report for the frame being sent.
 #[derive(Default)]
@@ -398,7 +396,7 @@ impl Link {
                 message = answers.message() => match message {
                     Ok(Some(frame)) => {
                         has_frame = true;
-                        if frame.answers.iter().any(|answer| answer.id == PROGRESS_ID) {
+                        if frame.answers.iter().any(|answer| answer.id == stela_proto::PROGRESS_ID) {
                             // Replicating the upload may take as long again.
                             let grace = TRANSFER_GRACE + upload.extend(Instant::now()) * 2;
                             self.extend_deadlines(grace.min(MAX_TRANSFER_GRACE));

@@ -29,8 +29,11 @@ package!(
 package!(raft, "stela.raft");
 package!(standby, "stela.standby");
 
-/// If a session has this header, the tablet sends progress answers with id 0 while it receives a large frame.
+/// If a session has this header, the tablet reports progress: while it receives a large frame, while replies or calls
+/// are backlogged, and while a write is queued. A report is an answer without content.
 pub const PROGRESS_HEADER: &str = "stela-progress";
+/// The call ID that is reserved for progress reports about the whole session.
+pub const PROGRESS_ID: u64 = 0;
 
 /// The encoded `FileDescriptorSet` of all protobuf files.
 pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptor.bin"));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use stela_common::budget::{Account, Charge};
 use stela_common::log::AppendError;
-use stela_proto::tablet as pb;
+use stela_proto::{PROGRESS_ID, tablet as pb};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Epoch;
 use stela_types::schema::Ack;
@@ -38,8 +38,6 @@ const FULL_MESSAGE_BYTES: usize = 1 << 20;
 /// whose replies are queued, and each retry would add a copy to the backlog. A report postpones the client's timeouts
 /// by at least 1 s.
 const BACKLOG_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// The call ID that is reserved for progress reports of the whole session, if the client asks for them.
-const PROGRESS_ID: u64 = 0;
 
 impl Answers {
     /// Charges all future replies to `account`.
