@@ -3,7 +3,8 @@
 //! **Invariants**
 //! * Every connection starts a lookup, or joins the one in progress. If DNS answers promptly, that answer is used, so a
 //!   server that has moved is found as soon as DNS knows its address.
-//! * If DNS is slow or unavailable, the last known addresses are used. The lookup replaces them when it succeeds.
+//! * If DNS is slow or unavailable, the last known addresses are used. The lookup replaces them when it succeeds,
+//!   and a connection that is still waiting for them then tries the new ones too.
 //! * A lookup continues when its caller times out, so that the caller's retry can use the result.
 
 use std::collections::BTreeMap;
@@ -68,6 +69,35 @@ impl Resolver {
         }
     }
 
+    /// Calls `connect` with the host's addresses, and again if a late answer from DNS has others. Returns the first
+    /// result. The former address of a server that has moved may not respond at all.
+    async fn connect<T, F: Future<Output = io::Result<T>>>(
+        &'static self,
+        host: &str,
+        connect: impl Fn(Addresses) -> F,
+    ) -> io::Result<T> {
+        let first = self.resolve(host).await?;
+        let connect_to_new_addresses = async {
+            let mut new = self.latest_addresses(host).await;
+            new.retain(|address| !first.contains(address));
+            if new.is_empty() { std::future::pending().await } else { connect(new).await }
+        };
+
+        tokio::select! {
+            result = connect(first.clone()) => result,
+            result = connect_to_new_addresses => result,
+        }
+    }
+
+    /// Returns the last known addresses once the lookup in progress, if any, has ended.
+    async fn latest_addresses(&self, host: &str) -> Addresses {
+        let name = self.names.lock().get(host).cloned().unwrap_or_default();
+        match name.running {
+            Some(lookup) => lookup.finish().await.unwrap_or_default(),
+            None => name.known.unwrap_or_default(),
+        }
+    }
+
     async fn prefetch(&'static self, host: &str) -> io::Result<()> {
         if self.names.lock().get(host).is_some_and(|name| name.known.is_some()) {
             return Ok(());
@@ -126,16 +156,27 @@ fn split_endpoint(endpoint: &str) -> io::Result<(&str, u16)> {
 /// Fails if the endpoint is invalid or its name cannot be resolved.
 pub async fn resolve(endpoint: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = split_endpoint(endpoint)?;
-    resolve_host(host, port).await
-}
-
-pub(super) async fn resolve_host(host: &str, port: u16) -> io::Result<Addresses> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
-    let mut addresses = SYSTEM_RESOLVER.resolve(host).await?;
+    Ok(with_port(SYSTEM_RESOLVER.resolve(host).await?, port))
+}
+
+/// Opens a connection by calling `connect` with the addresses of `host:port`; see [`Resolver::connect`].
+pub(super) async fn resolve_and_connect<T, F: Future<Output = io::Result<T>>>(
+    host: &str,
+    port: u16,
+    connect: impl Fn(Addresses) -> F,
+) -> io::Result<T> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return connect(vec![SocketAddr::new(ip, port)]).await;
+    }
+    SYSTEM_RESOLVER.connect(host, move |addresses| connect(with_port(addresses, port))).await
+}
+
+fn with_port(mut addresses: Addresses, port: u16) -> Addresses {
     addresses.iter_mut().for_each(|address| address.set_port(port));
-    Ok(addresses)
+    addresses
 }
 
 /// Waits for the first lookup of an endpoint's name, so that it does not count against a connect timeout. Any executor
@@ -151,6 +192,10 @@ mod tests {
 
     use super::*;
 
+    fn address(number: u32) -> Addresses {
+        vec![SocketAddr::new(std::net::Ipv4Addr::from(number).into(), 0)]
+    }
+
     #[tokio::test]
     async fn a_stalled_lookup_is_shared_and_the_last_address_is_used_meanwhile() {
         static STALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -160,9 +205,6 @@ mod tests {
             drop(STALL.blocking_lock());
             Ok(address(LOOKUPS.fetch_add(1, Ordering::Relaxed) + 1))
         });
-        fn address(number: u32) -> Addresses {
-            vec![SocketAddr::new(std::net::Ipv4Addr::from(number).into(), 0)]
-        }
 
         // The first caller gives up, and the second joins its lookup.
         let stall = STALL.lock().await;
@@ -182,6 +224,30 @@ mod tests {
 
         let _stall = STALL.lock().await;
         assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), address(2));
+    }
+
+    #[tokio::test]
+    async fn a_connection_to_a_silent_former_address_tries_the_late_answer_too() {
+        static STALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            drop(STALL.blocking_lock());
+            Ok(address(2))
+        });
+        let former = Name { known: Some(address(1)), running: None };
+        RESOLVER.names.lock().insert("tablet".into(), former);
+
+        // DNS answers only after the connection to the former address has begun.
+        let stall = Mutex::new(Some(STALL.lock().await));
+        let tried = Mutex::new(Vec::new());
+        let connection = RESOLVER.connect("tablet", |addresses| {
+            tried.lock().push(addresses.clone());
+            let is_silent = stall.lock().take().is_some();
+            async move { if is_silent { std::future::pending().await } else { Ok(addresses) } }
+        });
+        let connected = tokio::time::timeout(Duration::from_secs(30), connection).await.unwrap();
+
+        assert_eq!(connected.unwrap(), address(2));
+        assert_eq!(*tried.lock(), [address(1), address(2)]);
     }
 
     #[tokio::test]

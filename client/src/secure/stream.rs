@@ -21,7 +21,7 @@ use tonic::codegen::http::Uri;
 
 use super::counted::CountingStream;
 use super::peer::{self, Binding, Outcome};
-use super::resolver::resolve_host;
+use super::resolver::resolve_and_connect;
 use super::wire::Wire;
 use super::{AuthMethod, Security};
 
@@ -144,10 +144,17 @@ async fn connect_transport(
     }
 }
 
+async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
+    resolve_and_connect(host, port, |addresses| connect_to_any(source, addresses)).await
+}
+
 /// Connects to the first of a host's addresses that accepts. As in RFC 8305, an address that does not respond delays the
 /// next attempt only briefly.
-async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut addresses = resolve_host(host, port).await?.into_iter();
+async fn connect_to_any(
+    source: Option<IpAddr>,
+    addresses: Vec<SocketAddr>,
+) -> io::Result<TcpStream> {
+    let mut addresses = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
