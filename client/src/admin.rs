@@ -346,8 +346,13 @@ impl Admin {
         let mut after = Some(pb::TableName::default());
         while after.is_some() {
             let request = pb::ShowTableRequest { after, ..template.clone() };
-            let next = self.0.nameservers.send_request(false, deadline, "show_table", &request);
-            after = wire::add_tables(&mut all, next.await?);
+            // Row requests wait for the lookup of one table. A listing may be slow even on a healthy nameserver.
+            let page = if request.name.is_empty() {
+                self.0.nameservers.send_request(false, deadline, "show_table", &request).await?
+            } else {
+                self.0.nameservers.send_hedged(deadline, "show_table", &request).await?
+            };
+            after = wire::add_tables(&mut all, page);
         }
         Ok(all)
     }

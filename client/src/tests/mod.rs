@@ -137,36 +137,29 @@ async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
     assert!(began.elapsed() < Duration::from_secs(10));
 }
 
-/// The deadline is shorter than the timeout of an attempt, so only a hedged request can meet it. A stalled machine gets
+/// The client's timeout is shorter than that of an attempt, so only a hedged request can meet it. A stalled machine gets
 /// further tries.
 #[tokio::test]
-async fn a_hedged_read_does_not_wait_for_a_frozen_nameserver() {
-    use stela_proto::nameserver::{ShowTableReply, ShowTableRequest};
+async fn opening_a_table_does_not_wait_for_a_frozen_nameserver() {
+    let tablet = ClosedPort::reserve();
     for _ in 0..10 {
-        let servers = [(); 2].map(|()| Nameserver::start(Metadata::default()));
-        let options = Options::new(servers.iter().map(|server| server.endpoint.clone()).collect());
+        let tables = vec![table_row(&[&tablet.endpoint], &[&tablet.endpoint])];
+        let metadata = || Metadata { tables: tables.clone(), ..Metadata::default() };
+        let servers = [metadata(), metadata()].map(Nameserver::start);
+        let endpoints = servers.iter().map(|server| server.endpoint.clone()).collect();
+        let options = Options { timeout: Duration::from_millis(900), ..Options::new(endpoints) };
         let client = Client::connect(options).await.unwrap();
-        let request = ShowTableRequest::default();
-        let read = || {
-            let deadline = Instant::now() + Duration::from_millis(900);
-            client.0.nameservers.send_hedged::<ShowTableReply>(deadline, "show_table", &request)
-        };
-        let _ = read().await;
+
+        let _ = client.table("db", "t").await;
         let was_asked = |server: &&Nameserver| server.metadata.lock().show_table_calls > 0;
         let Some(used) = servers.iter().find(was_asked) else { continue };
-        let (metadata, (channel, signals)) =
-            (used.metadata.clone(), std::sync::mpsc::sync_channel(0));
-        std::thread::spawn(move || {
-            let _frozen = metadata.lock();
-            // The second send blocks until the test drops the receiver.
-            let _ = channel.send(()).and_then(|()| channel.send(()));
-        });
-        signals.recv().unwrap();
-        if read().await.is_ok() {
+
+        let _frozen = used.freeze();
+        if client.table("db", "t").await.is_ok() {
             return;
         }
     }
-    panic!("every read waited for the frozen nameserver");
+    panic!("every lookup waited for the frozen nameserver");
 }
 
 /// A long poll shows that no timeout is involved: its attempt outlasts the test.

@@ -58,6 +58,21 @@ impl Nameserver {
         let server = Server::start(|_| tonic::transport::Server::builder().add_service(service));
         Self { endpoint: server.endpoint.clone(), metadata, _server: server }
     }
+
+    /// Makes the nameserver stop responding until the returned guard is dropped.
+    #[must_use]
+    pub fn freeze(&self) -> impl Sized + use<> {
+        let metadata = self.metadata.clone();
+        let (sender, receiver) = std::sync::mpsc::sync_channel(0);
+        std::thread::spawn(move || {
+            let _locked = metadata.lock();
+            // The second send blocks until the receiver is dropped.
+            let _ = sender.send(()).and_then(|()| sender.send(()));
+        });
+
+        receiver.recv().unwrap();
+        receiver
+    }
 }
 
 struct Scripted(Arc<Mutex<Metadata>>);
