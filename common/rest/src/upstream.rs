@@ -11,9 +11,12 @@ use tokio::sync::OnceCell;
 use super::TablePath;
 use super::reply::{self, Failure};
 
-/// How long a cached table handle is used before it is refreshed.
+/// A request refreshes a cached table handle of this age in the background. The handle of a table in steady use
+/// therefore never expires, and its requests do not wait for a nameserver.
+const TABLE_REFRESH_AGE: Duration = Duration::from_millis(750);
+/// The age at which a cached table handle expires.
 const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long a request waits for the nameservers to refresh a table before it uses the cached handle.
+/// How long a request waits for the nameservers to refresh an expired handle before it uses that handle.
 const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a partly stored write waits for its write rate quota. Status 429 must mean that nothing was stored.
 const RATE_LIMITED_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,16 +50,21 @@ impl Upstream {
         name: &TablePath,
     ) -> Result<Arc<TableHandle>, Refusal> {
         let cached = self.tables.lock().get(name).cloned();
-        let cached = match cached {
-            Some((since, table)) if since.elapsed() < TABLE_CACHE_TTL => return Ok(table),
-            cached => cached.map(|(_, table)| table),
-        };
-        let Some(cached) = cached else { return self.open(name).await };
+        let Some((cached_at, cached)) = cached else { return self.open(name).await };
+        let age = cached_at.elapsed();
+        if age < TABLE_REFRESH_AGE {
+            return Ok(cached);
+        }
+
         // Resetting the cache time lets only this request refresh the table. If no nameserver is reachable, the cached
         // handle stays in use.
         self.cache_table(name, cached.clone());
         let (this, table_name) = (self.clone(), name.clone());
         let opened = tokio::spawn(async move { this.open(&table_name).await });
+        if age < TABLE_CACHE_TTL {
+            return Ok(cached);
+        }
+
         match tokio::time::timeout(TABLE_REFRESH_TIMEOUT, opened).await {
             Ok(Ok(Err(e))) if !matches!(e.code, Code::RpcFailed | Code::NotLeader) => Err(e),
             Ok(Ok(Ok(table))) => Ok(table),
@@ -110,5 +118,66 @@ impl Upstream {
 
     pub(crate) fn clear_table_cache(&self) {
         self.tables.lock().clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use stela_test_support::{ClosedPort, Metadata, Nameserver, table_row};
+    use stela_types::ids::TableId;
+    use stela_types::schema::Table;
+
+    use super::*;
+
+    /// Makes the name "t" refer to the table with this ID.
+    fn define_table(nameserver: &Nameserver, tid: u32) {
+        let tablet = ClosedPort::reserve();
+        let table = Table { tid: TableId(tid), ..Table::new("t", 1, 1) };
+        let row = table_row((&table).into(), &[&tablet.endpoint], &[&tablet.endpoint]);
+        nameserver.metadata.lock().tables = vec![row];
+    }
+
+    /// Returns an upstream that has cached table 1 under a name that now refers to table 2.
+    async fn outdated_upstream() -> (Arc<Upstream>, TablePath, Nameserver) {
+        let nameserver = Nameserver::start(Metadata::default());
+        let endpoint = nameserver.endpoint.clone();
+        let upstream = Upstream::new(Arc::new(move || endpoint.as_str().into()));
+        let name = TablePath { db: String::new(), table: "t".into() };
+
+        define_table(&nameserver, 1);
+        assert_eq!(upstream.table(&name).await.unwrap().tid(), 1);
+        define_table(&nameserver, 2);
+        (upstream, name, nameserver)
+    }
+
+    fn set_age(upstream: &Upstream, name: &TablePath, age: Duration) {
+        upstream.tables.lock().get_mut(name).unwrap().0 = Instant::now() - age;
+    }
+
+    #[tokio::test]
+    async fn a_table_in_use_is_refreshed_before_it_expires_and_no_request_waits() {
+        let (upstream, name, _nameserver) = outdated_upstream().await;
+
+        set_age(&upstream, &name, TABLE_REFRESH_AGE);
+        let handle = upstream.table(&name).now_or_never().expect("the request waits");
+        assert_eq!(handle.unwrap().tid(), 1);
+
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while upstream.tables.lock()[&name].1.tid() != 2 {
+            assert!(Instant::now() < deadline, "the handle was not refreshed");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn an_expired_handle_is_used_only_after_waiting_for_the_nameservers() {
+        let (upstream, name, nameserver) = outdated_upstream().await;
+        let _frozen = nameserver.freeze();
+
+        set_age(&upstream, &name, TABLE_CACHE_TTL);
+        let started = Instant::now();
+        assert_eq!(upstream.table(&name).await.unwrap().tid(), 1);
+        assert!(started.elapsed() >= TABLE_REFRESH_TIMEOUT);
     }
 }
