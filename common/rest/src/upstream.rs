@@ -1,4 +1,9 @@
 //! A client of the cluster, with a cache of table handles.
+//!
+//! **Invariants**
+//! * No request uses an expired handle, unless the nameservers have not answered its refresh in time. The handle's name
+//!   may refer to another table by now.
+//! * At most one refresh per table is in progress, however long the nameservers are unavailable.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,6 +12,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stela_client::{Client, Code, Options, Refusal, TableHandle};
 use tokio::sync::OnceCell;
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
 
 use super::TablePath;
 use super::reply::{self, Failure};
@@ -16,60 +23,118 @@ use super::reply::{self, Failure};
 const TABLE_REFRESH_AGE: Duration = Duration::from_millis(750);
 /// The age at which a cached table handle expires.
 const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long a request waits for the nameservers to refresh an expired handle before it uses that handle.
+/// How long after the start of its refresh requests use an expired handle instead of waiting for the nameservers.
 const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a partly stored write waits for its write rate quota. Status 429 must mean that nothing was stored.
 const RATE_LIMITED_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CACHED_TABLES: usize = 10_000;
 
+#[derive(Clone)]
+struct CachedTable {
+    handle: Arc<TableHandle>,
+    fetched_at: Instant,
+    /// The latest refresh since the handle was fetched. It is in progress or has failed.
+    refresh: Option<Refresh>,
+}
+
+#[derive(Clone)]
+struct Refresh {
+    started: Instant,
+    ended: CancellationToken,
+}
+
 /// A client that connects when its first request arrives.
 pub(crate) struct Upstream {
     options: Arc<dyn Fn() -> Options + Send + Sync>,
     client: OnceCell<Client>,
-    /// Cached table handles and the time each was cached. Handles expire because a table's schema can change.
-    tables: Mutex<HashMap<TablePath, (Instant, Arc<TableHandle>)>>,
+    /// When the last attempt to connect failed, and its error.
+    connect_failure: Mutex<Option<(Instant, Refusal)>>,
+    /// Handles expire because a table's schema can change.
+    tables: Mutex<HashMap<TablePath, CachedTable>>,
 }
 
 impl Upstream {
     pub(crate) fn new(options: Arc<dyn Fn() -> Options + Send + Sync>) -> Arc<Self> {
-        Arc::new(Self { options, client: OnceCell::new(), tables: Mutex::default() })
+        Arc::new(Self {
+            options,
+            client: OnceCell::new(),
+            connect_failure: Mutex::default(),
+            tables: Mutex::default(),
+        })
     }
 
+    /// Returns the client. Requests that wait for the same attempt to connect share its error.
     pub(crate) async fn client(&self) -> Result<&Client, Refusal> {
-        let connect = async || {
-            let client = Client::connect((self.options)()).await;
-            let client = client.map_err(|e| Refusal::new(Code::RpcFailed, e.to_string()))?;
-            client.reject_when_rate_limited(RATE_LIMITED_COMPLETION_TIMEOUT);
-            Ok(client)
+        if let Some(client) = self.client.get() {
+            return Ok(client);
+        }
+
+        let called_at = Instant::now();
+        let connect_unless_failed = async || {
+            let failure = self.connect_failure.lock().clone();
+            match failure {
+                Some((failed_at, error)) if failed_at > called_at => Err(error),
+                _ => self.connect().await,
+            }
         };
-        self.client.get_or_try_init(connect).await
+        self.client.get_or_try_init(connect_unless_failed).await
+    }
+
+    async fn connect(&self) -> Result<Client, Refusal> {
+        match Client::connect((self.options)()).await {
+            Ok(client) => {
+                client.reject_when_rate_limited(RATE_LIMITED_COMPLETION_TIMEOUT);
+                Ok(client)
+            }
+            Err(error) => {
+                let error = Refusal::new(Code::RpcFailed, error.to_string());
+                *self.connect_failure.lock() = Some((Instant::now(), error.clone()));
+                Err(error)
+            }
+        }
     }
 
     pub(crate) async fn table(
         self: &Arc<Self>,
         name: &TablePath,
     ) -> Result<Arc<TableHandle>, Refusal> {
-        let cached = self.tables.lock().get(name).cloned();
-        let Some((cached_at, cached)) = cached else { return self.open(name).await };
-        let age = cached_at.elapsed();
-        if age < TABLE_REFRESH_AGE {
-            return Ok(cached);
-        }
+        let Some(cached) = self.get_and_refresh(name) else { return self.open(name).await };
+        let is_expired = cached.fetched_at.elapsed() >= TABLE_CACHE_TTL;
+        let Some(refresh) = cached.refresh.filter(|_| is_expired) else { return Ok(cached.handle) };
 
-        // Resetting the cache time lets only this request refresh the table. If no nameserver is reachable, the cached
-        // handle stays in use.
-        self.cache_table(name, cached.clone());
-        let (this, table_name) = (self.clone(), name.clone());
-        let opened = tokio::spawn(async move { this.open(&table_name).await });
-        if age < TABLE_CACHE_TTL {
-            return Ok(cached);
-        }
+        // After a timeout, the cache still has the expired handle.
+        let deadline = refresh.started + TABLE_REFRESH_TIMEOUT;
+        let _ = timeout_at(deadline.into(), refresh.ended.cancelled()).await;
 
-        match tokio::time::timeout(TABLE_REFRESH_TIMEOUT, opened).await {
-            Ok(Ok(Err(e))) if !matches!(e.code, Code::RpcFailed | Code::NotLeader) => Err(e),
-            Ok(Ok(Ok(table))) => Ok(table),
-            _ => Ok(cached),
+        let refreshed = self.tables.lock().get(name).map(|cached| cached.handle.clone());
+        match refreshed {
+            Some(handle) => Ok(handle),
+            None => self.open(name).await,
         }
+    }
+
+    /// Returns a table's entry in the cache, after starting its refresh if one is due.
+    fn get_and_refresh(self: &Arc<Self>, name: &TablePath) -> Option<CachedTable> {
+        let mut tables = self.tables.lock();
+        let cached = tables.get_mut(name)?;
+        let is_refreshing = cached.refresh.as_ref().is_some_and(|last| !last.ended.is_cancelled());
+        if !is_refreshing && cached.fetched_at.elapsed() >= TABLE_REFRESH_AGE {
+            cached.refresh = Some(self.start_refresh(name.clone()));
+        }
+        Some(cached.clone())
+    }
+
+    fn start_refresh(self: &Arc<Self>, name: TablePath) -> Refresh {
+        let ended = CancellationToken::new();
+        let cancel_when_ended = ended.clone().drop_guard();
+        let this = self.clone();
+        tokio::spawn(async move {
+            // The outcome is recorded in the cache.
+            let _ = this.open(&name).await;
+            drop(cancel_when_ended);
+        });
+
+        Refresh { started: Instant::now(), ended }
     }
 
     /// Runs `operation` on a table. If it fails because the schema has changed or the table was recreated, runs it
@@ -106,13 +171,15 @@ impl Upstream {
         opened
     }
 
-    fn cache_table(&self, name: &TablePath, table: Arc<TableHandle>) {
+    fn cache_table(&self, name: &TablePath, handle: Arc<TableHandle>) {
         let mut tables = self.tables.lock();
+        tables.remove(name);
         if tables.len() >= MAX_CACHED_TABLES {
-            tables.retain(|_, (since, _)| since.elapsed() < TABLE_CACHE_TTL);
+            tables.retain(|_, cached| cached.fetched_at.elapsed() < TABLE_CACHE_TTL);
         }
         if tables.len() < MAX_CACHED_TABLES {
-            tables.insert(name.clone(), (Instant::now(), table));
+            let cached = CachedTable { handle, fetched_at: Instant::now(), refresh: None };
+            tables.insert(name.clone(), cached);
         }
     }
 
@@ -123,12 +190,17 @@ impl Upstream {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use futures::FutureExt as _;
+    use futures::future::join_all;
     use stela_test_support::{ClosedPort, Metadata, Nameserver, table_row};
     use stela_types::ids::TableId;
     use stela_types::schema::Table;
 
     use super::*;
+
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Makes the name "t" refer to the table with this ID.
     fn define_table(nameserver: &Nameserver, tid: u32) {
@@ -141,8 +213,8 @@ mod tests {
     /// Returns an upstream that has cached table 1 under a name that now refers to table 2.
     async fn outdated_upstream() -> (Arc<Upstream>, TablePath, Nameserver) {
         let nameserver = Nameserver::start(Metadata::default());
-        let endpoint = nameserver.endpoint.clone();
-        let upstream = Upstream::new(Arc::new(move || endpoint.as_str().into()));
+        let options = Options { timeout: 2 * TEST_TIMEOUT, ..nameserver.endpoint.as_str().into() };
+        let upstream = Upstream::new(Arc::new(move || options.clone()));
         let name = TablePath { db: String::new(), table: "t".into() };
 
         define_table(&nameserver, 1);
@@ -152,7 +224,11 @@ mod tests {
     }
 
     fn set_age(upstream: &Upstream, name: &TablePath, age: Duration) {
-        upstream.tables.lock().get_mut(name).unwrap().0 = Instant::now() - age;
+        upstream.tables.lock().get_mut(name).unwrap().fetched_at = Instant::now() - age;
+    }
+
+    fn last_refresh(upstream: &Upstream, name: &TablePath) -> Refresh {
+        upstream.tables.lock()[name].refresh.clone().expect("no refresh has started")
     }
 
     #[tokio::test]
@@ -163,21 +239,66 @@ mod tests {
         let handle = upstream.table(&name).now_or_never().expect("the request waits");
         assert_eq!(handle.unwrap().tid(), 1);
 
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while upstream.tables.lock()[&name].1.tid() != 2 {
-            assert!(Instant::now() < deadline, "the handle was not refreshed");
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        last_refresh(&upstream, &name).ended.cancelled().await;
+        assert_eq!(upstream.tables.lock()[&name].handle.tid(), 2);
     }
 
     #[tokio::test]
-    async fn an_expired_handle_is_used_only_after_waiting_for_the_nameservers() {
+    async fn all_requests_for_an_expired_handle_wait_for_its_refresh() {
+        let (upstream, name, _nameserver) = outdated_upstream().await;
+        set_age(&upstream, &name, TABLE_CACHE_TTL);
+        let started = Instant::now();
+
+        let request = async || {
+            let tid = upstream.table(&name).await.unwrap().tid();
+            // On a stalled machine, the refresh may time out.
+            assert!(tid == 2 || started.elapsed() >= TABLE_REFRESH_TIMEOUT);
+        };
+        join_all((0..8).map(|_| request())).await;
+    }
+
+    #[tokio::test]
+    async fn an_expired_handle_is_used_once_its_only_refresh_has_timed_out() {
         let (upstream, name, nameserver) = outdated_upstream().await;
         let _frozen = nameserver.freeze();
 
         set_age(&upstream, &name, TABLE_CACHE_TTL);
-        let started = Instant::now();
         assert_eq!(upstream.table(&name).await.unwrap().tid(), 1);
-        assert!(started.elapsed() >= TABLE_REFRESH_TIMEOUT);
+        let first = last_refresh(&upstream, &name);
+        assert!(first.started.elapsed() >= TABLE_REFRESH_TIMEOUT);
+
+        set_age(&upstream, &name, TABLE_CACHE_TTL);
+        assert_eq!(upstream.table(&name).await.unwrap().tid(), 1);
+        assert_eq!(last_refresh(&upstream, &name).started, first.started);
+    }
+
+    #[tokio::test]
+    async fn an_expired_handle_of_a_dropped_table_is_removed() {
+        let (upstream, name, nameserver) = outdated_upstream().await;
+        nameserver.metadata.lock().tables.clear();
+
+        set_age(&upstream, &name, TABLE_CACHE_TTL);
+        upstream.get_and_refresh(&name).unwrap().refresh.unwrap().ended.cancelled().await;
+
+        assert_eq!(upstream.table(&name).await.err().unwrap().code, Code::TableNotFound);
+    }
+
+    #[tokio::test]
+    async fn concurrent_requests_share_a_failed_attempt_to_connect() {
+        let port = ClosedPort::reserve();
+        let endpoint = port.endpoint.clone();
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let counter = attempts.clone();
+        let upstream = Upstream::new(Arc::new(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            endpoint.as_str().into()
+        }));
+
+        let results = join_all((0..8).map(|_| upstream.client())).await;
+        assert!(results.iter().all(Result::is_err));
+        assert_eq!(attempts.load(Ordering::Relaxed), 1);
+
+        assert!(upstream.client().await.is_err());
+        assert_eq!(attempts.load(Ordering::Relaxed), 2);
     }
 }
