@@ -144,6 +144,7 @@ impl Upstream {
         name: &TablePath,
         operation: impl Fn(Arc<TableHandle>) -> F,
     ) -> reply::Result<T> {
+        let started = Instant::now();
         let table = self.table(name).await?;
         let shape = |table: &TableHandle| {
             let schema = table.schema();
@@ -154,8 +155,12 @@ impl Upstream {
         if !result.as_ref().is_err_and(Failure::may_be_stale_schema) {
             return result;
         }
-        match self.open(name).await {
-            Ok(new) if shape(&new) != before => operation(new).await,
+
+        // The operation may have used up the request's timeout, because no nameserver responds.
+        let request_deadline = started + (self.options)().timeout;
+        let deadline = request_deadline.max(Instant::now() + TABLE_REFRESH_TIMEOUT);
+        match timeout_at(deadline.into(), self.open(name)).await {
+            Ok(Ok(new)) if shape(&new) != before => operation(new).await,
             _ => result,
         }
     }
@@ -281,6 +286,23 @@ mod tests {
         upstream.get_and_refresh(&name).unwrap().refresh.unwrap().ended.cancelled().await;
 
         assert_eq!(upstream.table(&name).await.err().unwrap().code, Code::TableNotFound);
+    }
+
+    #[tokio::test]
+    async fn the_lookup_after_a_failed_operation_ends_with_the_timeout_of_the_request() {
+        let (connected, name, nameserver) = outdated_upstream().await;
+        let _frozen = nameserver.freeze();
+        // The client retries for longer than this test lasts, but the request has no time left.
+        let options = Options { timeout: Duration::ZERO, ..(connected.options)() };
+        let upstream = Upstream::new(Arc::new(move || options.clone()));
+        assert!(upstream.client.set(connected.client().await.unwrap().clone()).is_ok());
+        *upstream.tables.lock() = connected.tables.lock().clone();
+
+        let not_found = async |_| Err::<(), _>(Failure::from(Refusal::from(Code::TableNotFound)));
+        let result =
+            tokio::time::timeout(TEST_TIMEOUT, upstream.with_table(&name, not_found)).await;
+
+        assert_eq!(result.unwrap().unwrap_err().refusal.code, Code::TableNotFound);
     }
 
     #[tokio::test]
