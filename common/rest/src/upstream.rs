@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 use super::TablePath;
 use super::reply::{self, Failure};
 
-/// A request refreshes a cached table handle of this age in the background. The handle of a table in steady use
-/// therefore never expires, and its requests do not wait for a nameserver.
+/// A request refreshes a cached table handle of this age in the background. Requests for a table in steady use
+/// therefore wait for a nameserver only if the refresh takes longer than the handle remains valid.
 const TABLE_REFRESH_AGE: Duration = Duration::from_millis(750);
 /// The age at which a cached table handle expires.
 const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long after the start of its refresh requests use an expired handle instead of waiting for the nameservers.
+/// Once a refresh has taken this long, requests stop waiting for it and use the expired handle.
 const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a partly stored write waits for its write rate quota. Status 429 must mean that nothing was stored.
 const RATE_LIMITED_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
