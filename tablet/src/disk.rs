@@ -9,7 +9,6 @@
 //! set-aside/      used instead if `lost+found` belongs to the file system
 //! snapshots/      see [`files`](crate::snapshot::files)
 //! log/            the segment log
-//! index.checkpoint  see [`checkpoint`](crate::store::checkpoint)
 //! ```
 //!
 //! Each JSON file contains a checksum of its content.
@@ -256,6 +255,15 @@ impl Files {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         }
+    }
+
+    /// Removes the copy of the memtables that versions up to 0.4 write at a clean shutdown. The log has the same rows.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn remove_index_checkpoint(&self) -> io::Result<()> {
+        let path = self.dir.join("index.checkpoint");
+        if fs::exists(&path) { self.disk.remove_file(&path) } else { Ok(()) }
     }
 
     /// Saves a log tail that is about to be truncated (R4). The file is synced before this returns, and never

@@ -2,14 +2,13 @@
 //!
 //! The targets wrap their input in valid checksums, because random input would almost never pass verification.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message as _;
 use serde_json::Value;
 use stela_common::fs::{self, Disk};
-use stela_common::log::{End, Kind, Log, NewRecord, Options, Position, Recovery};
+use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_proto::tablet as pb;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
@@ -21,9 +20,7 @@ use crate::disk::{Fences, Files, Identity};
 use crate::lost::{TailFile, TailFileName, TailReadOutcome};
 use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest, write};
 use crate::store::Store;
-use crate::store::checkpoint::{self, ReplicaCheckpoint};
 use crate::store::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
-use crate::store::offset_index::read_entries;
 use crate::store::traverse::{FoundPage, PageRequest};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
@@ -141,53 +138,6 @@ impl FuzzHarness {
             self.assert_manifest_round_trip(&store, snapshot.header().clone());
         }
         let _ = self.log.purge(self.log.end());
-    }
-
-    /// Restores the indexes of a checkpoint, which is written by `checkpoint::write`.
-    ///
-    /// The input is as for [`snapshot`](Self::snapshot); its header is a list of replicas.
-    ///
-    /// # Panics
-    /// Panics if the checkpoint's content triggers a bug.
-    pub fn checkpoint(&self, input: &[u8]) {
-        fs::write(self.dir.join("index.checkpoint"), input).expect("files can be written");
-        let _ = checkpoint::inspect(&Disk::real(), &self.dir);
-        let Some((repair, [keys, rows], mut replicas, body)) = split_input(input) else { return };
-        let end = (PREAMBLE_BYTES + body.len()) as u64;
-        if let Some(first) = replicas.get_mut(0).filter(|_| repair & 1 == 1) {
-            let section =
-                serde_json::json!({"from": PREAMBLE_BYTES, "to": end, "keys": keys, "rows": rows});
-            if let Some(first) = first.as_object_mut() {
-                first.insert("indexes".into(), [section].into_iter().collect());
-            }
-        }
-        let Ok(replicas) = serde_json::from_value::<Vec<ReplicaCheckpoint>>(replicas) else {
-            return;
-        };
-        let mut recovery = Recovery { clean: true, ..Recovery::default() };
-        for r in &replicas {
-            let (offset, epoch) = (r.last, r.epochs.epoch_at(r.last));
-            recovery.ends.insert(r.key, End { offset, epoch, acted: Epoch(0) });
-        }
-        let write = |to: &mut checksummed_file::Writer| {
-            to.extend(body);
-            Ok(replicas)
-        };
-        checkpoint::write(&Disk::real(), &self.dir, &self.log, write)
-            .expect("files can be written");
-        let found = BTreeMap::new();
-        let all = |_| true;
-        let restored =
-            checkpoint::restore(&Disk::real(), &self.dir, all, &self.log, &recovery, &found);
-        for (key, loaded) in restored.unwrap_or_default() {
-            let (first, last) = (Offset(1), loaded.last);
-            let _ = read_entries(&self.log, &loaded.offset_index, key, first, last, 1000);
-            let _ = (loaded.retain_from(), loaded.replay_start());
-            let Some(saved) = &loaded.saved else { continue };
-            if let Ok(store) = Store::from_checkpoint(self.table.clone(), None, saved) {
-                let _ = self.rows(&store);
-            }
-        }
     }
 
     /// Applies an entry to an empty store and snapshots the result.

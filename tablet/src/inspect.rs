@@ -16,13 +16,11 @@ use crate::disk::Files;
 use crate::lost::TailReadOutcome;
 use crate::snapshot::files as snapshots;
 use crate::snapshot::{RunFile, Snapshot, SnapshotFile};
-use crate::store::checkpoint;
 
 /// A file or directory that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// The kind of item: `identity`, `fences`, `table`, `checkpoint`, `snapshot`, `run`, `log`, `segment`, `tail` or
-    /// `part`.
+    /// The kind of item: `identity`, `fences`, `table`, `snapshot`, `run`, `log`, `segment`, `tail` or `part`.
     pub kind: &'static str,
     /// The path of the file or directory.
     pub path: PathBuf,
@@ -128,9 +126,6 @@ impl Inspector {
             format!("{} runs known, orders up to {}, {stop}", f.starts.len(), f.decision)
         });
         self.add("fences", self.dir.join("fences"), fences);
-        if let Some((path, description)) = checkpoint::inspect(&self.disk, &self.dir) {
-            self.add("checkpoint", path, description);
-        }
         let tables = self.dir.join("tables");
         match self.files.tables() {
             Err(error) => self.add("table", tables, Err(error)),

@@ -8,9 +8,9 @@
 //!   [`replica`] is one replica with its store.
 //! * **Writes**: `admission` queues writes fairly across tables, and [`mod@write`] has the tasks that process them in
 //!   batches. [`waiters`] tracks the clients that wait for a reply.
-//! * **Storage**: [`store`] has the indexes and their checkpoint, which is written at a clean shutdown. [`snapshot`]
-//!   stores the rows of a partition in sorted runs. `merge_scheduler` merges them, and `backpressure` slows writes while
-//!   that falls behind. [`lost`] reads saved log tails, and [`disk`] manages the other files in the data directory.
+//! * **Storage**: [`store`] has the indexes. [`snapshot`] stores the rows of a partition in sorted runs.
+//!   `merge_scheduler` merges them, and `backpressure` slows writes while that falls behind.
+//!   [`lost`] reads saved log tails, and [`disk`] manages the other files in the data directory.
 //! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
 //! * **Other clusters**: `standby` sends entries to standby clusters, and fetches them from the primary.

@@ -1,6 +1,5 @@
 //! Checks that the files and entries of released tablets are still read and written identically
-//! (`docs/internals/compatibility.md`). Log records are covered in the log's own tests, and the index checkpoint in
-//! [`checkpoint`](crate::store::checkpoint).
+//! (`docs/internals/compatibility.md`). Log records are covered in the log's own tests.
 
 mod links;
 mod manifests;
@@ -451,7 +450,7 @@ fn the_files_beside_the_log() {
 }
 
 /// Returns the deduplication state of a partition at offset 9.
-pub(crate) fn requests(level: u32) -> DedupSnapshot {
+fn requests(level: u32) -> DedupSnapshot {
     let mut dedup = Dedup::default();
     if level >= 2 {
         dedup.appended(Offset(8), u64::MAX, 0);

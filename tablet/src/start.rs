@@ -48,7 +48,6 @@ use crate::service::Service;
 use crate::size_sampling;
 use crate::snapshot::files::{self as snapshots, FoundSnapshots};
 use crate::standby;
-use crate::store::checkpoint;
 use crate::store::recover;
 use crate::write::{self, Inbox};
 
@@ -175,25 +174,10 @@ async fn run_all(
     })
 }
 
-/// Closes the log, and stores the indexes for the next start.
+/// Closes the log, which marks the shutdown as clean.
 pub(crate) fn close(node: &Node) {
     if let Err(e) = node.log.close() {
         tracing::error!(error = %e, "the log was not closed cleanly");
-        return;
-    }
-    let started = std::time::Instant::now();
-    match node.write_checkpoint() {
-        Ok(Some(rows)) => {
-            tracing::info!(
-                rows,
-                ms = started.elapsed().as_millis(),
-                "the indexes are stored for the next start"
-            );
-        }
-        Ok(None) => tracing::info!("the next start reads the log"),
-        Err(error) => {
-            tracing::warn!(%error, "the indexes cannot be stored: the next start reads the log")
-        }
     }
 }
 
@@ -241,10 +225,10 @@ pub(crate) fn open(
     }
     let found = open_snapshots(&files).map_err(directory)?;
     let tables = files.tables().map_err(directory)?;
-    let is_here =
-        |key: PartitionKey| tables.get(&key.tid).is_some_and(|held| held.pids.contains(&key.pid));
-    let restored = checkpoint::restore(files.disk(), files.dir(), is_here, &log, &recovery, &found);
-    let mut loaded = restored.unwrap_or_else(|| recover::replay(&log, &recovery, &found));
+    if let Err(error) = files.remove_index_checkpoint() {
+        tracing::warn!(%error, "cannot remove the index checkpoint of an earlier version");
+    }
+    let mut loaded = recover::replay(&log, &recovery, &found);
     let marked = DirectoryLevel::from_files(&files).map_err(directory)?;
     let stored = files.fences().map_err(directory)?;
     let mut fences = stored.clone();

@@ -72,7 +72,6 @@ impl Node {
         if self.stop.is_cancelled() {
             return;
         }
-        self.discard_checkpoint();
         // If a snapshot is being made, obsolete files are left for the next snapshot to remove.
         if let Ok(_one) = self.snapshots.try_lock() {
             keys.into_iter().for_each(|key| self.remove_obsolete_snapshots(key));

@@ -16,12 +16,10 @@
 //! * `snapshot` makes snapshots, for which `flush` writes runs and `merge` combines them. `install` replaces a replica
 //!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `snapshot_priority` at which
 //!   CPU priority it is written, and `retain` how much log is kept. `budget` limits the writes that this causes.
-//!   `checkpoint` stores the memtables at a clean shutdown.
 //! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
 //!   else.
 
 mod budget;
-mod checkpoint;
 mod control;
 mod discard;
 mod flush;

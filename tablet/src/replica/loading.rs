@@ -16,9 +16,7 @@ use super::unmet_conditions::SkippedPuts;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::bulk::InsertBatch;
-use crate::store::checkpoint::SavedIndexes;
 use crate::store::entry::{Entry, Malformed};
-use crate::store::image::InvalidIndex;
 use crate::store::offset_index::OffsetIndex;
 use crate::store::recover::{EntryLocation, RecoveredReplica};
 use crate::store::replay::{ReplayError, ReplaySource};
@@ -96,8 +94,6 @@ pub struct PendingLoad {
     snapshot: Option<Arc<Snapshot>>,
     entries: Vec<EntryLocation>,
     dedup: Dedup,
-    /// The index checkpoint from the last clean shutdown, if there is one.
-    saved: Option<SavedIndexes>,
     /// How many of the entries are known to be committed.
     committed: usize,
     progress: Arc<LoadingProgress>,
@@ -115,23 +111,11 @@ impl PendingLoad {
         let entries = std::mem::take(&mut loaded.entries);
         let committed = entries.partition_point(|e| e.offset <= commit);
         let snapshot = loaded.snapshot.take();
-        let (saved, dedup) = (loaded.saved.take(), std::mem::take(&mut loaded.dedup));
+        let dedup = std::mem::take(&mut loaded.dedup);
         let in_snapshot = |s: &Arc<Snapshot>| s.header().indexes.iter().map(|i| i.rows).sum();
-        let rows = match &saved {
-            Some(saved) => saved.rows(),
-            None => snapshot.as_ref().map_or(0, in_snapshot),
-        };
+        let rows: u64 = snapshot.as_ref().map_or(0, in_snapshot);
         let progress = LoadingProgress::new(rows + committed as u64);
-        Self {
-            key,
-            table,
-            snapshot,
-            saved,
-            entries,
-            dedup,
-            committed,
-            progress: Arc::new(progress),
-        }
+        Self { key, table, snapshot, entries, dedup, committed, progress: Arc::new(progress) }
     }
 
     /// The partition.
@@ -144,12 +128,6 @@ impl PendingLoad {
     #[must_use]
     pub fn is_small(&self) -> bool {
         self.progress.is_small()
-    }
-
-    /// Returns whether the replica has a checkpoint, so that its log need not be replayed.
-    #[must_use]
-    pub fn is_saved(&self) -> bool {
-        self.saved.is_some()
     }
 
     /// Returns the number of rows and entries to load.
@@ -191,7 +169,7 @@ impl StoreRebuild {
         let tail = self.tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
         let mut dedup: Dedup =
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
-        let filled = load_base_store(&self.table, self.snapshot, None).and_then(|mut store| {
+        let filled = load_base_store(&self.table, self.snapshot).and_then(|mut store| {
             let source = ReplaySource { log, offset_index: &self.offset_index, key };
             source.replay(store.base().next(), self.to, &mut store, Some(&mut dedup), &|_| {
                 should_continue()
@@ -219,8 +197,6 @@ enum LoadError {
     #[error(transparent)]
     Snapshot(#[from] std::io::Error),
     #[error(transparent)]
-    Checkpoint(#[from] InvalidIndex),
-    #[error(transparent)]
     Log(#[from] ReadError),
     #[error("no record at the expected log position")]
     MissingRecord,
@@ -241,7 +217,7 @@ struct ReplicaLoader {
     skipped_puts: SkippedPuts,
     corruption: Option<String>,
     bulk: InsertBatch,
-    /// The last offset in the snapshot or checkpoint.
+    /// The last offset in the snapshot.
     base: Offset,
     entries: Vec<EntryLocation>,
     committed: usize,
@@ -251,14 +227,11 @@ struct ReplicaLoader {
 
 impl ReplicaLoader {
     fn new(pending: PendingLoad) -> Self {
-        let PendingLoad { key, table, snapshot, saved, entries, dedup, committed, progress } =
-            pending;
+        let PendingLoad { key, table, snapshot, entries, dedup, committed, progress } = pending;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
-        let base = saved.as_ref().map_or(base, SavedIndexes::applied);
-        let manifest = snapshot.as_ref().filter(|s| s.header().offset == base);
-        let manifest = manifest.and_then(|snapshot| snapshot.header().manifest.as_ref());
+        let manifest = snapshot.as_ref().and_then(|snapshot| snapshot.header().manifest.as_ref());
         let skipped_puts = manifest.map_or(SkippedPuts::after(base), |m| m.skipped_puts.clone());
-        let (store, corruption) = match load_base_store(&table, snapshot, saved.as_ref()) {
+        let (store, corruption) = match load_base_store(&table, snapshot) {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(table), Some(reason.to_string())),
         };
@@ -417,17 +390,15 @@ impl Reader<'_> {
 fn load_base_store(
     table: &Arc<Table>,
     snapshot: Option<Arc<Snapshot>>,
-    saved: Option<&SavedIndexes>,
 ) -> Result<Store, LoadError> {
     if let Some(snapshot) = &snapshot
         && ![0, table.created_index].contains(&snapshot.header().created_index)
     {
         return Err(LoadError::ForeignSnapshot(snapshot.path().to_owned()));
     }
-    match (saved, snapshot) {
-        (Some(saved), snapshot) => Ok(Store::from_checkpoint(table.clone(), snapshot, saved)?),
-        (None, Some(snapshot)) => Ok(Store::load(table.clone(), snapshot)?),
-        (None, None) => Ok(Store::new(table.clone())),
+    match snapshot {
+        Some(snapshot) => Ok(Store::load(table.clone(), snapshot)?),
+        None => Ok(Store::new(table.clone())),
     }
 }
 

@@ -91,17 +91,17 @@ impl Header {
 }
 
 /// Serializes the epoch history as ascending `(epoch, first offset)` pairs.
-pub(crate) mod starts {
+mod starts {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
     use super::{Epoch, Epochs, Offset};
 
-    pub(crate) fn serialize<S: Serializer>(epochs: &Epochs, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(epochs: &Epochs, to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(epochs.iter())
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Epochs, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Epochs, D::Error> {
         let starts = Vec::<(Epoch, Offset)>::deserialize(from)?;
         let ascend = |a: &(Epoch, Offset), b: &(Epoch, Offset)| a.0 < b.0 && a.1 < b.1;
         if starts.is_sorted_by(ascend) && starts.first().is_none_or(|(_, first)| first.0 > 0) {

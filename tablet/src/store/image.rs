@@ -1,4 +1,4 @@
-//! Loads a store from a snapshot or an index checkpoint, and writes it to a full snapshot or a checkpoint.
+//! Loads a store from a snapshot, and writes it to a full snapshot.
 //!
 //! **Invariants**
 //! * Loading reads only the indexes. It validates what a checksum cannot, such as the order of keys and rows.
@@ -13,28 +13,18 @@ use stela_common::log::Log;
 use stela_types::schema::Table;
 
 use super::Store;
-use super::checkpoint::SavedIndexes;
 use super::index::Index;
 use super::list::{List, RowPointer};
 use super::size_estimate::SizeEstimate;
 use super::values::{IN_SNAPSHOT, NO_CHECKSUM, ValueFiles};
-use crate::checksummed_file::{self, PREAMBLE_BYTES};
+use crate::checksummed_file::PREAMBLE_BYTES;
 use crate::config::Format;
 use crate::snapshot::Snapshot;
-use crate::snapshot::keys::{Keys, Section};
+use crate::snapshot::keys::Keys;
 use crate::snapshot::write::Writer;
 
 /// The number of keys written between two checks for cancellation.
 const KEYS_PER_CANCEL_CHECK: usize = 256;
-
-/// An index in the checkpoint that cannot be loaded.
-#[derive(Debug, thiserror::Error)]
-#[error("{what} (index {index} of {checkpoint})")]
-pub struct InvalidIndex {
-    what: &'static str,
-    index: usize,
-    checkpoint: String,
-}
 
 /// Decodes the keys of a file with their rows, and validates their order. `position` translates a stored value position,
 /// or returns `None` if it is out of range.
@@ -109,46 +99,15 @@ impl Store {
         loaded.map(|()| store)
     }
 
-    /// Loads the store from checkpointed indexes (see [`write_checkpoint`](Self::write_checkpoint)) and the snapshot that they refer to.
-    ///
-    /// # Errors
-    /// Fails if the saved indexes are inconsistent.
-    pub fn from_checkpoint(
-        table: Arc<Table>,
-        snapshot: Option<Arc<Snapshot>>,
-        saved: &SavedIndexes,
-    ) -> Result<Self, InvalidIndex> {
-        let bytes_since_snapshot = saved.bytes_since_snapshot();
-        let mut store =
-            Self { bytes_since_snapshot, markers: saved.markers().clone(), ..Self::new(table) };
-        if let Some(snapshot) = snapshot {
-            store.replace_manifest(snapshot);
-        }
-        for (at, (keys, rows)) in saved.indexes().enumerate() {
-            let invalid = |what| InvalidIndex { what, index: at, checkpoint: format!("{saved:?}") };
-            let keys = validated_keys(keys, Index::key_precedes, Some);
-            store.load_index(at, keys, rows, invalid, |_| Ok(()))?;
-            // A checkpoint has no row sizes, so the size of the files serves as a first guess.
-            let runs = &store.runs[at];
-            let guess = if runs.is_empty() {
-                store.disk()
-            } else {
-                bytes_since_snapshot + runs.row_bytes()
-            };
-            store.sizes[at] = SizeEstimate::new(guess, store.rows_in(at), true);
-        }
-        Ok(store)
-    }
-
     /// Loads one index from the keys of a file. Returns the total length of the rows' keys.
-    fn load_index<'a, E>(
+    fn load_index<'a>(
         &mut self,
         at: usize,
         keys: impl Iterator<Item = Result<(&'a [u8], List), &'static str>>,
         expected_rows: u64,
-        invalid: impl Fn(&'static str) -> E,
-        mut after_key: impl FnMut(&mut Self) -> Result<(), E>,
-    ) -> Result<u64, E> {
+        invalid: impl Fn(&'static str) -> io::Error,
+        mut after_key: impl FnMut(&mut Self) -> io::Result<()>,
+    ) -> io::Result<u64> {
         if at >= self.indexes.len() {
             return Err(invalid("the table does not have the index"));
         }
@@ -164,21 +123,6 @@ impl Store {
             return Err(invalid("rows are missing"));
         }
         Ok(key_bytes)
-    }
-
-    /// Writes the indexes to a checkpoint, with the current positions of their values.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn write_checkpoint(&self, to: &mut checksummed_file::Writer) -> io::Result<Vec<Section>> {
-        let section = |index: &Index| {
-            let mut section = Section::begin(to);
-            for (key, list) in index.iter_from(b"") {
-                section.key(to, key, list.len(), list.iter_from(0))?;
-            }
-            Ok(section)
-        };
-        self.indexes.iter().map(section).collect()
     }
 
     /// Writes all rows of a store without runs to a full snapshot, unless `keep_going` returns `false` in the meantime.

@@ -25,9 +25,8 @@
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
 //! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
-//! * Startup and snapshots: [`recover`] scans the log, [`checkpoint`] saves the memtables at a clean shutdown, [`image`]
-//!   converts to and from snapshots, [`flush`] writes runs, [`replay`] reapplies entries, and [`bulk`] inserts rows in
-//!   batches.
+//! * Startup and snapshots: [`recover`] scans the log, [`image`] converts to and from snapshots, [`flush`] writes runs,
+//!   [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
 //!
 //! The node calls the store under its lock. Snapshots are built from a separate store.
 
@@ -35,7 +34,6 @@ pub mod aggregate;
 mod apply;
 pub mod bulk;
 pub mod check;
-pub mod checkpoint;
 mod condition;
 mod delete;
 pub mod entry;

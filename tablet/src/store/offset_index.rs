@@ -8,7 +8,6 @@
 //!   adds a mark after the entries that it removed, whose offsets are not below that mark's. A removed entry is
 //!   therefore never mistaken for its replacement.
 
-use serde::{Deserialize, Serialize};
 use stela_common::log::{Kind, Log, Position, ReadError, RecordRef};
 use stela_types::ids::{Offset, PartitionKey};
 
@@ -16,7 +15,7 @@ use stela_types::ids::{Offset, PartitionKey};
 const MARK_INTERVAL_BYTES: u64 = 32 << 10;
 
 /// The sparse offset index of one partition.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OffsetIndex(Vec<(Offset, Position)>);
 
 /// The reason why entries could not be read from the log.

@@ -11,19 +11,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use stela_common::log::{End, Kind, Log, Position, Record, Recovery};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use super::checkpoint::SavedIndexes;
 use super::offset_index::OffsetIndex;
 use crate::snapshot::Snapshot;
 use crate::snapshot::files::FoundSnapshots;
 use stela_shard::dedup::Dedup;
 
 /// The location of a live log entry, which no later record has invalidated.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryLocation {
     /// The offset of the entry.
     pub offset: Offset,
@@ -52,14 +50,12 @@ pub struct RecoveredReplica {
     pub commit: Offset,
     /// The reason why the replica may be corrupt or incomplete (R30), or `None` if it is intact.
     pub damage: Option<String>,
-    /// The request IDs for deduplication, as of the snapshot or the saved indexes (R32).
+    /// The request IDs for deduplication, as of the snapshot (R32).
     pub dedup: Dedup,
     /// The log positions of the entries, including entries in the snapshot that are still in the log.
     pub offset_index: OffsetIndex,
     /// The entries after the snapshot.
     pub entries: Vec<EntryLocation>,
-    /// The indexes saved at a clean shutdown, which cover the entries between the snapshot and `entries`.
-    pub saved: Option<SavedIndexes>,
     /// Whether the partition was dropped.
     pub purged: bool,
     /// Whether the partition's records may be deleted from the log.
@@ -127,7 +123,7 @@ impl RecoveredReplica {
     /// Returns the position at which the next recovery starts to replay. Earlier records are not needed.
     #[must_use]
     pub fn replay_start(&self) -> Position {
-        let first = self.entries.first().filter(|_| !self.installed && self.saved.is_none());
+        let first = self.entries.first().filter(|_| !self.installed);
         first.map_or(self.replay_from, |first| first.at)
     }
 

@@ -66,15 +66,9 @@ async fn inspect_lists_every_file_and_reports_corruption() {
     assert!(item_of("table").detail.contains("db.t, partitions 0"));
     assert!(item_of("snapshot").detail.contains("up to offset 200, 200 index entries"));
     assert!(item_of("log").detail.ends_with("stopped cleanly"));
-    assert!(item_of("checkpoint").detail.starts_with("of 1 partitions, 201 index entries"));
-    for (kind, at) in [
-        ("identity", 20),
-        ("fences", 20),
-        ("table", 40),
-        ("checkpoint", 300),
-        ("snapshot", 3000),
-        ("segment", 6000),
-    ] {
+    for (kind, at) in
+        [("identity", 20), ("fences", 20), ("table", 40), ("snapshot", 3000), ("segment", 6000)]
+    {
         let item = item_of(kind);
         assert!(item.bytes > at, "{item:?}");
         flip_bit(&item.path, at);

@@ -94,7 +94,7 @@ async fn the_data_size_follows_deletions_and_survives_restarts() {
     assert_eq!(code_and_text(&client.delete("b").await.status), OK);
     until("only the small rows are counted", || data_bytes() == 20_000).await;
 
-    // The tablet starts from its checkpoint, from its log, and from a snapshot.
+    // The tablet starts from its log after a clean stop and after a kill, and then from a snapshot.
     for (is_clean, has_snapshot) in [(true, false), (false, false), (false, true)] {
         if has_snapshot {
             client.0.make_snapshot(pb::MakeSnapshotRequest { tid: TID, pid: 0 }).await.unwrap();

@@ -1,5 +1,5 @@
-//! Fuzzes the data that servers read from storage: the log, snapshots, manifests, runs, checkpoints, entries, the small
-//! files next to the log, nameserver files and backups.
+//! Fuzzes the data that servers read from storage: the log, snapshots, manifests, runs, entries, the small files next
+//! to the log, nameserver files and backups.
 #![no_main]
 
 use std::cell::OnceCell;
@@ -26,8 +26,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     match which % 14 {
         0 => log::records(input),
         1 | 2 => log::recovery(input, &stela_fuzz::dir("log")),
-        3 => on_tablet(FuzzHarness::snapshot),
-        4 => on_tablet(FuzzHarness::checkpoint),
+        3 | 4 => on_tablet(FuzzHarness::snapshot),
         5 => on_tablet(FuzzHarness::entry),
         6 => on_tablet(FuzzHarness::small),
         7 => on_tablet(FuzzHarness::tail),
