@@ -92,7 +92,7 @@ impl Backlog {
                     backlog.excess_runs = backlog.excess_runs.max(excess as u64);
                 }
                 if p.has_entries_to_flush() {
-                    backlog.memtable_bytes += p.store.memtable_bytes();
+                    backlog.memtable_bytes += p.store.flushable_bytes();
                 }
             }
         }

@@ -98,14 +98,14 @@ impl Node {
                 if has_grown && !is_postponed {
                     grown.push((Reverse(growth), *key));
                     if is_converted {
-                        memtable_bytes = memtable_bytes.saturating_sub(p.store.memtable_bytes());
+                        memtable_bytes = memtable_bytes.saturating_sub(p.store.flushable_bytes());
                     }
                 } else if uses_runs {
                     if !is_postponed && (!is_converted || self.flush_frees_space(*key, p)) {
                         due.deferrable.push(*key);
                     }
                     if is_converted && !p.snapshots.has_failed {
-                        memtables.push((Reverse(p.store.memtable_bytes()), *key));
+                        memtables.push((Reverse(p.store.flushable_bytes()), *key));
                     }
                 }
             }

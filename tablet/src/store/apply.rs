@@ -14,6 +14,7 @@ use super::entry::{Content, Entry, PutCondition, Row, Rows};
 use super::error::{PendingRead, ReadError};
 use super::key_rows::{KeyRows, Removal, is_in_run};
 use super::list::RowPointer;
+use super::same_time::ValueMatch;
 use super::twins::TwinSearch;
 use super::values::{NO_CHECKSUM, ValueFiles};
 use super::{Store, size};
@@ -190,7 +191,6 @@ impl Store {
         match outcome {
             Ok(Applied::Partly) => {}
             Ok(applied) => {
-                self.same_time_rows = None;
                 self.has_applied_long_entry |= progress.steps >= LONG_ENTRY_STEPS;
                 if !is_put || self.has_removed_rows {
                     self.account_for_removals();
@@ -223,29 +223,18 @@ impl Store {
             return Ok(Applied::Existed);
         }
         let is_if_absent = matches!(rows.when(), PutCondition::Absent(_));
-        let terms = rows.terms();
-        let needs_lookups = terms.is_some() || (is_if_absent && self.has_runs());
+        let needs_lookups = rows.terms().is_some() || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
         let mut values_read = 0;
         for (done, row) in rows.skip(progress.items).enumerate() {
             if done == limit {
                 return Ok(Applied::Partly);
             }
-            let exists = match (rows.when(), row.ttl, row.dimensions.clone().next()) {
-                (PutCondition::Absent(now), Some(ttl), Some(first)) => {
-                    self.expire_key(step, first.index, first.key, &ttl, now)?;
-                    let Some(exists) =
-                        self.find_duplicate(step, &first, row.value, &mut values_read)?
-                    else {
-                        progress.is_put_interrupted = progress.items > 0;
-                        return Ok(Applied::Partly);
-                    };
-                    exists
-                }
-                _ => false,
+            let Some(is_stored) = self.prepare_row(step, rows, &row, &mut values_read)? else {
+                progress.is_put_interrupted = progress.items > 0;
+                return Ok(Applied::Partly);
             };
-            let is_stored = !exists
-                && terms.map_or(Ok(true), |terms| self.remove_replaced_rows(step, &row, terms))?;
+            self.finish_same_time_lookups();
             let number = progress.items as u32;
             match progress.skipped_rows.last_mut() {
                 _ if is_stored => self.insert_row(at, &row),
@@ -263,6 +252,36 @@ impl Store {
         Ok(Applied::Done)
     }
 
+    /// Evaluates the condition for one row of a put, and removes the rows that it replaces. Returns whether the row must
+    /// be stored, or `None` if that takes another step.
+    #[inline]
+    fn prepare_row(
+        &mut self,
+        step: Step<'_>,
+        put: Rows<'_>,
+        row: &Row<'_>,
+        values_read: &mut usize,
+    ) -> Result<Option<bool>, ReadError> {
+        if let PutCondition::Absent(now) = put.when()
+            && let Some(ttl) = row.ttl
+            && let Some(first) = row.dimensions.clone().next()
+        {
+            self.expire_key(step, first.index, first.key, &ttl, now)?;
+            let copy = ValueMatch::Equal(row.value);
+            let Some(copies) = self.find_same_time(step, &first, copy, 1, values_read)? else {
+                return Ok(None);
+            };
+            if !copies.is_empty() {
+                return Ok(Some(false));
+            }
+        }
+
+        match put.terms() {
+            Some(terms) => self.remove_replaced_rows(step, row, terms, values_read),
+            None => Ok(Some(true)),
+        }
+    }
+
     /// Adds a row of the record at `record` to the memtables.
     #[inline]
     fn insert_row(&mut self, record: Position, row: &Row<'_>) {
@@ -271,7 +290,7 @@ impl Store {
         for dimension in row.dimensions {
             let (index, point) = (dimension.index, RowPointer { ts: dimension.ts, position });
             if let Some(known) = &mut self.same_time_rows {
-                known.on_insert(&dimension, row.value);
+                known.on_insert(&dimension, row.value, position);
             }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
             if let Some(hash) =
@@ -296,9 +315,6 @@ impl Store {
     /// Removes rows of a key, without reading anything.
     pub(super) fn remove(&mut self, index: usize, key: &[u8], removal: Removal) {
         self.has_removed_rows |= !removal.is_empty();
-        if let Some(known) = self.same_time_rows.as_mut().filter(|_| !removal.is_empty()) {
-            known.on_remove(index, key);
-        }
         removal.apply(key, &mut self.indexes[index], &mut self.runs[index]);
     }
 
@@ -316,6 +332,8 @@ impl Store {
             let read = PendingRead::Values(files, positions().collect());
             return Err(ReadError::NotResident(Box::new(read)));
         }
+        #[cfg(test)]
+        super::tests::VALUES_READ.with(|count| count.set(count.get() + points.len()));
         for (at, &point) in points.iter().enumerate() {
             if is_in_run(point.position) {
                 visit(point, rows.run_value(&points[at..])?);
@@ -335,6 +353,9 @@ impl Store {
         mut predicate: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<RowPointer>, ReadError> {
         let mut found = Vec::new();
+        if points.is_empty() {
+            return Ok(found);
+        }
         self.visit_values(step, rows, points, |point, value| {
             found.extend(predicate(value).then_some(point));
         })?;

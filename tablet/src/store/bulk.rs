@@ -44,9 +44,11 @@ impl Store {
         at: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
+        // The groups of rows with equal timestamps must learn of every insertion.
+        let may_batch = self.same_time_rows.is_none();
         match entry.content() {
             Content::Rows(rows)
-                if rows.when() == PutCondition::Always && rows.terms().is_none() =>
+                if may_batch && rows.when() == PutCondition::Always && rows.terms().is_none() =>
             {
                 self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
                 for row in rows {

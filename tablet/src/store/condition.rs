@@ -10,7 +10,7 @@ use super::apply::Step;
 use super::entry::{self, Dimension, Expected, Row, Rows};
 use super::error::ReadError;
 use super::index::Key;
-use super::key_rows::KeyRows;
+use super::key_rows::position_in_list;
 use super::list::{List, RowPointer};
 use super::values::IN_SNAPSHOT;
 use super::view::KeyView;
@@ -38,30 +38,6 @@ impl Store {
         }
     }
 
-    /// Returns whether a row with this key, timestamp and value is stored, even if it has expired.
-    pub(super) fn contains_row(
-        &self,
-        step: Step<'_>,
-        dimension: &Dimension<'_>,
-        value: &[u8],
-    ) -> Result<bool, ReadError> {
-        let mut rows = self.key_rows(step, dimension.index, dimension.key);
-        Ok(!self.copies_of(step, &mut rows, dimension.ts, value)?.is_empty())
-    }
-
-    /// Returns the rows with this timestamp and value.
-    pub(super) fn copies_of(
-        &self,
-        step: Step<'_>,
-        rows: &mut KeyRows<'_>,
-        ts: u64,
-        value: &[u8],
-    ) -> Result<Vec<RowPointer>, ReadError> {
-        let mut candidates = Vec::new();
-        rows.collect_at_time(ts, 0, usize::MAX, &mut candidates)?;
-        self.filter_by_value(step, rows, &candidates, |stored| stored == value)
-    }
-
     /// Returns whether the memtable still points to this row of the log record at `record`.
     #[must_use]
     pub fn contains_row_of_record(
@@ -71,7 +47,9 @@ impl Store {
         row: &Row<'_>,
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        self.memtable_rows_at(dimension).any(|point| point.position == position)
+        let point = RowPointer { ts: dimension.ts, position };
+        let list = self.indexes.get(dimension.index).and_then(|index| index.get(dimension.key));
+        list.is_some_and(|list| position_in_list(list, point).is_some())
     }
 
     /// Captures the snapshot's rows with the key and timestamp of `dimension`, for [`KeyView::contains`].

@@ -15,7 +15,7 @@ use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::apply::{EntryProgress, Step};
-use super::entry::{self, Delete, Deletes, RowSelector};
+use super::entry::{self, Delete, Deletes, Dimension, RowSelector};
 use super::error::ReadError;
 use super::index::{Index, start_hash};
 use super::key_rows::{KeyRows, KeyWalk};
@@ -85,7 +85,9 @@ impl Store {
                     hashes.extend(single_row_target(&next).map(|(_, hash)| hash));
                     items += 1;
                 }
-                self.delete_by_value_hash(step, &delete, target.1, now, &hashes)?;
+                if !self.delete_by_value_hash(step, &delete, target, now, &hashes)? {
+                    return Ok(false);
+                }
                 progress.items += items;
                 continue;
             }
@@ -94,6 +96,7 @@ impl Store {
                 (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
                     self.indexes[delete.index] = Index::default();
                     self.runs[delete.index] = IndexRuns::default();
+                    self.same_time_rows = None;
                     true
                 }
                 (None, Some(twins)) => {
@@ -183,24 +186,41 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes the rows of a key and timestamp whose values have one of these hashes.
+    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns `false` if another step is
+    /// needed.
     fn delete_by_value_hash(
         &mut self,
         step: Step<'_>,
         delete: &Delete<'_>,
-        key: &[u8],
+        (index, key, ts): RowTarget<'_>,
         now: u64,
         hashes: &HashSet<u64>,
-    ) -> Result<(), ReadError> {
-        self.expire_key(step, delete.index, key, &delete.ttl, now)?;
-        let mut rows = self.key_rows(step, delete.index, key);
+    ) -> Result<bool, ReadError> {
+        self.expire_key(step, index, key, &delete.ttl, now)?;
+        let mut rows = self.key_rows(step, index, key);
         let selected = positions(&mut rows, &delete.which)?;
+
+        // A few rows among many are looked up by their hashes.
+        if let Some(ts) = ts
+            && self.prefers_lookups(hashes.len(), selected.len())
+        {
+            drop(rows);
+            let wanted: Vec<(u64, usize)> = hashes.iter().map(|hash| (*hash, usize::MAX)).collect();
+            let dimension = Dimension { index, ts, key };
+            let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut 0)? else {
+                return Ok(false);
+            };
+            self.finish_same_time_lookups();
+            self.remove(index, key, removal);
+            return Ok(true);
+        }
+
         let candidates = rows.rows_at(selected)?;
         let is_named = |value: &[u8]| hashes.contains(&entry::hash(value));
         let found = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
         let removal = rows.removal_of_rows(&found)?;
         drop(rows);
-        self.remove(delete.index, key, removal);
-        Ok(())
+        self.remove(index, key, removal);
+        Ok(true)
     }
 }

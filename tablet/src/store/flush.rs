@@ -64,6 +64,7 @@ impl Store {
     pub fn adopt_flushed_runs(&mut self, runs: Vec<IndexRuns>) {
         self.indexes.fill_with(Index::default);
         self.runs = runs;
+        self.same_time_rows = None;
     }
 }
 

@@ -115,7 +115,7 @@ pub struct Store {
     overfull_keys: Vec<(usize, u64)>,
     /// The progress of a partly applied entry.
     progress: Option<Box<EntryProgress>>,
-    /// The rows with equal timestamps that the partly applied entry has read.
+    /// The rows with equal timestamps that entries have searched by value.
     same_time_rows: Option<Box<SameTimeRows>>,
     pending_read: Option<Box<PendingRead>>,
     skipped_rows: Vec<std::ops::Range<u32>>,
@@ -260,10 +260,17 @@ impl Store {
     /// Returns the heap usage in bytes.
     #[must_use]
     pub fn memory(&self) -> u64 {
-        self.memtable_bytes() + self.runs.iter().map(|runs| runs.heap_bytes() as u64).sum::<u64>()
+        self.flushable_bytes() + self.runs.iter().map(|runs| runs.heap_bytes() as u64).sum::<u64>()
     }
 
     /// Returns the part of the heap usage that a flush frees.
+    #[must_use]
+    pub fn flushable_bytes(&self) -> u64 {
+        let value_indexes = self.same_time_rows.as_ref().map_or(0, |known| known.heap_bytes());
+        self.memtable_bytes() + value_indexes as u64
+    }
+
+    /// Returns the heap usage of the memtables in bytes.
     #[must_use]
     pub fn memtable_bytes(&self) -> u64 {
         self.indexes.iter().map(|index| index.heap() as u64).sum()
@@ -306,6 +313,7 @@ impl Store {
     /// [changed](Self::has_changed_runs).
     pub fn replace_manifest(&mut self, manifest: Arc<Snapshot>) -> Option<Arc<Snapshot>> {
         self.runs.iter_mut().zip(manifest.runs()).for_each(|(runs, new)| *runs = new.clone());
+        self.same_time_rows = None;
         self.snapshot.replace(manifest)
     }
 

@@ -22,27 +22,29 @@ use super::Store;
 use super::apply::Step;
 use super::entry::{Dimension, ReplaceTerms, Row};
 use super::error::ReadError;
-use super::twins::{Twins, ValueSearch};
+use super::same_time::ValueMatch;
+use super::twins::Twins;
 
 /// The index whose key and timestamp identify a row.
 const IDENTITY_INDEX: usize = 0;
 
 impl Store {
-    /// Removes the rows that `row` replaces. Returns whether `row` should be stored. On an error, only expired rows have
-    /// been removed.
+    /// Removes the rows that `row` replaces. Returns whether `row` should be stored, or `None` if that takes another
+    /// step. In that case and on an error, only expired rows have been removed.
     pub(super) fn remove_replaced_rows(
         &mut self,
         step: Step<'_>,
         row: &Row<'_>,
         terms: ReplaceTerms<'_>,
-    ) -> Result<bool, ReadError> {
+        values_read: &mut usize,
+    ) -> Result<Option<bool>, ReadError> {
         let Some(first) = identity_dimension(row) else {
-            return self.remove_copies_of_row(step, row);
+            return self.remove_copies_of_row(step, row, values_read);
         };
         let (mut rows, mut earlier) = (self.key_rows(step, IDENTITY_INDEX, first.key), Vec::new());
         rows.collect_at_time(first.ts, 0, usize::MAX, &mut earlier)?;
         if earlier.is_empty() {
-            return Ok(true);
+            return Ok(Some(true));
         }
         let mut twins = Twins::new();
         if self.may_have_twins() {
@@ -56,32 +58,46 @@ impl Store {
         let mut removals = Vec::new();
         for ((index, key), twins) in &twins {
             self.expire_key(step, *index, key, &ttls[*index], terms.now)?;
-            let mut search = ValueSearch::new(twins);
-            removals.push(self.find_by_value(step, *index, key, &mut search, usize::MAX)?.0);
+            let Some(removal) = self.find_all_twins(step, *index, key, twins, values_read)? else {
+                return Ok(None);
+            };
+            removals.push(removal);
         }
         for ((index, key), removal) in twins.keys().zip(removals) {
             self.remove(*index, key, removal);
         }
         self.remove(IDENTITY_INDEX, first.key, removal);
-        Ok(true)
+        Ok(Some(true))
     }
 
     /// Handles a row that arrives without its key for the first index. Such a row can replace only a copy of itself.
-    fn remove_copies_of_row(&mut self, step: Step<'_>, row: &Row<'_>) -> Result<bool, ReadError> {
-        let Some(identity_key) = self.identity_key_of(row.value) else { return Ok(true) };
-        let Some(any) = row.dimensions.clone().next() else { return Ok(false) };
+    fn remove_copies_of_row(
+        &mut self,
+        step: Step<'_>,
+        row: &Row<'_>,
+        values_read: &mut usize,
+    ) -> Result<Option<bool>, ReadError> {
+        let Some(identity_key) = self.identity_key_of(row.value) else { return Ok(Some(true)) };
+        let Some(any) = row.dimensions.clone().next() else { return Ok(Some(false)) };
+        let copy = ValueMatch::Equal(row.value);
+
         let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
-        if !self.contains_row(step, &first, row.value)? {
-            return Ok(false);
+        let Some(original) = self.find_same_time(step, &first, copy, 1, values_read)? else {
+            return Ok(None);
+        };
+        if original.is_empty() {
+            return Ok(Some(false));
         }
+
         let mut removals = BTreeMap::new();
         for dimension in row.dimensions {
+            let copies = self.find_same_time(step, &dimension, copy, usize::MAX, values_read)?;
+            let Some(copies) = copies else { return Ok(None) };
             let mut rows = self.key_rows(step, dimension.index, dimension.key);
-            let copies = self.copies_of(step, &mut rows, dimension.ts, row.value)?;
             removals.insert((dimension.index, dimension.key), rows.removal_of_rows(&copies)?);
         }
         removals.into_iter().for_each(|((index, key), removal)| self.remove(index, key, removal));
-        Ok(true)
+        Ok(Some(true))
     }
 
     /// Returns the key of a row in the first index, or `None` if `value` is not a valid row.

@@ -1,140 +1,280 @@
-//! Finds duplicates among many rows with the same key and timestamp, for a put-if-absent.
+//! Finds rows by their value among many with the same key and timestamp, for conditional puts, replacements and deletions.
 //!
-//! Comparing each new row with all of them would take quadratic time. Their values are therefore read once per entry,
-//! over several steps, and remembered as fingerprints.
+//! Comparing each write with all of these rows would take quadratic time. Their values are therefore read once, over
+//! several steps, and indexed by hash until the next flush.
 //!
-//! **Invariant**: a group that is complete has the fingerprints of exactly the stored rows with its key and timestamp.
-//! The store reports every insertion and removal, so the outcome equals that of comparing the values.
+//! **Invariants**
+//! * A complete group lists every stored row with its key and timestamp, because the store reports every insertion. It
+//!   may also list removed rows, which a lookup detects. The result thus equals that of comparing the values.
+//! * The groups refer to runs by number, so the store discards them whenever it replaces a run.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
 
 use super::Store;
 use super::apply::Step;
-use super::entry::Dimension;
+use super::entry::{self, Dimension};
 use super::error::ReadError;
+use super::key_rows::KeyRows;
+use super::list::RowPointer;
 
 /// Up to this many rows with one key and timestamp are compared directly.
 const MAX_COMPARED_ROWS: usize = 8;
 /// The number of stored values after which a step ends, before it reads more.
 const VALUES_PER_STEP: usize = 4096;
-/// Beyond this number of fingerprints, the other groups are forgotten when a new one is read.
-const MAX_FINGERPRINTS: usize = 1 << 18;
+/// Above this number of indexed rows, the groups that are not in use are evicted.
+const MAX_INDEXED_ROWS: usize = 1 << 20;
+/// The approximate heap usage of an indexed row.
+const INDEXED_ROW_BYTES: usize = 48;
 
-/// A 128-bit hash with a secret random key, so that no input can provoke a collision.
-type Fingerprint = [u64; 2];
-
-/// The stored rows with one key and timestamp.
-#[derive(Debug, Default)]
-struct Group {
-    values: HashSet<Fingerprint>,
-    /// The number of rows that have been read.
-    rows_read: usize,
-    is_complete: bool,
+/// The values that a lookup selects.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ValueMatch<'a> {
+    /// The values that are equal to this one.
+    Equal(&'a [u8]),
+    /// The values with this [hash](entry::hash).
+    Hash(u64),
 }
 
-/// The groups that the current entry has read.
+impl ValueMatch<'_> {
+    fn matches(self, value: &[u8]) -> bool {
+        match self {
+            Self::Equal(wanted) => value == wanted,
+            Self::Hash(wanted) => entry::hash(value) == wanted,
+        }
+    }
+
+    fn hash_kind(self) -> HashKind {
+        match self {
+            Self::Equal(_) => HashKind::Keyed,
+            Self::Hash(_) => HashKind::Logged,
+        }
+    }
+}
+
+/// The hash function by which a group indexes its values.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum HashKind {
+    /// The function by which log entries identify a value.
+    Logged,
+    /// A function with a secret random key, so that no input can provoke collisions.
+    Keyed,
+}
+
+/// A keyed 128-bit hash of an index, a key and a timestamp, and the function that hashes the values.
+type GroupId = ([u64; 2], HashKind);
+
+/// The rows with one key and timestamp.
+#[derive(Debug, Default)]
+struct Group {
+    /// The position of each value, by its hash and the rank of its row. Ranks ascend from the newest row to the oldest.
+    rows: BTreeMap<(u64, i64), u64>,
+    /// The number of rows that have been read, whose ranks start at 0.
+    rows_read: usize,
+    /// The rank of the last inserted row. Inserted rows have negative ranks.
+    newest_rank: i64,
+    is_complete: bool,
+    /// The value of [`SameTimeRows::operations`] at the last lookup.
+    last_use: u64,
+}
+
+/// The groups that entries have read since the last flush.
 #[derive(Debug, Default)]
 pub(super) struct SameTimeRows {
     hashers: [RandomState; 2],
-    /// The groups by index and key, and then by timestamp.
-    groups: HashMap<Fingerprint, HashMap<u64, Group>>,
-    /// An upper bound for the number of fingerprints in the groups.
-    fingerprints: usize,
+    groups: HashMap<GroupId, Group>,
+    /// The number of rows in all groups.
+    indexed_rows: usize,
+    /// The number of finished operations, each of which may need several groups at once.
+    operations: u64,
 }
 
 impl SameTimeRows {
-    fn fingerprint(&self, data: impl Hash) -> Fingerprint {
-        self.hashers.each_ref().map(|hasher| hasher.hash_one(&data))
+    /// Returns the approximate heap usage in bytes.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.indexed_rows * INDEXED_ROW_BYTES
     }
 
-    fn group(&mut self, dimension: &Dimension<'_>) -> Option<&mut Group> {
-        let key = self.fingerprint((dimension.index, dimension.key));
-        self.groups.get_mut(&key)?.get_mut(&dimension.ts)
+    fn locate(&self, dimension: &Dimension<'_>) -> [u64; 2] {
+        let location = (dimension.index, dimension.key, dimension.ts);
+        self.hashers.each_ref().map(|hasher| hasher.hash_one(location))
     }
 
-    /// Records that a row has been stored.
-    pub(super) fn on_insert(&mut self, dimension: &Dimension<'_>, value: &[u8]) {
-        let value = self.fingerprint(value);
-        if let Some(group) = self.group(dimension) {
-            group.values.insert(value);
-            self.fingerprints += 1;
+    fn hash(&self, kind: HashKind, value: &[u8]) -> u64 {
+        match kind {
+            HashKind::Logged => entry::hash(value),
+            HashKind::Keyed => self.hashers[0].hash_one(value),
         }
     }
 
-    /// Records that a key has lost rows.
-    pub(super) fn on_remove(&mut self, index: usize, key: &[u8]) {
-        self.groups.remove(&self.fingerprint((index, key)));
+    /// Records that a row has been stored, whose value is at `position`.
+    pub(super) fn on_insert(&mut self, dimension: &Dimension<'_>, value: &[u8], position: u64) {
+        let location = self.locate(dimension);
+        for kind in [HashKind::Logged, HashKind::Keyed] {
+            let id = (location, kind);
+            if !self.groups.contains_key(&id) {
+                continue;
+            }
+            let hash = self.hash(kind, value);
+            let group = self.groups.entry(id).or_default();
+            group.newest_rank -= 1;
+            group.rows.insert((hash, group.newest_rank), position);
+            self.indexed_rows += 1;
+        }
     }
 
-    /// Adds the next values of a group.
-    fn extend(&mut self, dimension: &Dimension<'_>, values: Vec<Fingerprint>, is_complete: bool) {
-        if self.fingerprints > MAX_FINGERPRINTS && self.group(dimension).is_none() {
-            (self.groups, self.fingerprints) = (HashMap::new(), 0);
+    /// Returns how many rows of a group have been read, or `None` if it is complete.
+    fn rows_read(&self, dimension: &Dimension<'_>, kind: HashKind) -> Option<usize> {
+        match self.groups.get(&(self.locate(dimension), kind)) {
+            Some(group) => (!group.is_complete).then_some(group.rows_read),
+            None => Some(0),
         }
-        let key = self.fingerprint((dimension.index, dimension.key));
-        let group = self.groups.entry(key).or_default().entry(dimension.ts).or_default();
-        self.fingerprints += values.len();
-        (group.rows_read, group.is_complete) = (group.rows_read + values.len(), is_complete);
-        group.values.extend(values);
+    }
+
+    /// Adds the next rows of a group, each as the hash and the position of its value.
+    fn extend(&mut self, id: GroupId, rows: Vec<(u64, u64)>) {
+        let group = self.groups.entry(id).or_default();
+        group.is_complete = rows.len() < VALUES_PER_STEP;
+        self.indexed_rows += rows.len();
+
+        for (hash, position) in rows {
+            let rank = i64::try_from(group.rows_read).unwrap_or(i64::MAX);
+            group.rows.insert((hash, rank), position);
+            group.rows_read += 1;
+        }
+    }
+
+    /// Returns up to `limit` of the newest stored rows whose values have the hash of `wanted`, or `None` if their group
+    /// is incomplete.
+    fn candidates(
+        &mut self,
+        rows: &KeyRows<'_>,
+        dimension: &Dimension<'_>,
+        wanted: ValueMatch<'_>,
+        limit: usize,
+    ) -> Option<Vec<RowPointer>> {
+        let id = (self.locate(dimension), wanted.hash_kind());
+        let hash = match wanted {
+            ValueMatch::Equal(value) => self.hash(HashKind::Keyed, value),
+            ValueMatch::Hash(hash) => hash,
+        };
+        let group = self.groups.get_mut(&id).filter(|group| group.is_complete)?;
+        group.last_use = self.operations;
+
+        let mut stored = Vec::new();
+        let mut removed = Vec::new();
+        for (&listed, &position) in group.rows.range((hash, i64::MIN)..=(hash, i64::MAX)) {
+            if stored.len() == limit {
+                break;
+            }
+            let point = RowPointer { ts: dimension.ts, position };
+            if rows.contains(point) {
+                stored.push(point);
+            } else {
+                removed.push(listed);
+            }
+        }
+
+        // Later lookups need not pass the removed rows again.
+        self.indexed_rows -= removed.len();
+        for listed in removed {
+            group.rows.remove(&listed);
+        }
+        Some(stored)
+    }
+
+    /// Ends an operation. If too many rows are indexed, evicts random groups that the operation has not used.
+    fn finish_operation(&mut self) {
+        if self.indexed_rows > MAX_INDEXED_ROWS {
+            self.groups.retain(|_, group| {
+                let has_enough_room = self.indexed_rows <= MAX_INDEXED_ROWS / 4 * 3;
+                let is_kept = has_enough_room || group.last_use == self.operations;
+                if !is_kept {
+                    self.indexed_rows -= group.rows.len();
+                }
+                is_kept
+            });
+        }
+        self.operations += 1;
     }
 }
 
 impl Store {
-    /// Returns whether a row with this key, timestamp and value is stored, or `None` if that takes another step.
-    /// `values_read` counts the values that the current step has read for this purpose.
-    pub(super) fn find_duplicate(
+    /// Returns up to `limit` of the newest rows with this key and timestamp whose values match, or `None` if that takes
+    /// another step. `values_read` counts the values that the current step has read for this purpose.
+    pub(super) fn find_same_time(
         &mut self,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        value: &[u8],
+        wanted: ValueMatch<'_>,
+        limit: usize,
         values_read: &mut usize,
-    ) -> Result<Option<bool>, ReadError> {
+    ) -> Result<Option<Vec<RowPointer>>, ReadError> {
         let mut known = self.same_time_rows.take();
-        let found = self.find_duplicate_in(&mut known, step, dimension, value, values_read);
+        let found = self.find_in(&mut known, step, dimension, (wanted, limit), values_read);
         self.same_time_rows = known;
         found
     }
 
-    fn find_duplicate_in(
+    fn find_in(
         &self,
         known: &mut Option<Box<SameTimeRows>>,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        value: &[u8],
+        (wanted, limit): (ValueMatch<'_>, usize),
         values_read: &mut usize,
-    ) -> Result<Option<bool>, ReadError> {
-        let group = known.as_mut().and_then(|known| known.group(dimension));
-        let (rows_read, is_complete) =
-            group.map_or((0, false), |group| (group.rows_read, group.is_complete));
-        if !is_complete {
+    ) -> Result<Option<Vec<RowPointer>>, ReadError> {
+        let kind = wanted.hash_kind();
+        let is_wanted = |value: &[u8]| wanted.matches(value);
+        let mut rows = self.key_rows(step, dimension.index, dimension.key);
+
+        // Until the group is complete, each call reads its next rows.
+        let rows_read = known.as_ref().map_or(Some(0), |known| known.rows_read(dimension, kind));
+        if let Some(rows_read) = rows_read {
             if *values_read >= VALUES_PER_STEP {
                 return Ok(None);
             }
-            let (mut rows, mut points) =
-                (self.key_rows(step, dimension.index, dimension.key), Vec::new());
+            let mut points = Vec::new();
             rows.collect_at_time(dimension.ts, rows_read, VALUES_PER_STEP, &mut points)?;
             if rows_read == 0 && points.len() <= MAX_COMPARED_ROWS {
-                let mut is_found = false;
-                if !points.is_empty() {
-                    self.visit_values(step, &mut rows, &points, |_, stored| {
-                        is_found |= stored == value
-                    })?;
-                }
-                return Ok(Some(is_found));
+                let mut found = self.filter_by_value(step, &mut rows, &points, is_wanted)?;
+                found.truncate(limit);
+                return Ok(Some(found));
             }
-            let (known, mut values) =
-                (known.get_or_insert_default(), Vec::with_capacity(points.len()));
-            self.visit_values(step, &mut rows, &points, |_, stored| {
-                values.push(known.fingerprint(stored))
+
+            let known = known.get_or_insert_default();
+            let mut hashed = Vec::with_capacity(points.len());
+            self.visit_values(step, &mut rows, &points, |point, value| {
+                hashed.push((known.hash(kind, value), point.position));
             })?;
             *values_read += points.len();
-            known.extend(dimension, values, points.len() < VALUES_PER_STEP);
+            known.extend((known.locate(dimension), kind), hashed);
         }
-        Ok(known.as_mut().and_then(|known| {
-            let value = known.fingerprint(value);
-            let group = known.group(dimension).filter(|group| group.is_complete)?;
-            Some(group.values.contains(&value))
-        }))
+
+        // A logged hash identifies a value by definition, but equality must be checked.
+        let candidates =
+            known.as_mut().and_then(|known| known.candidates(&rows, dimension, wanted, limit));
+        match (candidates, wanted) {
+            (Some(candidates), ValueMatch::Equal(_)) => {
+                self.filter_by_value(step, &mut rows, &candidates, is_wanted).map(Some)
+            }
+            (candidates, _) => Ok(candidates),
+        }
+    }
+
+    /// Returns whether a deletion should use [`find_same_time`](Self::find_same_time) instead of a scan, to find `wanted`
+    /// hashes among `rows` rows.
+    pub(super) fn prefers_lookups(&self, wanted: usize, rows: usize) -> bool {
+        // A row of a full snapshot cannot always be located by binary search.
+        let is_searchable = !self.has_full_snapshot();
+        is_searchable && rows > MAX_COMPARED_ROWS * wanted && rows <= MAX_INDEXED_ROWS
+    }
+
+    /// Ends the lookups for one row or one deletion, after which their groups may be evicted.
+    #[inline]
+    pub(super) fn finish_same_time_lookups(&mut self) {
+        if let Some(known) = &mut self.same_time_rows {
+            known.finish_operation();
+        }
     }
 }

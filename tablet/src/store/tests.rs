@@ -5,6 +5,7 @@ mod replace;
 #[cfg(target_os = "linux")]
 mod residency;
 mod runs;
+mod same_time;
 mod steps;
 
 use std::cell::Cell;
@@ -36,6 +37,8 @@ const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids:
 thread_local! {
     /// The state of the generator that decides on page faults, or 0 if none are simulated.
     static PAGE_FAULTS: Cell<u64> = const { Cell::new(0) };
+    /// The number of stored values that entries have read on this thread.
+    pub(super) static VALUES_READ: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns whether a residency check on this thread must report that its data is not in memory.

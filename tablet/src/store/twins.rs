@@ -14,9 +14,11 @@ use stela_types::row;
 use stela_types::time_unit::Retention;
 
 use super::apply::Step;
+use super::entry::Dimension;
 use super::error::ReadError;
 use super::key_rows::{KeyRows, Removal};
 use super::list::RowPointer;
+use super::same_time::ValueMatch;
 use super::{Store, entry};
 
 /// The number of deleted rows that are decoded in one step.
@@ -54,7 +56,7 @@ pub(super) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
 
 /// The search for twins by value under one key.
 #[derive(Debug)]
-pub(super) struct ValueSearch {
+struct ValueSearch {
     /// The number of rows to find for each timestamp and value hash.
     wanted: BTreeMap<(Option<u64>, u64), usize>,
     /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
@@ -64,7 +66,7 @@ pub(super) struct ValueSearch {
 }
 
 impl ValueSearch {
-    pub(super) fn new(twins: &[Twin]) -> Self {
+    fn new(twins: &[Twin]) -> Self {
         let mut wanted = BTreeMap::new();
         twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
         let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
@@ -74,6 +76,17 @@ impl ValueSearch {
 
     fn is_done(&self) -> bool {
         self.wanted.is_empty() || self.times.is_empty()
+    }
+
+    /// Returns the timestamp that is searched next, unless all rows must be searched.
+    fn next_time(&self) -> Option<u64> {
+        self.times.last().copied().flatten()
+    }
+
+    /// Iterates over the value hashes to find at a timestamp, each with its number of rows.
+    fn wanted_at(&self, ts: u64) -> impl Iterator<Item = (u64, usize)> {
+        let wanted = self.wanted.range((Some(ts), 0)..=(Some(ts), u64::MAX));
+        wanted.map(|((_, hash), count)| (*hash, *count))
     }
 }
 
@@ -180,7 +193,7 @@ impl Store {
             self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
             let (removal, examined) = if rule.by_value {
                 let current = search.current.get_or_insert_with(|| ValueSearch::new(twins));
-                self.find_by_value(step, index, &key, current, CANDIDATES_PER_STEP)?
+                self.find_next_twins(step, index, &key, current)?
             } else {
                 (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
             };
@@ -201,9 +214,86 @@ impl Store {
         Ok(true)
     }
 
+    /// Returns the removal of all twins of a replaced row under one key, or `None` if that takes another step.
+    pub(super) fn find_all_twins(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        twins: &[Twin],
+        values_read: &mut usize,
+    ) -> Result<Option<Removal>, ReadError> {
+        let mut search = ValueSearch::new(twins);
+        let [Some(ts)] = search.times[..] else {
+            let (removal, _) = self.find_by_value(step, index, key, &mut search, usize::MAX)?;
+            return Ok(Some(removal));
+        };
+
+        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).collect();
+        self.look_up_hashes(step, &Dimension { index, ts, key }, &wanted, values_read)
+    }
+
+    /// Returns the removal of the newest rows with these value hashes, up to the given number for each. Returns `None`
+    /// if that takes another step.
+    pub(super) fn look_up_hashes(
+        &mut self,
+        step: Step<'_>,
+        dimension: &Dimension<'_>,
+        wanted: &[(u64, usize)],
+        values_read: &mut usize,
+    ) -> Result<Option<Removal>, ReadError> {
+        let mut found = Vec::new();
+        for &(hash, count) in wanted {
+            let hash = ValueMatch::Hash(hash);
+            match self.find_same_time(step, dimension, hash, count, values_read)? {
+                Some(points) => found.extend(points),
+                None => return Ok(None),
+            }
+        }
+
+        let mut rows = self.key_rows(step, dimension.index, dimension.key);
+        rows.removal_of_rows(&found).map(Some)
+    }
+
+    /// Continues a search by value for one step. The result is as for [`find_by_value`](Self::find_by_value).
+    fn find_next_twins(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        search: &mut ValueSearch,
+    ) -> Result<(Removal, usize), ReadError> {
+        // A scan is cheaper, unless it has stopped among many rows with the same timestamp.
+        let Some(ts) = search.next_time().filter(|_| search.passed > 0) else {
+            return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
+        };
+        let rows = self.key_rows(step, index, key).count_between(ts..=ts)?;
+        if !self.prefers_lookups(search.wanted_at(ts).count(), rows) {
+            return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
+        }
+
+        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).take(ROWS_PER_STEP).collect();
+        let dimension = Dimension { index, ts, key };
+        let mut values_read = 0;
+        let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut values_read)?
+        else {
+            return Ok((Removal::default(), values_read));
+        };
+        self.finish_same_time_lookups();
+
+        for (hash, _) in &wanted {
+            search.wanted.remove(&(Some(ts), *hash));
+        }
+        if search.wanted_at(ts).next().is_none() {
+            search.times.pop();
+            search.passed = 0;
+        }
+        Ok((removal, values_read + wanted.len()))
+    }
+
     /// Examines up to `limit` more rows of a key. Returns the removal of the twins among them, which the caller must
     /// apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
-    pub(super) fn find_by_value(
+    fn find_by_value(
         &self,
         step: Step<'_>,
         index: usize,

@@ -18,7 +18,7 @@ use stela_runs::{DiskAccess, KeyEntry, MAX_ROWS, RowBuffer, RunError, RunReader,
 use stela_types::time_unit::Retention;
 
 pub use self::cursor::{Span, SpanLimit};
-pub use self::removal::Removal;
+pub use self::removal::{Removal, position_in_list};
 pub use self::walk::KeyWalk;
 use super::error::ReadError;
 use super::list::{List, RowPointer};

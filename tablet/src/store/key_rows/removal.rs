@@ -12,7 +12,11 @@ use super::{KeyRows, is_in_run, run_and_row};
 use crate::snapshot::IndexRuns;
 use crate::store::error::ReadError;
 use crate::store::index::Index;
-use crate::store::list::RowPointer;
+use crate::store::list::{List, RowPointer};
+use crate::store::values::{IN_SNAPSHOT, NO_CHECKSUM};
+
+/// A binary search in a list costs about as much as a scan of this many rows.
+const SEARCH_COST_ROWS: usize = 128;
 
 /// Rows to remove from one key. It is valid until the key changes.
 #[derive(Debug, Default)]
@@ -79,6 +83,16 @@ impl KeyRows<'_> {
         Ok((if is_end { in_memtable } else { self.memtable_position }, rows))
     }
 
+    /// Returns whether a row that the key once had has not been removed.
+    #[must_use]
+    pub fn contains(&self, point: RowPointer) -> bool {
+        if !is_in_run(point.position) {
+            return self.memtable.is_some_and(|list| position_in_list(list, point).is_some());
+        }
+        let (run, row) = run_and_row(point.position);
+        self.runs.get(run).is_some_and(|run| run.layer.dead.count_live(row..row + 1) == 1)
+    }
+
     /// Plans the removal of distinct rows of the key.
     pub fn removal_of_rows(&mut self, points: &[RowPointer]) -> Result<Removal, ReadError> {
         let mut removal = Removal::default();
@@ -89,12 +103,7 @@ impl KeyRows<'_> {
         in_memtable.sort_unstable_by_key(|point| (Reverse(point.ts), point.position));
         for same_ts in in_memtable.chunk_by(|a, b| a.ts == b.ts) {
             let Some(list) = self.memtable else { break };
-            let is_wanted =
-                |position| same_ts.binary_search_by_key(&position, |p| p.position).is_ok();
-            let (ts, first) = (same_ts[0].ts, list.newer_than(same_ts[0].ts));
-            let candidates = (first..).zip(list.iter_from(first)).take_while(|(_, p)| p.ts == ts);
-            let found = candidates.filter(|(_, point)| is_wanted(point.position));
-            for (position, _) in found.take(same_ts.len()) {
+            for position in positions_in_list(list, same_ts) {
                 match removal.memtable.last_mut() {
                     Some(last) if last.end == position => last.end += 1,
                     _ => removal.memtable.push(position..position + 1),
@@ -111,4 +120,55 @@ impl KeyRows<'_> {
         removal.empties_runs = removed > 0 && !self.has_more_in_runs(removed)?;
         Ok(removal)
     }
+}
+
+/// Returns the ascending positions of rows in a list. The rows have one timestamp, and are sorted by value position.
+fn positions_in_list(list: &List, points: &[RowPointer]) -> SmallVec<[usize; 4]> {
+    let ts = points[0].ts;
+    let same_time = list.newer_than(ts)..list.not_older_than(ts);
+
+    let are_in_log = points.iter().all(|point| point.position & IN_SNAPSHOT == 0);
+    if are_in_log && same_time.len() > points.len() * SEARCH_COST_ROWS {
+        let positions = points.iter().filter_map(|point| position_in_list(list, *point));
+        let mut positions: SmallVec<[usize; 4]> = positions.collect();
+        positions.sort_unstable();
+        return positions;
+    }
+
+    let is_wanted = |position: u64| points.binary_search_by_key(&position, |p| p.position).is_ok();
+    let candidates = same_time.clone().zip(list.iter_from(same_time.start));
+    let found = candidates.filter(|(_, point)| is_wanted(point.position));
+    found.take(points.len()).map(|(position, _)| position).collect()
+}
+
+/// Returns the position of a row in a list, or `None` if the list does not have it.
+#[must_use]
+pub fn position_in_list(list: &List, point: RowPointer) -> Option<usize> {
+    // Among equal timestamps, the rows in the log come first, from its end backwards. Those of a full snapshot follow.
+    let order = |position: u64| match position & IN_SNAPSHOT {
+        0 => (false, !(position & !NO_CHECKSUM)),
+        _ => (true, position),
+    };
+    let same_time = list.newer_than(point.ts)..list.not_older_than(point.ts);
+
+    let mut unsearched = same_time.clone();
+    while !unsearched.is_empty() {
+        let middle = unsearched.start + unsearched.len() / 2;
+        let probed = list.iter_from(middle).next()?;
+        if probed == point {
+            return Some(middle);
+        }
+        if order(probed.position) < order(point.position) {
+            unsearched.start = middle + 1;
+        } else {
+            unsearched.end = middle;
+        }
+    }
+
+    // The values of a full snapshot are in order only for the first index that refers to them.
+    if point.position & IN_SNAPSHOT == 0 {
+        return None;
+    }
+    let mut rows = list.iter_from(same_time.start).take(same_time.len());
+    rows.position(|row| row == point).map(|offset| same_time.start + offset)
 }

@@ -67,7 +67,7 @@ struct History<'a> {
 }
 
 /// Writes a run with the content that `fill` produces, and opens it.
-fn create_run(
+pub(super) fn create_run(
     dir: &std::path::Path,
     id: u64,
     fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
@@ -192,6 +192,7 @@ impl<'a> History<'a> {
         self.coverage.rows_removed_during_merges += dead.len();
         layers.splice(replaced, [Layer { file: Arc::new(output), dead }]);
         *runs = IndexRuns::new(layers, runs.keys);
+        self.subject.same_time_rows = None;
     }
 
     /// Performs a random action, and returns its name.

@@ -167,6 +167,7 @@ fn a_put_if_absent_reads_the_rows_with_its_timestamp_once() {
     // A step reads at most 8,192 stored values, so few steps mean few reads.
     assert_eq!(put_same_time_rows(&mut scene, &mut store, (0..9000).chain(0..1000)), 5);
     assert_eq!(store.take_skipped_rows().pop(), Some(9000..10_000));
+    store.same_time_rows = None;
     assert_eq!(put_same_time_rows(&mut scene, &mut store, 8000..10_000), 3);
     assert_eq!(store.take_skipped_rows().pop(), Some(0..1000));
     assert_eq!(store.stored(0, b"a"), Ok(10_000));
@@ -177,6 +178,7 @@ fn reads_wait_while_a_short_put_searches_for_duplicates() {
     let (mut scene, table) = (large_log(), by_two_columns());
     let mut store = Store::new(Arc::new(table.clone()));
     put_same_time_rows(&mut scene, &mut store, 0..5000);
+    store.same_time_rows = None;
     let rows = vec![row(&table, "other", "b", 1), row(&table, "a", "b", 1)];
     let request = pb::PutRequest { rows, if_absent: true, ..Default::default() };
     let body = store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
