@@ -21,7 +21,7 @@ use crate::store::offset_index::OffsetIndex;
 use crate::store::recover::{EntryLocation, RecoveredReplica};
 use crate::store::replay::{ReplayError, ReplaySource};
 use stela_shard::dedup::Dedup;
-use stela_shard::replica::ApplyError;
+use stela_shard::replica::{Applied, ApplyError};
 
 /// The replicas of a group take turns reading this much of the log, so that it stays cached.
 const LOG_WINDOW_BYTES: u64 = 1 << 20;
@@ -77,8 +77,8 @@ pub struct LoadedStore {
     pub store: Store,
     /// The request IDs used for deduplication.
     pub dedup: Dedup,
-    /// The outcomes of conditional puts, or `None` if they were not tracked.
-    pub skipped_puts: Option<SkippedPuts>,
+    /// The outcomes of conditional puts.
+    pub skipped_puts: SkippedPuts,
     /// The last entry in the store.
     pub applied: Offset,
     /// The entries after `applied`.
@@ -169,11 +169,21 @@ impl StoreRebuild {
         let tail = self.tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
         let mut dedup: Dedup =
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
+        let mut skipped_puts = SkippedPuts::of_snapshot(self.snapshot.as_ref().map(|s| s.header()));
         let filled = load_base_store(&self.table, self.snapshot).and_then(|mut store| {
             let source = ReplaySource { log, offset_index: &self.offset_index, key };
-            source.replay(store.base().next(), self.to, &mut store, Some(&mut dedup), &|_| {
-                should_continue()
-            })?;
+            let entries = store.base().next()..=self.to;
+            let mut record = |offset: Offset, applied: Applied, store: &mut Store| {
+                skipped_puts.record(offset, applied, store);
+            };
+            let should_continue = |_: &Store| should_continue();
+            source.replay_with(
+                entries,
+                &mut store,
+                Some(&mut dedup),
+                &should_continue,
+                &mut record,
+            )?;
             let mut reader = Reader { log, segment: None };
             for entry in &self.tail {
                 let body = reader.read(entry)?;
@@ -185,7 +195,7 @@ impl StoreRebuild {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(self.table), Some(reason.to_string())),
         };
-        LoadedStore { store, dedup, skipped_puts: None, applied: self.to, tail, corruption }
+        LoadedStore { store, dedup, skipped_puts, applied: self.to, tail, corruption }
     }
 }
 
@@ -229,8 +239,7 @@ impl ReplicaLoader {
     fn new(pending: PendingLoad) -> Self {
         let PendingLoad { key, table, snapshot, entries, dedup, committed, progress } = pending;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
-        let manifest = snapshot.as_ref().and_then(|snapshot| snapshot.header().manifest.as_ref());
-        let skipped_puts = manifest.map_or(SkippedPuts::after(base), |m| m.skipped_puts.clone());
+        let skipped_puts = SkippedPuts::of_snapshot(snapshot.as_ref().map(|s| s.header()));
         let (store, corruption) = match load_base_store(&table, snapshot) {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(table), Some(reason.to_string())),
@@ -322,7 +331,7 @@ impl ReplicaLoader {
         LoadedStore {
             store: self.store,
             dedup: self.dedup,
-            skipped_puts: Some(self.skipped_puts),
+            skipped_puts: self.skipped_puts,
             applied,
             tail,
             corruption: self.corruption,

@@ -224,7 +224,7 @@ impl LocalReplica {
         }
         self.entries.set_recent(tail);
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
-        self.skipped_puts = skipped_puts.unwrap_or_else(|| SkippedPuts::after(applied));
+        self.skipped_puts = skipped_puts;
         self.loading = None;
         if self.health.is_intact()
             && let Some(reason) = invalid
@@ -360,8 +360,7 @@ impl LocalReplica {
         self.dedup = (&header.dedup).into();
         self.entries.installed(header, at);
         self.applied = header.offset;
-        let skipped_puts = header.manifest.as_ref().map(|manifest| manifest.skipped_puts.clone());
-        self.skipped_puts = skipped_puts.unwrap_or_else(|| SkippedPuts::after(header.offset));
+        self.skipped_puts = SkippedPuts::of_snapshot(Some(header));
         self.health.replaced();
         std::mem::replace(&mut self.store, store)
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use stela_shard::replica::Applied;
 use stela_types::ids::Offset;
 
+use crate::snapshot::Header;
 use crate::store::Store;
 
 /// The limit on the tracked entries, and separately on their ranges of rows.
@@ -30,6 +31,16 @@ impl SkippedPuts {
     #[must_use]
     pub fn after(since: Offset) -> Self {
         Self { since, ..Self::default() }
+    }
+
+    /// Returns the outcomes that a snapshot has saved, or an empty list for a replica without a snapshot.
+    #[must_use]
+    pub fn of_snapshot(header: Option<&Header>) -> Self {
+        match header {
+            Some(Header { manifest: Some(manifest), .. }) => manifest.skipped_puts.clone(),
+            Some(header) => Self::after(header.offset),
+            None => Self::default(),
+        }
     }
 
     /// Records the outcome of the entry at offset `at`, which `store` has just applied.

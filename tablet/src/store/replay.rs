@@ -1,6 +1,8 @@
 //! Reapplies committed entries from the log, to build a store for a snapshot or to rebuild one after entries were
 //! rolled back.
 
+use std::ops::RangeInclusive;
+
 use stela_common::log::{self, Log};
 use stela_runs::DiskAccess;
 use stela_types::ids::{Offset, PartitionKey};
@@ -107,10 +109,26 @@ impl ReplaySource<'_> {
         from: Offset,
         to: Offset,
         store: &mut Store,
-        mut dedup: Option<&mut Dedup>,
+        dedup: Option<&mut Dedup>,
         should_continue: &dyn Fn(&Store) -> bool,
     ) -> Result<Offset, ReplayError> {
-        let mut next = from;
+        self.replay_with(from..=to, store, dedup, should_continue, &mut |_, _, _| ())
+    }
+
+    /// Like [`replay`](Self::replay), but passes the offset and the outcome of each entry to `on_applied`.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`replay`](Self::replay).
+    pub fn replay_with(
+        self,
+        entries: RangeInclusive<Offset>,
+        store: &mut Store,
+        mut dedup: Option<&mut Dedup>,
+        should_continue: &dyn Fn(&Store) -> bool,
+        on_applied: &mut dyn FnMut(Offset, Applied, &mut Store),
+    ) -> Result<Offset, ReplayError> {
+        let mut next = *entries.start();
+        let to = *entries.end();
         while next <= to && should_continue(store) {
             let records = offset_index::read_entries(
                 self.log,
@@ -131,7 +149,10 @@ impl ReplaySource<'_> {
                     let (at, body) = (record.position(), record.body());
                     let applied = store.apply_step(self.log, at, body, DiskAccess::Wait);
                     match applied.map_err(|cause| ReplayError::Apply { offset, cause })? {
-                        Applied::Done | Applied::Existed => break,
+                        outcome @ (Applied::Done | Applied::Existed) => {
+                            on_applied(offset, outcome, store);
+                            break;
+                        }
                         Applied::NotYet => return Err(ReplayError::UnknownIndex { offset }),
                         Applied::Partly => {}
                     }

@@ -1,4 +1,4 @@
-//! Tests of what a tablet knows after a restart.
+//! Tests of what a tablet knows after a restart or a rebuild.
 
 use super::runs::start_at;
 use super::*;
@@ -42,6 +42,25 @@ async fn the_outcomes_of_conditional_puts_survive_every_restart() {
         let were_skipped = [stored, skipped, deleted_later].map(|at| outcomes.was_skipped(at));
         assert_eq!(were_skipped, [Some(false), Some(true), Some(false)], "{is_clean} {is_flushed}");
     }
+}
+
+#[tokio::test]
+async fn the_outcomes_of_conditional_puts_survive_a_truncation_of_later_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    let stored = put_if_absent(&running, "a").await;
+    let skipped = put_if_absent(&running, "a").await;
+    running.put("b", 1, b"value").await;
+    let node = running.node.clone();
+    drop(running);
+
+    let mut shard = node.shard(KEY);
+    let replica = shard.partitions.get_mut(&KEY).unwrap();
+    replica.truncated(&node.log, KEY, skipped, node.log.end());
+
+    let were_skipped = [stored, skipped].map(|at| replica.skipped_puts.was_skipped(at));
+    assert_eq!(were_skipped, [Some(false), Some(true)]);
 }
 
 #[tokio::test]
