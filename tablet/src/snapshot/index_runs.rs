@@ -87,7 +87,11 @@ impl IndexRuns {
     /// Returns the heap usage in bytes.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        self.layers().iter().map(|layer| layer.run().heap_bytes() + layer.dead.heap_bytes()).sum()
+        let heap_bytes = |layer: &Layer| {
+            let copied_file = layer.file.file().map().heap_bytes();
+            layer.run().heap_bytes() + layer.dead.heap_bytes() + copied_file
+        };
+        self.layers().iter().map(heap_bytes).sum()
     }
 
     /// Returns whether this is an unchanged clone of `other`.

@@ -34,7 +34,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 
 impl MappedFile {
     pub(super) fn open(disk: &Disk, path: &Path, kind: &'static FileKind) -> io::Result<Self> {
-        let map = disk.open(path).and_then(|file| Map::new(&file));
+        let map = disk.open(path).and_then(|file| Map::of_immutable(&file));
         Ok(Self { path: path.to_owned(), map: map.map_err(|e| with_path(path, &e))?, kind })
     }
 

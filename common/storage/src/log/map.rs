@@ -11,6 +11,7 @@
 use std::io;
 use std::ops::Range;
 
+use super::map_limit::{self, MapPermit};
 use super::unreadable::MapRegistration;
 use crate::fs::File;
 
@@ -22,8 +23,11 @@ pub struct Map {
     /// The registration with the `SIGBUS` handler, which must be dropped before the map. If it is `None`, an unreadable
     /// page crashes the process.
     registered: Option<MapRegistration>,
-    /// `None` for an empty file, which cannot be mapped.
+    /// `None` for an empty file, which cannot be mapped, and for a copy.
     map: Option<memmap2::Mmap>,
+    /// The content of a file that is not mapped.
+    copy: Box<[u8]>,
+    _permit: Option<MapPermit>,
 }
 
 impl Map {
@@ -32,21 +36,47 @@ impl Map {
     /// again; snapshots are complete before they are mapped.
     pub fn new(file: &File) -> io::Result<Self> {
         if file.is_empty()? {
-            return Ok(Self { registered: None, map: None });
+            return Ok(Self::of_bytes(&[]));
         }
         // SAFETY: the directory lock keeps other processes away from the file. This process never shortens a mapped
         // file or changes bytes that have been handed out as a slice (see above; slices are taken only below the
         // published end).
-        let map = unsafe { memmap2::Mmap::map(file.inner())? };
-        let map = Self { registered: MapRegistration::new(&map), map: Some(map) };
+        let map = unsafe { memmap2::Mmap::map(file.inner()) }.map_err(map_limit::with_remedy)?;
+        let map = Self {
+            registered: MapRegistration::new(&map),
+            map: Some(map),
+            copy: Box::default(),
+            _permit: Some(MapPermit::new()),
+        };
         map.sequential(false);
         Ok(map)
+    }
+
+    /// Like [`new`](Self::new), for a file that never changes. If the process is running out of memory maps, a small
+    /// file is copied to the heap instead.
+    pub fn of_immutable(file: &File) -> io::Result<Self> {
+        let map = Self::new(file)?;
+        if !map_limit::must_copy(map.len()) {
+            return Ok(map);
+        }
+        map.read_ahead(0..map.len());
+        Ok(Self::of_bytes(map.all()))
+    }
+
+    fn of_bytes(bytes: &[u8]) -> Self {
+        Self { registered: None, map: None, copy: bytes.into(), _permit: None }
     }
 
     /// Returns the length of the map in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.map.as_ref().map_or(0, |map| map.len())
+        self.all().len()
+    }
+
+    /// Returns the heap usage in bytes, which is 0 unless the file was copied.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        self.copy.len()
     }
 
     /// Returns whether the map is empty.
@@ -59,10 +89,7 @@ impl Map {
     #[inline]
     #[must_use]
     pub fn get(&self, range: Range<usize>) -> Option<&[u8]> {
-        match &self.map {
-            Some(map) => map.get(range),
-            None => range.is_empty().then_some(&[]),
-        }
+        self.all().get(range)
     }
 
     /// [Prefetches](prefetch) up to 128 bytes starting at `at`.
@@ -72,9 +99,10 @@ impl Map {
     }
 
     /// Returns all bytes. The caller must drop the slice before the file is written to again.
+    #[inline]
     #[must_use]
     pub fn all(&self) -> &[u8] {
-        self.map.as_deref().unwrap_or_default()
+        self.map.as_deref().unwrap_or(&self.copy)
     }
 
     /// Returns the range from the first to the last page that the disk has failed to read.
@@ -123,6 +151,9 @@ impl Map {
     #[must_use]
     pub fn is_resident(&self, range: Range<usize>) -> bool {
         const PAGES_PER_CALL: usize = 256;
+        if self.map.is_none() {
+            return true;
+        }
         let page = rustix::param::page_size();
         let Some(bytes) = self.get(range.start / page * page..range.end.min(self.len())) else {
             return true;
@@ -167,5 +198,21 @@ pub fn prefetch(bytes: &[u8]) {
         }
         #[cfg(not(target_arch = "x86_64"))]
         std::hint::black_box(*byte);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_read_like_a_map() {
+        let copy = Map::of_bytes(b"sorted run");
+
+        copy.load(0..100);
+        assert_eq!(copy.get(7..10), Some(&b"run"[..]));
+        assert_eq!(copy.get(7..11), None);
+        assert_eq!(copy.heap_bytes(), copy.len());
+        assert!(copy.is_resident(0..10) && !copy.is_unreadable(0..10));
     }
 }

@@ -37,6 +37,7 @@ mod handle;
 mod id;
 mod inspect;
 mod map;
+mod map_limit;
 mod open;
 mod options;
 mod preallocate;
