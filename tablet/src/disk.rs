@@ -4,6 +4,7 @@
 //! TABLET          identity: cluster, endpoint, directory uuid, format       replaced
 //! fences          incarnations tried (R14), highest controller epoch (R20)  replaced, synced before use
 //! tables/<tid>    a table and which of its partitions are here              replaced
+//! scrub           the position of the scrub, from format level 5            replaced
 //! incoming/       partial snapshots received from other tablets             see `rebuild`
 //! lost+found/     log tails: see [`lost`](crate::lost)                      deleted by operators only
 //! set-aside/      used instead if `lost+found` belongs to the file system
@@ -30,6 +31,7 @@ use stela_types::level::Level;
 use stela_types::schema::Table;
 
 use crate::lost::{TailFile, TailFileName};
+use crate::scrub::ScrubPass;
 
 /// The owner of a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -220,6 +222,22 @@ impl Files {
     /// Fails on an I/O error, in which case the new fences must not take effect.
     pub fn set_fences(&self, fences: &Fences) -> io::Result<()> {
         self.store(&self.dir.join("fences"), fences)
+    }
+
+    /// Reads the saved pass of the scrub, if there is one.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is corrupt.
+    pub(crate) fn scrub_pass(&self) -> io::Result<Option<ScrubPass>> {
+        self.load(&self.dir.join("scrub"))
+    }
+
+    /// Saves the pass of the scrub.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn set_scrub_pass(&self, pass: &ScrubPass) -> io::Result<()> {
+        self.store(&self.dir.join("scrub"), pass)
     }
 
     /// Reads the records of all tables that have partitions on this tablet.

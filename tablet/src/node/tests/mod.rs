@@ -16,6 +16,7 @@ mod pacing;
 mod rejections;
 mod retain;
 mod runs;
+mod scrub;
 mod snapshots;
 mod standby;
 mod stop;

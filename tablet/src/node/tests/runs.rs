@@ -24,7 +24,7 @@ pub(super) fn start_at(level: Level, disk: Disk, mut config: Config) -> Running 
     let files = Files::new(disk.clone(), config.dir.clone());
     if files.identity().unwrap().is_none() {
         let (cluster, endpoint) = (config.cluster.clone(), config.endpoint.clone());
-        let identity = Identity { format: Level::FIRST.0, cluster, endpoint, dir_uuid: "1".into() };
+        let identity = Identity { format: level.0, cluster, endpoint, dir_uuid: "1".into() };
         files.create(&identity).unwrap();
     }
     let running = Running::new(open_on(disk, config));
@@ -341,7 +341,7 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
 }
 
 /// Flips a bit in the middle of a file, without truncating the file under its mapping.
-fn corrupt(path: &Path) {
+pub(super) fn corrupt(path: &Path) {
     let bytes = fs::read(path).unwrap();
     let at = bytes.len() / 2;
     Disk::real().open_write(path).unwrap().write_at(&[bytes[at] ^ 1], at as u64).unwrap();
