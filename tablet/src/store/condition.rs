@@ -3,7 +3,6 @@
 //! The wall-clock time and the TTL come from the log entry, so that all replicas reach the same result.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
-use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::apply::Step;
@@ -12,6 +11,7 @@ use super::error::ReadError;
 use super::index::Key;
 use super::key_rows::position_in_list;
 use super::list::{List, RowPointer};
+use super::ttl::ExpiryRules;
 use super::values::IN_SNAPSHOT;
 use super::view::KeyView;
 
@@ -56,7 +56,7 @@ impl Store {
     #[must_use]
     pub fn view_snapshot_rows(&self, dimension: &Dimension<'_>) -> Option<KeyView> {
         let runs_exist = dimension.index < self.runs.len();
-        let index = runs_exist.then(|| self.view_with(dimension.index, Retention::default(), 0))?;
+        let index = runs_exist.then(|| self.view_with(dimension.index, ExpiryRules::default()))?;
         let in_snapshot =
             self.memtable_rows_at(dimension).filter(|p| p.position & IN_SNAPSHOT != 0);
         let memtable = List::ordered(in_snapshot.collect::<Vec<_>>().into_iter());

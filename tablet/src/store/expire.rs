@@ -5,16 +5,16 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use stela_types::schema::TtlKind;
 use stela_types::time_unit::Retention;
 
+use super::Store;
 use super::apply::{EntryProgress, Step};
 use super::entry::{Expiry, ExpiryRange};
 use super::error::ReadError;
 use super::index::start_hash;
 use super::key_rows::{KeyRows, KeyWalk, Removal};
+use super::ttl::{self, ExpiryRule, ExpiryRules};
 use super::view::{IndexView, MemtableWindow};
-use super::{Store, ttl};
 
 /// The number of buckets that one step scans in an index without runs.
 const BUCKETS_PER_STEP: usize = 32;
@@ -54,15 +54,13 @@ pub struct RunExpiryScan {
     cursor: ExpiryCursor,
     window: MemtableWindow,
     index: IndexView,
+    ttl: Retention,
 }
 
 /// Returns the positions that a sweep removes from a key.
-fn swept_rows(
-    rows: &mut KeyRows<'_>,
-    ttl: &Retention,
-    now: u64,
-) -> Result<Range<usize>, ReadError> {
-    let (live, len) = (rows.count_live(ttl, now)?, rows.count()?);
+fn swept_rows(rows: &mut KeyRows<'_>, rules: &ExpiryRules) -> Result<Range<usize>, ReadError> {
+    let live = rows.count_live(rules)?;
+    let len = rows.count()?;
     Ok(if ttl::should_trim(live, len) { live..len } else { 0..0 })
 }
 
@@ -73,7 +71,6 @@ impl RunExpiryScan {
     /// # Errors
     /// Fails if a run is corrupt.
     pub fn run(&self) -> Result<(Option<ExpiryRange>, ExpiryCursor), ReadError> {
-        let IndexView { ttl, now, .. } = self.index;
         let (mut walk, mut found, mut visited) = (self.window.walk(&self.index.runs)?, None, 0);
         let next = loop {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
@@ -83,12 +80,12 @@ impl RunExpiryScan {
                 break self.cursor.key_hash.checked_add(1).map(|lowest| hash.max(lowest));
             }
             let Some((hash, _)) = reached else { break None };
-            if !swept_rows(walk.rows(), &ttl, now)?.is_empty() {
+            if !swept_rows(walk.rows(), &self.index.expiry)?.is_empty() {
                 found = Some(found.map_or(hash, |keys: RangeInclusive<u64>| *keys.start())..=hash);
             }
             visited += 1;
         };
-        Ok((expiry_range(self.cursor.index, found, ttl), self.cursor.continue_at(next)))
+        Ok((expiry_range(self.cursor.index, found, self.ttl), self.cursor.continue_at(next)))
     }
 }
 
@@ -110,11 +107,12 @@ impl Store {
             return ExpiryStep::Scanned(None, None);
         };
         let ttl = definition.retention();
-        if !self.expires || !self.may_have_expired_rows(at, &ttl, now) {
+        let rules = self.ttl_rules(at, now);
+        if !self.may_have_expired_rows(at, &rules) {
             return ExpiryStep::Scanned(None, Some(cursor.continue_at(None)));
         }
         if self.runs[at].is_empty() {
-            let (keys, next) = memtable.find_expired(key_hash, BUCKETS_PER_STEP, &ttl, now);
+            let (keys, next) = memtable.find_expired(key_hash, BUCKETS_PER_STEP, &rules);
             return ExpiryStep::Scanned(
                 expiry_range(at, keys, ttl),
                 Some(cursor.continue_at(next)),
@@ -123,24 +121,33 @@ impl Store {
         let start = (key_hash, &[][..]);
         let window =
             MemtableWindow::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| (list.len(), 1));
-        ExpiryStep::Deferred(RunExpiryScan { cursor, window, index: self.view_with(at, ttl, now) })
+        ExpiryStep::Deferred(RunExpiryScan {
+            cursor,
+            window,
+            index: self.view_with(at, rules),
+            ttl,
+        })
     }
 
-    /// Returns `false` if the TTL or the time ranges of the memtable and the runs prove that no row has expired.
-    fn may_have_expired_rows(&self, index: usize, retention: &Retention, now: u64) -> bool {
-        let by_age = || {
-            let layers = self.runs[index].layers().iter().filter(|layer| layer.live_rows() > 0);
-            let oldest = layers.map(|layer| *layer.run().times().start());
-            let mut oldest = oldest.chain(self.indexes[index].oldest());
-            retention.cutoff(now).is_some_and(|cutoff| oldest.any(|ts| ts <= cutoff))
-        };
-        let by_count = retention.ttl.lat != 0;
-        match retention.ttl.kind {
-            TtlKind::Absolute => by_age(),
-            TtlKind::Latest => by_count,
-            TtlKind::AbsAndLat => by_count && by_age(),
-            TtlKind::AbsOrLat => by_count || by_age(),
+    /// Returns `false` if the time ranges and the sizes of the memtable and the runs prove that no row has expired.
+    #[must_use]
+    pub fn may_have_expired_rows(&self, index: usize, rules: &ExpiryRules) -> bool {
+        if rules.is_empty() {
+            return false;
         }
+        let Some(oldest) = self.oldest_time(index) else { return false };
+
+        // All other keys of the memtable have at least one row.
+        let other_keys = self.indexes[index].keys().saturating_sub(1);
+        let longest_list = self.rows_in(index) - other_keys;
+        rules.cover(ExpiryRule { cutoff: oldest, position: longest_list.saturating_sub(1) })
+    }
+
+    /// Returns a lower bound of the timestamps in an index, or `None` if it has no rows.
+    pub(super) fn oldest_time(&self, index: usize) -> Option<u64> {
+        let layers = self.runs[index].layers().iter().filter(|layer| layer.live_rows() > 0);
+        let in_runs = layers.map(|layer| *layer.run().times().start());
+        in_runs.chain(self.indexes[index].oldest()).min()
     }
 
     /// Removes and returns the keys that have exceeded their row limit since the last call.
@@ -155,7 +162,7 @@ impl Store {
     /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no runs.
     pub fn expire(&mut self, range: &ExpiryRange, now: u64) {
         if let Some(index) = self.indexes.get_mut(usize::from(range.index)) {
-            index.expire(&range.keys, &range.ttl, now);
+            index.expire(&range.keys, &ExpiryRules::new(&range.ttl, now));
         }
         self.account_for_removals();
     }
@@ -170,11 +177,12 @@ impl Store {
         let now = expiry.now;
         for (done, range) in expiry.skip(progress.items).enumerate() {
             let index = usize::from(range.index);
+            let rules = ExpiryRules::new(&range.ttl, now);
             if self.runs[index].is_empty() {
                 self.expire(&range, now);
             } else if done >= REMOVED_KEYS_PER_STEP
                 || !self.remove_from_keys(step, index, range.keys, progress, |rows| {
-                    Ok([swept_rows(rows, &range.ttl, now)?])
+                    Ok([swept_rows(rows, &rules)?])
                 })?
             {
                 return Ok(false);
@@ -193,11 +201,12 @@ impl Store {
         ttl: &Retention,
         now: u64,
     ) -> Result<(), ReadError> {
-        if !self.may_have_expired_rows(index, ttl, now) {
+        let rules = ExpiryRules::new(ttl, now);
+        if !self.may_have_expired_rows(index, &rules) {
             return Ok(());
         }
         let mut rows = self.key_rows(step, index, key);
-        let expired = rows.count_live(ttl, now)?..rows.count()?;
+        let expired = rows.count_live(&rules)?..rows.count()?;
         let removal = rows.removal_of_ranges(&[expired])?;
         drop(rows);
         self.remove(index, key, removal);

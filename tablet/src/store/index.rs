@@ -14,10 +14,9 @@ use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
 use stela_runs::key_hash as hash;
-use stela_types::time_unit::Retention;
 
 use super::list::{List, RowPointer};
-use super::ttl;
+use super::ttl::{self, ExpiryRules};
 use crate::reaper;
 
 /// The maximum number of keys in a bucket.
@@ -399,8 +398,7 @@ impl Index {
         &self,
         from: u64,
         count: usize,
-        ttl: &Retention,
-        now: u64,
+        rules: &ExpiryRules,
     ) -> (Option<RangeInclusive<u64>>, Option<u64>) {
         let (mut found, mut next) = (None, Some(from));
         for _ in 0..count {
@@ -408,8 +406,7 @@ impl Index {
             else {
                 return (found, None);
             };
-            if self.buckets[bucket].slots.iter().any(|s| rows_to_keep(&s.list, ttl, now).is_some())
-            {
+            if self.buckets[bucket].slots.iter().any(|s| rows_to_keep(&s.list, rules).is_some()) {
                 found = Some(found.map_or(at, |found: RangeInclusive<u64>| *found.start())..=last);
             }
             next = last.checked_add(1);
@@ -419,14 +416,14 @@ impl Index {
 
     /// Removes the expired rows of the keys in a hash range. The result depends only on the rows and the arguments.
     /// Readers see no change, because they skip expired rows.
-    pub fn expire(&mut self, keys: &RangeInclusive<u64>, ttl: &Retention, now: u64) {
+    pub fn expire(&mut self, keys: &RangeInclusive<u64>, rules: &ExpiryRules) {
         let mut next = Some(*keys.start());
         while let Some((bucket, last)) =
             next.filter(|at| keys.contains(at)).and_then(|at| self.covering(at))
         {
             let mut at = 0;
             while let Some(slot) = self.buckets.get(bucket).and_then(|b| b.slots.get(at)) {
-                let live = rows_to_keep(&slot.list, ttl, now);
+                let live = rows_to_keep(&slot.list, rules);
                 let live = live.filter(|_| keys.contains(&hash(&slot.key)));
                 let left = live.is_none_or(|live| {
                     self.edit(bucket, at, |list| live > 0 && list.keep(live) > 0)
@@ -444,8 +441,8 @@ pub(super) fn start_hash(key: &[u8]) -> u64 {
 }
 
 /// Returns the number of rows that remain after removing the expired ones, or `None` if none should be removed.
-fn rows_to_keep(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
-    let live = ttl::count_live_rows(list, ttl, now);
+fn rows_to_keep(list: &List, rules: &ExpiryRules) -> Option<usize> {
+    let live = rules.count_live_in(list);
     ttl::should_trim(live, list.len()).then_some(live)
 }
 
@@ -455,6 +452,7 @@ mod tests {
 
     use proptest::prelude::*;
     use stela_types::schema::{Ttl, TtlKind};
+    use stela_types::time_unit::Retention;
 
     use super::*;
 
@@ -491,13 +489,14 @@ mod tests {
     }
 
     fn sweep(index: &mut Index, ttl: &Retention, now: u64) {
+        let rules = ExpiryRules::new(ttl, now);
         let mut from = Some(0);
         while let Some(at) = from {
-            let (found, next) = index.find_expired(at, 1, ttl, now);
-            found.into_iter().for_each(|keys| index.expire(&keys, ttl, now));
+            let (found, next) = index.find_expired(at, 1, &rules);
+            found.into_iter().for_each(|keys| index.expire(&keys, &rules));
             from = next;
         }
-        assert_eq!(index.find_expired(0, ALL, ttl, now), (None, None));
+        assert_eq!(index.find_expired(0, ALL, &rules), (None, None));
     }
 
     fn check(index: &Index) {
@@ -632,7 +631,7 @@ mod tests {
         }
         let order: Vec<Vec<u8>> = index.iter_from(b"").map(|(key, _)| key.to_vec()).collect();
         let keys = hash(&order[1000])..=hash(&order[1999]);
-        index.expire(&keys, &ttl, 0);
+        index.expire(&keys, &ExpiryRules::new(&ttl, 0));
         let kept: Vec<usize> = order.iter().map(|key| index.get(key).unwrap().len()).collect();
         assert!(kept[1000..2000].iter().all(|rows| *rows == 2));
         assert!(kept[..1000].iter().chain(&kept[2000..]).all(|rows| *rows == 3));
@@ -647,7 +646,7 @@ mod tests {
         }
         for (lat, rows) in [(900, 1000), (880, 880)] {
             let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
-            index.expire(&(0..=u64::MAX), &ttl, 0);
+            index.expire(&(0..=u64::MAX), &ExpiryRules::new(&ttl, 0));
             assert_eq!(index.rows(), rows);
         }
     }

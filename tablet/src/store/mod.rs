@@ -81,6 +81,7 @@ use self::key_count::KeyOverlap;
 use self::markers::Markers;
 use self::same_time::SameTimeRows;
 use self::size_estimate::SizeEstimate;
+use self::ttl::ExpiryRules;
 use crate::config::Format;
 use crate::snapshot::{IndexRuns, Snapshot};
 
@@ -352,19 +353,22 @@ impl Store {
     /// # Errors
     /// Fails if the index does not exist or is being backfilled.
     pub fn check_index(&self, index: u32) -> Result<(), Refusal> {
-        self.retention_of_readable(index).map(drop)
+        let definition = self.table.indexes.get(index as usize);
+        match definition.filter(|definition| !definition.deleted) {
+            Some(definition) if definition.added.filling => Err(Code::IndexFilling.into()),
+            Some(_) => Ok(()),
+            None => Err(Code::IndexNotFound.into()),
+        }
     }
 
-    /// Returns the TTL of an index, or an error if it cannot be read.
-    fn retention_of_readable(&self, index: u32) -> Result<Retention, Refusal> {
-        let at = index as usize;
-        let definition = self.table.indexes.get(at).filter(|definition| !definition.deleted);
-        if definition.is_some_and(|definition| definition.added.filling) {
-            return Err(Code::IndexFilling.into());
+    /// Returns the rules of an index's TTL at the wall-clock time `now` (ms). There are none while expiry is disabled.
+    #[inline]
+    #[must_use]
+    pub fn ttl_rules(&self, index: usize, now: u64) -> ExpiryRules {
+        if !self.expires {
+            return ExpiryRules::default();
         }
-        definition
-            .map(|definition| definition.retention())
-            .ok_or_else(|| Code::IndexNotFound.into())
+        ExpiryRules::new(&self.table.indexes[index].retention(), now)
     }
 }
 

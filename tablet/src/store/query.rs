@@ -244,7 +244,7 @@ impl Store {
         let (memtable, mut index) = self.view_index(index, now)?;
         let (list, ts) = (memtable.get(key), get.newest_candidate());
         let found = list.and_then(|list| list.iter_from(list.newer_than(ts)).next());
-        let memtable = if index.ttl.ttl.lat != 0 {
+        let memtable = if index.expiry.depend_on_position() {
             // The position of the row determines whether it has expired.
             list.map(|list| list.copy_newest(list.newer_than(ts) + 1).0)
         } else {
@@ -306,14 +306,14 @@ impl KeyView {
         let mut rows = self.rows();
         let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
         rows.seek(get.newest_candidate());
-        let is_live = |p: &RowPointer| !self.index.ttl.expired(p.ts, position, self.index.now);
+        let is_live = |p: &RowPointer| !self.index.expiry.is_expired(p.ts, position);
         let point = rows.next_row()?.filter(|point| get.matches(point.ts) && is_live(point));
         Ok(self.found(log, vec![point.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
     }
 
     /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
     fn position_for_ttl(&self, rows: &mut KeyRows<'_>, ts: u64) -> Result<u64, ReadError> {
-        Ok(if self.index.ttl.ttl.lat == 0 { 0 } else { rows.newer_than(ts)? as u64 })
+        Ok(if self.index.expiry.depend_on_position() { rows.newer_than(ts)? as u64 } else { 0 })
     }
 
     /// Finds the rows in `(oldest, newest]`, newest first.
@@ -346,7 +346,7 @@ impl KeyView {
             return Err(invalid(INVALID_ARGS).into());
         }
         let from = rows.newer_than(upper_bound(range.newest))?;
-        let live = rows.count_live(&self.index.ttl, self.index.now)?;
+        let live = rows.count_live(&self.index.expiry)?;
         let to = rows.not_older_than(range.oldest)?.min(live);
         // `skip` only applies to rows with the oldest timestamp.
         let of_oldest = to.saturating_sub(rows.newer_than(range.oldest)?);
@@ -377,11 +377,10 @@ impl KeyView {
         };
         let (mut points, mut finished) = (Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS)), true);
         let (mut last, mut passed) = (None, 0);
-        let (has_ttl, mut position) =
-            (self.index.has_ttl(), self.position_for_ttl(&mut rows, newest)?);
+        let mut position = self.position_for_ttl(&mut rows, newest)?;
         rows.seek(newest);
         rows.visit(usize::MAX, |point| {
-            if has_ttl && self.index.ttl.expired(point.ts, position, self.index.now) {
+            if self.index.expiry.is_expired(point.ts, position) {
                 return false;
             }
             position += 1;
@@ -448,7 +447,7 @@ impl KeyView {
             (0, _) | (_, Match::Ge) => rows.not_older_than(filter.oldest)?,
             (oldest, _) => rows.newer_than(oldest)?,
         };
-        let count = to.min(rows.count_live(&self.index.ttl, self.index.now)?).saturating_sub(from);
+        let count = to.min(rows.count_live(&self.index.expiry)?).saturating_sub(from);
         if !filter.distinct {
             return Ok(count as u64);
         }

@@ -19,7 +19,7 @@ use super::index::start_hash;
 use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
 use super::view::{IndexView, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
-use super::{ROW_OVERHEAD_BYTES, Store, ttl};
+use super::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows in a page.
 pub const MAX_PAGE_ROWS: usize = 1000;
@@ -177,7 +177,7 @@ impl Store {
         let cursor = Cursor::parse(cursor)?;
         let limit = if (1..=MAX_PAGE_ROWS).contains(&limit) { limit } else { MAX_PAGE_ROWS };
         let select = |key: &[u8], list: &List| {
-            let live = ttl::count_live_rows(list, &index.ttl, now);
+            let live = index.expiry.count_live_in(list);
             // An earlier page may have returned all rows of the cursor's key.
             let sure = if key == cursor.key { 0 } else { live };
             (
@@ -230,7 +230,7 @@ impl PageView {
         points: &mut Vec<RowPointer>,
     ) -> Result<Option<Cursor>, ReadError> {
         let PageRequest { limit, distinct, newest, .. } = self.request;
-        let live = rows.count_live(&self.index.ttl, self.index.now)?;
+        let live = rows.count_live(&self.index.expiry)?;
         if newest {
             if live > 0 && points.len() >= limit {
                 return Ok(Some(Cursor::first(rows.key())));

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use stela_common::log::Log;
 use stela_runs::{DiskAccess, key_hash};
 use stela_types::code::Refusal;
-use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::error::ReadError;
 use super::index::{Index, Key};
 use super::key_rows::{KeyRows, KeyWalk, is_in_run};
 use super::list::{List, RowPointer};
+use super::ttl::ExpiryRules;
 use super::values::{ValueFiles, ValueReader};
 use crate::snapshot::{IndexRuns, Snapshot};
 
@@ -23,16 +23,14 @@ pub(super) const MAX_KEYS_PER_PAGE: usize = 16_384;
 /// The approximate limit on the row pointers that are copied for one view.
 const MAX_COPIED_POINTS: usize = 65_536;
 
-/// The stored rows of an index, and the rule by which they expire.
+/// The stored rows of an index, and the rules by which they expire.
 #[derive(Clone, Debug)]
 pub(super) struct IndexView {
     pub(super) runs: IndexRuns,
     /// The full snapshot in which the memtable has values, if any.
     snapshot: Option<Arc<Snapshot>>,
-    /// The TTL, which is the default while expiry is disabled.
-    pub(super) ttl: Retention,
-    /// The wall-clock time of the read, in milliseconds.
-    pub(super) now: u64,
+    /// The rules at the time of the read.
+    pub(super) expiry: ExpiryRules,
 }
 
 impl IndexView {
@@ -44,11 +42,6 @@ impl IndexView {
             values: ValueFiles::new(log, self.snapshot.as_ref(), positions()),
             runs: if needs_runs { self.runs.clone() } else { IndexRuns::default() },
         }
-    }
-
-    /// Returns whether any row can expire.
-    pub(super) fn has_ttl(&self) -> bool {
-        self.ttl.ttl.abs != 0 || self.ttl.ttl.lat != 0
     }
 }
 
@@ -165,16 +158,16 @@ impl RowReader<'_> {
 impl Store {
     /// Returns the memtable and the view of a readable index.
     pub(super) fn view_index(&self, index: u32, now: u64) -> Result<(&Index, IndexView), Refusal> {
-        let ttl = self.retention_of_readable(index)?;
-        Ok((&self.indexes[index as usize], self.view_with(index as usize, ttl, now)))
+        self.check_index(index)?;
+        let index = index as usize;
+        Ok((&self.indexes[index], self.view_with(index, self.ttl_rules(index, now))))
     }
 
-    pub(super) fn view_with(&self, index: usize, ttl: Retention, now: u64) -> IndexView {
+    pub(super) fn view_with(&self, index: usize, expiry: ExpiryRules) -> IndexView {
         IndexView {
             runs: self.runs[index].clone(),
             snapshot: self.snapshot.as_ref().filter(|snapshot| !snapshot.is_manifest()).cloned(),
-            ttl: if self.expires { ttl } else { Retention::default() },
-            now,
+            expiry,
         }
     }
 

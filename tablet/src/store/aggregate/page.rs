@@ -112,7 +112,7 @@ impl QueryView {
         let mut walk = window.walk(&self.index.runs)?;
         let takes_whole_keys = (self.start, self.end) == (0, None)
             && self.unchecked_unit.is_none()
-            && !self.index.has_ttl();
+            && self.index.expiry.is_empty();
         for visited in 0.. {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             let is_full = visited == MAX_KEYS_PER_PAGE || page.capacity(self.max_rows).is_none();
@@ -166,8 +166,8 @@ impl QueryView {
         let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
         let mut position = self.cursor.position(rows)?.max(newest);
         let mut to = rows.not_older_than(self.start)?;
-        if self.index.has_ttl() {
-            to = to.min(rows.count_live(&self.index.ttl, self.index.now)?);
+        if !self.index.expiry.is_empty() {
+            to = to.min(rows.count_live(&self.index.expiry)?);
         }
         if position >= to {
             return Ok(());

@@ -15,14 +15,13 @@ use std::ops::{Range, RangeInclusive};
 
 use smallvec::SmallVec;
 use stela_runs::{DiskAccess, KeyEntry, MAX_ROWS, RowBuffer, RunError, RunReader, key_hash};
-use stela_types::time_unit::Retention;
 
 pub use self::cursor::{Span, SpanLimit};
 pub use self::removal::{Removal, position_in_list};
 pub use self::walk::KeyWalk;
 use super::error::ReadError;
 use super::list::{List, RowPointer};
-use super::ttl;
+use super::ttl::ExpiryRules;
 use crate::snapshot::Layer;
 
 /// The flag of a [`RowPointer`] whose position is `IN_RUN + run * MAX_ROWS + row`.
@@ -223,9 +222,9 @@ impl<'a> KeyRows<'a> {
         }
     }
 
-    /// Returns the number of rows that have not expired at the wall-clock time `now` (ms). These are the newest ones.
-    pub fn count_live(&mut self, retention: &Retention, now: u64) -> Result<usize, ReadError> {
-        ttl::count_live(self.count()?, retention, now, |ts| self.newer_than(ts))
+    /// Returns the number of rows that have not expired. These are the newest ones.
+    pub fn count_live(&mut self, rules: &ExpiryRules) -> Result<usize, ReadError> {
+        rules.count_live(self.count()?, |ts| self.newer_than(ts))
     }
 
     /// Returns whether the runs have more than `count` live rows of the key. Runs that have been searched already are
