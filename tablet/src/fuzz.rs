@@ -150,7 +150,7 @@ impl FuzzHarness {
         let again = reencode(&entry, body);
         let read = Entry::parse(&again).expect("what was written is an entry");
         // Expiry entries are written by the leader and belong to no session.
-        if !matches!(entry.content(), Content::Expiry(_) | Content::Marker(_)) {
+        if matches!(entry.content(), Content::Rows(_) | Content::Deletes(_)) {
             assert_eq!((read.session(), read.seq()), (entry.session(), entry.seq()));
         }
         match (entry.content(), read.content()) {
@@ -165,6 +165,9 @@ impl FuzzHarness {
             }
             (Content::Deletes(a), Content::Deletes(b)) => assert!(a.eq(b)),
             (Content::Expiry(a), Content::Expiry(b)) => assert!(a.eq(b)),
+            (Content::ExpiryRules(a), Content::ExpiryRules(b)) => {
+                assert_eq!(a.by_index(), b.by_index());
+            }
             (Content::Marker(a), Content::Marker(b)) => assert_eq!(a, b),
             _ => panic!("it is of another kind"),
         }
@@ -441,6 +444,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Deletes(deletes) if deletes.by_value => Writer::delete_by_value(session, seq, now),
         Content::Deletes(deletes) => Writer::delete(session, seq, now, deletes.everywhere),
         Content::Expiry(_) => Writer::expiry(now),
+        Content::ExpiryRules(rules) => return Writer::expiry_rules(now, &rules.by_index()),
         Content::Marker(marker) => Writer::marker(now, &marker),
     };
     match entry.content() {
@@ -461,7 +465,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
             }
         }
         Content::Expiry(expiry) => expiry.for_each(|part| to.expiry_range(&part)),
-        Content::Marker(_) => {}
+        Content::ExpiryRules(_) | Content::Marker(_) => {}
     }
     to.finish()
 }

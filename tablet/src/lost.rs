@@ -196,7 +196,7 @@ impl TailFile {
                         count.deletes +=
                             deletes.filter(|d| d.which != RowSelector::Nothing).count() as u64;
                     }
-                    Content::Expiry(_) | Content::Marker(_) => {}
+                    Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
                 }
             });
             match ended {

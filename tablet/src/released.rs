@@ -38,6 +38,7 @@ use crate::store::entry::{
 };
 use crate::store::list::RowPointer;
 use crate::store::markers::{MarkerEntry, Markers};
+use crate::store::ttl::{ExpiryRule, ExpiryRules};
 use stela_shard::dedup::{Dedup, DedupSnapshot};
 
 pub(crate) const FILE: &str = "tablet.txt";
@@ -56,6 +57,7 @@ enum Body {
     Delete { everywhere: bool, parts: Vec<Part> },
     DeleteByValue { parts: Vec<Part> },
     Expiry { parts: Vec<entry::ExpiryRange> },
+    ExpiryRules(Vec<ExpiryRules>),
     Marker(MarkerEntry),
 }
 
@@ -81,6 +83,7 @@ fn write(body: &Body) -> Vec<u8> {
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),
         Body::DeleteByValue { .. } => Writer::delete_by_value(session, seq, NOW),
         Body::Expiry { .. } => Writer::expiry(NOW),
+        Body::ExpiryRules(by_index) => return Writer::expiry_rules(NOW, by_index).to_vec(),
         Body::Marker(marker) => Writer::marker(NOW, marker),
     };
     match body {
@@ -102,7 +105,7 @@ fn write(body: &Body) -> Vec<u8> {
             parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL.into()));
         }
         Body::Expiry { parts } => parts.iter().for_each(|part| to.expiry_range(part)),
-        Body::Marker(_) => {}
+        Body::ExpiryRules(_) | Body::Marker(_) => {}
     }
     to.finish().to_vec()
 }
@@ -110,7 +113,7 @@ fn write(body: &Body) -> Vec<u8> {
 fn read(bytes: &[u8]) -> Result<Body, Malformed> {
     // Leak the bytes, because the result borrows keys from them.
     let entry = Entry::parse(Vec::leak(bytes.to_vec()))?;
-    let has_request = !matches!(entry.content(), Content::Expiry(_) | Content::Marker(_));
+    let has_request = matches!(entry.content(), Content::Rows(_) | Content::Deletes(_));
     let id = if has_request { (u64::MAX - 1, 300) } else { (0, 0) };
     assert_eq!((entry.session(), entry.seq()), id);
     Ok(match entry.content() {
@@ -171,6 +174,10 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             assert_eq!(found.now, NOW);
             Body::Expiry { parts: found.collect() }
         }
+        Content::ExpiryRules(rules) => {
+            assert_eq!(admitted_at(bytes), NOW);
+            Body::ExpiryRules(rules.by_index())
+        }
         Content::Marker(marker) => {
             assert_eq!(admitted_at(bytes), NOW);
             Body::Marker(marker)
@@ -194,6 +201,11 @@ pub(crate) fn markers(level: u32) -> Markers {
         markers.push(marker(7, true));
     }
     markers
+}
+
+/// Returns a rule by age and one by position.
+fn expiry_rules() -> ExpiryRules {
+    vec![ExpiryRule::by_age(NOW), ExpiryRule { cutoff: u64::MAX, position: 70_000 }].into()
 }
 
 /// Returns an expiry entry with each time unit, and with a TTL that keeps over 1,000 rows.
@@ -255,6 +267,7 @@ fn entries() {
             ("newest", Body::Replace { when: PutCondition::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
             ("", Body::DeleteByValue { parts: vec![(0, RowSelector::Key(b"c1"))] }),
+            ("", Body::ExpiryRules(vec![ExpiryRules::default(), expiry_rules()])),
             ("", Body::Marker(marker(1 << 33, false))),
             ("seal", Body::Marker(marker(1 << 33, true))),
         ];
@@ -262,7 +275,7 @@ fn entries() {
         samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
-    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; });
+    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; 5: ExpiryRules; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };

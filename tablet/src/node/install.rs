@@ -26,7 +26,7 @@ use super::lost_found::PeerLog;
 use super::snapshot::SnapshotError;
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot, SnapshotFile, files};
-use crate::store::{RUNS_LEVEL, Store};
+use crate::store::{EXPIRY_RULES_LEVEL, RUNS_LEVEL, Store};
 
 /// The suspension lasts until the installation has ended.
 const SUSPEND_INDEFINITELY: Duration = Duration::MAX;
@@ -266,6 +266,11 @@ impl Node {
         if snapshot.is_manifest() && self.level() < RUNS_LEVEL {
             return Err(SnapshotError::Aborted(
                 "it needs format level 4, which is not active here",
+            ));
+        }
+        if !header.expiry.is_empty() && self.level() < EXPIRY_RULES_LEVEL {
+            return Err(SnapshotError::Aborted(
+                "it needs format level 5, which is not active here",
             ));
         }
         if header.index_count() > table.indexes.len() {

@@ -292,7 +292,7 @@ impl Node {
         let output = Layer { file: Arc::new(RunFile::open(disk, &run_path, *id)?), dead };
         layers.splice(replaced, (output.live_rows() > 0).then_some(output));
         *index = IndexRuns::new(layers, index.keys);
-        let header = Header { dedup: active.header().dedup.clone(), ..header.clone() };
+        let header = header.with_state_of(active.header());
         self.write_manifest(&header, runs, path)
     }
 

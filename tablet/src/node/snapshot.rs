@@ -16,7 +16,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use stela_common::fs;
 use stela_common::log::Position;
@@ -42,6 +42,9 @@ use crate::store::offset_index::OffsetIndex;
 use crate::store::replay::{ReplayError, ReplaySource};
 use crate::workers::Priority;
 use stela_shard::dedup::Dedup;
+
+/// How long one flush continues the passes over a replica's runs. Other flushes wait meanwhile.
+const TRIM_TIME_SLICE: Duration = Duration::from_millis(250);
 
 /// The reason why a snapshot could not be made or installed.
 #[derive(Debug, thiserror::Error)]
@@ -400,6 +403,7 @@ impl Node {
                 indexes: Vec::new(),
                 manifest,
                 markers,
+                expiry: Vec::new(),
             },
             table,
             previous: p.store.snapshot().cloned(),
@@ -425,13 +429,14 @@ impl Node {
         let space_left = self.snapshot_space_left();
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
 
-        // The separate store is flushed whenever its memtables hold a full slice, and once more at the end.
+        // The separate store is flushed whenever its memtables hold a full slice.
         let dir = self.files.snapshots_of(key);
         let mut flush = |store: &mut Store| {
             let store = &mut *store;
             let dir = &dir;
             let new_runs = &mut *new_runs;
             priority.run(move |must_stop| {
+                store.trim_memtable_keys(must_stop)?;
                 self.flush_store(store, dir, plan.max_merged_bytes, new_runs, must_stop)
             })
         };
@@ -480,12 +485,25 @@ impl Node {
         // From format level 4 on, a snapshot is a manifest of runs.
         let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
         if header.manifest.is_some() {
-            let runs = flush(&mut store)?;
+            priority.run(|must_stop| -> io::Result<()> {
+                store.trim_memtable_keys(must_stop)?;
+                // A corrupt replica may be unable to read its runs.
+                if header.corruption.is_some() {
+                    return Ok(());
+                }
+                let until = Instant::now() + TRIM_TIME_SLICE;
+                Ok(store.trim_runs(&self.log, &|| Instant::now() < until && !must_stop())?)
+            })?;
+            let runs = priority.run(|must_stop| {
+                self.flush_store(&store, &dir, plan.max_merged_bytes, new_runs, must_stop)
+            })?;
+            let header = Header { expiry: store.expiry_to_save(), ..header };
             drop(store);
             return self.write_manifest(&header, runs, path);
         }
 
         // Below that level, one file holds all rows.
+        let header = Header { expiry: store.expiry_to_save(), ..header };
         let temp_path = files::temp_path_for(path);
         let mut writer = Writer::create(self.files.disk(), &temp_path, self.config.data_format)?;
         store

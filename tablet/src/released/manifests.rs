@@ -68,11 +68,24 @@ fn run_file_matches_the_released_format() {
     assert_golden_round_trip(FILE, "RunFile", samples, write, read);
 }
 
+/// The state of expiry in an index, with every field set.
+const INDEX_EXPIRY: &str = r#"{
+    "in_force": [{"cutoff": 70, "position": 0}, {"cutoff": 18446744073709551615, "position": 3}],
+    "lifted_cutoff": 90,
+    "trimmed": [{"cutoff": 50, "position": 0}],
+    "pass": {"rules": [{"cutoff": 60, "position": 0}], "next_hash": 1152921504606846976},
+    "has_stale_key_count": true
+}"#;
+
 fn manifest_header(level: u32) -> Header {
     let skipped_puts =
         serde_json::from_str(r#"{"since":2,"entries":[5],"rows":[[6,1,3]]}"#).unwrap();
     let manifest = Manifest { sequence: 12, indexes: Vec::new(), skipped_puts };
-    Header { manifest: Some(manifest), ..header(level, None) }
+    let expiry = match level {
+        ..5 => Vec::new(),
+        _ => vec![serde_json::from_str(INDEX_EXPIRY).unwrap()],
+    };
+    Header { manifest: Some(manifest), expiry, ..header(level, None) }
 }
 
 /// Opens the runs of an index, which are in `dir`.

@@ -143,7 +143,7 @@ fn entry((offset, epoch, entry): LostEntry<'_>) -> pb::LostEntry {
             let key = delete.which.key().unwrap_or_default().to_vec().into();
             Some(pb::LostDelete { index: index(delete.index), key, newest, oldest })
         })),
-        Content::Expiry(_) | Content::Marker(_) => {}
+        Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
     }
     let (session, seq) = (entry.session(), entry.seq());
     pb::LostEntry { offset: offset.0, epoch: epoch.0, session, seq, rows, deletes }

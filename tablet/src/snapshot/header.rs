@@ -8,6 +8,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use super::keys::Section;
 use super::manifest::Manifest;
 use crate::checksummed_file::PREAMBLE_BYTES;
+use crate::store::index_expiry::IndexExpiry;
 use crate::store::markers::Markers;
 use stela_shard::dedup::DedupSnapshot;
 
@@ -51,6 +52,9 @@ pub struct Header {
     /// The markers up to `offset` (X3). There are none below format level 4.
     #[serde(default, skip_serializing_if = "Markers::is_empty")]
     pub markers: Markers,
+    /// The state of expiry in the first indexes; the others have the default. It is empty below format level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expiry: Vec<IndexExpiry>,
 }
 
 impl Header {
@@ -58,6 +62,12 @@ impl Header {
     #[must_use]
     pub fn index_count(&self) -> usize {
         self.manifest.as_ref().map_or(self.indexes.len(), |manifest| manifest.indexes.len())
+    }
+
+    /// Returns this header with the state that `active` has from applying entries. Both must be at the same offset.
+    #[must_use]
+    pub fn with_state_of(&self, active: &Self) -> Self {
+        Self { dedup: active.dedup.clone(), expiry: active.expiry.clone(), ..self.clone() }
     }
 
     /// Checks that the header is consistent and matches the file's layout.
@@ -82,6 +92,9 @@ impl Header {
             || self.epoch < self.last_epoch
         {
             return Err("the epoch history extends past the last entry");
+        }
+        if self.expiry.len() > self.index_count() {
+            return Err("it has expiry rules for an index that it does not have");
         }
         if !self.markers.are_within(self.offset) {
             return Err("the markers are not in order");

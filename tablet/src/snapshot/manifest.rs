@@ -69,7 +69,9 @@ pub fn write(disk: &Disk, path: &Path, header: Header, runs: &[IndexRuns]) -> io
             let (id, bytes) = (run.id(), run.file().bytes());
             listed.push(ManifestRun { id, bytes, dead: (start, file.position()) });
         }
-        manifest.indexes.push(ManifestIndex { keys: index.keys, runs: listed });
+        // The number of keys can be an estimate.
+        let keys = index.keys.min(index.rows());
+        manifest.indexes.push(ManifestIndex { keys, runs: listed });
     }
     let (values_end, manifest) = (file.position(), Some(manifest));
     file.finish(&Header { values_end, indexes: Vec::new(), manifest, ..header })

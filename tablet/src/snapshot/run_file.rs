@@ -5,10 +5,11 @@
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use stela_common::fs::Disk;
-use stela_runs::{Run, RunBytes, RunError};
+use stela_runs::{DiskAccess, Run, RunBytes, RunError};
+use stela_types::route::murmur64;
 
 use super::mapped_file::{FileKind, MappedFile};
 use crate::checksummed_file::{self, FileCorruption, PREAMBLE_BYTES};
@@ -17,12 +18,15 @@ const KIND: FileKind =
     FileKind { magic: *b"STELARUN", version: 1, problem: "is not an intact run" };
 /// A run of up to this size is verified entirely when it is opened, because that costs about one disk read.
 const MAX_VERIFIED_ON_OPEN_BYTES: u64 = 1 << 20;
+/// The number of rows in a sample of a run's timestamps.
+const TIME_SAMPLE_ROWS: u64 = 64;
 
 /// An open run. Its content never changes, so its random ID identifies it on every tablet and in every backup.
 pub struct RunFile {
     id: u64,
     body: Body,
     run: Run,
+    time_sample: OnceLock<Vec<(u64, u64)>>,
 }
 
 /// The part of a file that is the run.
@@ -66,7 +70,7 @@ impl RunFile {
         let body = Body { file, end };
         let run = Run::open(body.clone());
         let run = run.map_err(|error| body.file.corrupt(FileCorruption(error.to_string())))?;
-        Ok(Self { id, body, run })
+        Ok(Self { id, body, run, time_sample: OnceLock::new() })
     }
 
     /// Returns the ID.
@@ -85,6 +89,29 @@ impl RunFile {
     #[must_use]
     pub fn file(&self) -> &Arc<MappedFile> {
         &self.body.file
+    }
+
+    /// Returns the numbers and timestamps of some random rows, if they have been [sampled](Self::sample_times).
+    #[must_use]
+    pub fn time_sample(&self) -> Option<&[(u64, u64)]> {
+        self.time_sample.get().map(Vec::as_slice)
+    }
+
+    /// Samples the timestamps, unless that has been done. This may wait for the disk.
+    pub fn sample_times(&self) {
+        let rows = self.run.rows();
+        let count = rows.min(TIME_SAMPLE_ROWS);
+        let mut reader = self.run.reader(DiskAccess::Wait);
+
+        // One row comes from each of `count` equal ranges. Its place there is random, because timestamps repeat by key.
+        let sample = |range: u64| {
+            let first = range * rows / count;
+            let len = (range + 1) * rows / count - first;
+            let row = first + murmur64(&range.to_le_bytes(), self.id) % len;
+            // A sample need not be complete, and the next read of a corrupt block quarantines the replica.
+            Some((row, reader.time_of(row).ok()?))
+        };
+        self.time_sample.get_or_init(|| (0..count).filter_map(sample).collect());
     }
 
     /// Reads a range of the run into memory, and waits for the disk.

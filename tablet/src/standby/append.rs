@@ -135,7 +135,10 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
         let entry = Entry::parse(record.body).map_err(|error| invalid(&error))?;
         let marker = match entry.content() {
             Content::Marker(marker) => Some(marker),
-            Content::Rows(_) | Content::Deletes(_) | Content::Expiry(_) => None,
+            Content::Rows(_)
+            | Content::Deletes(_)
+            | Content::Expiry(_)
+            | Content::ExpiryRules(_) => None,
         };
         let listed = source.markers().binary_search_by_key(&record.offset, |(at, _)| *at);
         let matches_history = marker.map(|entry| (entry.offset, entry.marker))

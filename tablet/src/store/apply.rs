@@ -43,6 +43,8 @@ pub(super) struct EntryProgress {
     skipped_rows: Vec<Range<u32>>,
     /// The last finished key of the current item.
     pub(super) key: Option<Vec<u8>>,
+    /// The index from which a put is removing the rows of a lifted rule, before it stores its own.
+    pub(super) cleared_index: Option<usize>,
     /// The rows of the current key that are being removed from the other indexes.
     pub(super) twins: TwinSearch,
 }
@@ -181,6 +183,9 @@ impl Store {
                 self.delete_rows(step, deletes, &mut progress).map(finished)
             }
             Content::Expiry(expiry) => self.expire_rows(step, expiry, &mut progress).map(finished),
+            Content::ExpiryRules(rules) => {
+                self.set_expiry_rules(step, rules, &mut progress).map(finished)
+            }
             Content::Marker(marker) => {
                 self.markers.push(marker);
                 Ok(Applied::Done)
@@ -216,6 +221,9 @@ impl Store {
         rows: Rows<'_>,
         progress: &mut EntryProgress,
     ) -> Result<Applied, ReadError> {
+        if progress.items == 0 && !self.clear_lifted_rules_for(step, rows, progress)? {
+            return Ok(Applied::Partly);
+        }
         if let PutCondition::Newest(now, expected) = rows.when()
             && progress.items == 0
             && !self.newest_row_matches(step, rows, &expected, now)?

@@ -44,8 +44,8 @@ impl Store {
         at: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
-        // The groups of rows with equal timestamps must learn of every insertion.
-        let may_batch = self.same_time_rows.is_none();
+        // The groups of rows with equal timestamps must learn of every insertion, and a lifted rule must not hide one.
+        let may_batch = self.same_time_rows.is_none() && !self.has_lifted_rules();
         match entry.content() {
             Content::Rows(rows)
                 if may_batch && rows.when() == PutCondition::Always && rows.terms().is_none() =>

@@ -19,7 +19,6 @@ use super::entry::{self, Delete, Deletes, Dimension, RowSelector};
 use super::error::ReadError;
 use super::index::{Index, start_hash};
 use super::key_rows::{KeyRows, KeyWalk};
-use super::ttl::ExpiryRules;
 use super::twins::TwinRule;
 use crate::snapshot::IndexRuns;
 
@@ -104,7 +103,7 @@ impl Store {
                     self.delete_keys_with_twins(step, &delete, twins, progress)?
                 }
                 (None, None) => {
-                    let rules = ExpiryRules::new(&delete.ttl, now);
+                    let rules = self.rules_for_entry(delete.index, &delete.ttl, now);
                     self.remove_from_keys(step, delete.index, 0..=u64::MAX, progress, |rows| {
                         let live = rows.count_live(&rules)?;
                         let selected = positions(rows, &delete.which)?;

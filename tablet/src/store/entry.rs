@@ -12,6 +12,7 @@
 //! put (kind 8): now u64 | as kind 3
 //! put of rows that replace earlier ones (kind 9): see `replacing`
 //! marker of replication between clusters (kind 10): see `markers`
+//! expiry rules (kind 11): see `rules`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -22,13 +23,14 @@
 //! * Each dimension contains its timestamp, so a put can be applied without a schema and without decoding rows.
 //! * Deletions and conditional puts record the leader's wall-clock time and the TTL, so that every replica matches the
 //!   same rows.
-//! * Expired rows are removed by expiry entries, each of which covers a range of key hashes in an index, so that every
-//!   replica removes the same rows.
+//! * Only entries make rows expire, so that every replica removes the same rows. From format level 5 they set rules for
+//!   entire indexes, and before that each covers a range of key hashes.
 //! * A value keeps the checksum from the leader that admitted it. The tablet that serves a read verifies it.
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
 //! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
 mod replacing;
+mod rules;
 
 use std::ops::RangeInclusive;
 
@@ -38,6 +40,7 @@ use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
 use stela_types::time_unit::Retention;
 
 pub use self::replacing::ReplaceTerms;
+pub use self::rules::LoggedRules;
 use super::markers::MarkerEntry;
 
 const PLAIN_PUT: u8 = 1;
@@ -50,6 +53,7 @@ const PUT_IF_NEWEST: u8 = 7;
 const PUT_AT: u8 = 8;
 const REPLACING: u8 = 9;
 const MARKER: u8 = 10;
+const EXPIRY_RULES: u8 = 11;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 /// The value of `everywhere` in a deletion from format level 4.
@@ -290,7 +294,17 @@ pub fn admitted_at(body: &[u8]) -> u64 {
 }
 
 fn is_timed(kind: u8) -> bool {
-    matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT | REPLACING | MARKER)
+    matches!(
+        kind,
+        DELETE
+            | PUT_IF_ABSENT
+            | EXPIRY
+            | PUT_IF_NEWEST
+            | PUT_AT
+            | REPLACING
+            | MARKER
+            | EXPIRY_RULES
+    )
 }
 
 /// Returns a copy of the entry without its request ID.
@@ -322,6 +336,8 @@ pub enum Content<'a> {
     Deletes(Deletes<'a>),
     /// Removes expired rows.
     Expiry(Expiry<'a>),
+    /// Sets the rules by which rows count as removed.
+    ExpiryRules(LoggedRules<'a>),
     /// Marks a change of the leader or of the primary cluster. It changes no rows.
     Marker(MarkerEntry),
 }
@@ -530,6 +546,10 @@ impl<'a> Entry<'a> {
                 let now = cursor.u64().ok_or(truncated)?;
                 Content::Expiry(Expiry { cursor, now })
             }
+            EXPIRY_RULES => {
+                cursor.u64().ok_or(truncated)?;
+                Content::ExpiryRules(LoggedRules(cursor))
+            }
             MARKER => {
                 cursor.u64().ok_or(truncated)?;
                 let marker = MarkerEntry::decode(cursor.array().ok_or(truncated)?);
@@ -559,6 +579,13 @@ impl<'a> Entry<'a> {
                     indexes = indexes.max(usize::from(part.index) + 1);
                 }
                 expiry.cursor
+            }
+            Content::ExpiryRules(mut rules) => {
+                for (index, _) in rules.by_ref() {
+                    count += 1;
+                    indexes = indexes.max(index + 1);
+                }
+                rules.0
             }
             Content::Marker(_) => cursor,
         };
@@ -855,7 +882,7 @@ mod tests {
         }
 
         #[test]
-        fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
+        fn foreign_bytes_do_not_panic(kind in 0u8..12, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
             let _ = Entry::parse(&bytes);
             let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
             if let Ok(entry) = Entry::parse(&shaped) {
@@ -863,6 +890,7 @@ mod tests {
                     Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
                     Content::Deletes(deletes) => deletes.for_each(drop),
                     Content::Expiry(expiry) => expiry.for_each(drop),
+                    Content::ExpiryRules(rules) => drop(rules.by_index()),
                     Content::Marker(marker) => prop_assert_ne!(marker.offset.0, 0),
                 }
             }
@@ -926,7 +954,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = MARKER + 1;
+        body[0] = EXPIRY_RULES + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

@@ -1,4 +1,5 @@
-//! Finds and removes expired rows.
+//! Finds and removes expired rows key by key: for entries that depend on a key's rows, and for the scans below format
+//! level 5.
 //!
 //! Expiry removes the same rows wherever they are stored: in a run, it marks them as dead. A run whose rows are all dead
 //! is deleted at the next flush, without being rewritten.
@@ -9,7 +10,7 @@ use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::apply::{EntryProgress, Step};
-use super::entry::{Expiry, ExpiryRange};
+use super::entry::{Dimension, Expiry, ExpiryRange};
 use super::error::ReadError;
 use super::index::start_hash;
 use super::key_rows::{KeyRows, KeyWalk, Removal};
@@ -17,7 +18,7 @@ use super::ttl::{self, ExpiryRule, ExpiryRules};
 use super::view::{IndexView, MemtableWindow};
 
 /// The number of buckets that one step scans in an index without runs.
-const BUCKETS_PER_STEP: usize = 32;
+pub(super) const BUCKETS_PER_STEP: usize = 32;
 /// The number of keys that one step scans in an index with runs. It bounds the time for which the resulting entry
 /// delays writes.
 const SCANNED_KEYS_PER_STEP: usize = 512;
@@ -35,7 +36,7 @@ pub struct ExpiryCursor {
 
 impl ExpiryCursor {
     /// Returns the cursor at a hash of the same index, or at the next index if there is no hash.
-    fn continue_at(self, key_hash: Option<u64>) -> Self {
+    pub(super) fn continue_at(self, key_hash: Option<u64>) -> Self {
         let next_index = Self { index: self.index + 1, key_hash: 0 };
         key_hash.map_or(next_index, |key_hash| Self { key_hash, ..self })
     }
@@ -192,7 +193,27 @@ impl Store {
         Ok(true)
     }
 
-    /// Removes the rows of a key that have expired at the wall-clock time `now`.
+    /// Returns the rules by which an entry finds rows expired: those of its TTL at its wall-clock time `now`, and the
+    /// effective ones.
+    pub(super) fn rules_for_entry(&self, index: usize, ttl: &Retention, now: u64) -> ExpiryRules {
+        let mut rules = self.expiry[index].effective();
+        rules.extend(ExpiryRules::new(ttl, now).iter());
+        rules
+    }
+
+    /// Removes the rows of a key that count as removed, unless all of them are older than this timestamp.
+    pub(super) fn trim_key_at(
+        &mut self,
+        step: Step<'_>,
+        dimension: &Dimension<'_>,
+    ) -> Result<(), ReadError> {
+        if !self.expiry[dimension.index].effective().is_expired(dimension.ts, u64::MAX) {
+            return Ok(());
+        }
+        self.expire_key(step, dimension.index, dimension.key, &Retention::default(), 0)
+    }
+
+    /// Removes the rows of a key that have expired at the wall-clock time `now`, or count as removed.
     pub(super) fn expire_key(
         &mut self,
         step: Step<'_>,
@@ -201,7 +222,7 @@ impl Store {
         ttl: &Retention,
         now: u64,
     ) -> Result<(), ReadError> {
-        let rules = ExpiryRules::new(ttl, now);
+        let rules = self.rules_for_entry(index, ttl, now);
         if !self.may_have_expired_rows(index, &rules) {
             return Ok(());
         }

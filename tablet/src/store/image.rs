@@ -82,6 +82,7 @@ impl Store {
         if header.index_count() > store.indexes.len() && snapshot.is_manifest() {
             return Err(snapshot.invalid("the table does not have all of its indexes"));
         }
+        store.expiry.iter_mut().zip(&header.expiry).for_each(|(own, saved)| own.clone_from(saved));
         for (at, runs) in snapshot.runs().iter().enumerate() {
             let has_dead_rows = runs.layers().iter().any(|layer| !layer.dead.is_empty());
             store.sizes[at] = SizeEstimate::new(runs.row_bytes(), runs.rows(), has_dead_rows);

@@ -225,6 +225,13 @@ impl Index {
         self.oldest
     }
 
+    /// Returns `false` if the oldest timestamp and the number of rows prove that none has expired.
+    #[must_use]
+    pub fn may_have_expired_rows(&self, rules: &ExpiryRules) -> bool {
+        let last_position = self.rows - self.keys;
+        self.oldest.is_some_and(|oldest| rules.is_expired(oldest, last_position))
+    }
+
     /// Adds a key that does not exist.
     fn add(&mut self, hash: u64, slot: Slot) {
         if self.buckets.is_empty() {

@@ -3,16 +3,21 @@
 //! The keys in the runs are counted exactly, and so are those in the memtable. Finding the keys that are in both would
 //! cost each put a lookup in the runs, so a background sample measures their share instead. The sample is complete for a
 //! small memtable, and a flush makes the count exact.
+//!
+//! A run that expires as a whole is not read, so the keys of the other runs are then counted again, or estimated if there
+//! are many.
 
 use stela_runs::{DiskAccess, key_hash};
 
 use super::Store;
 use super::error::ReadError;
 use super::index::Key;
-use super::key_rows::KeyRows;
+use super::key_rows::{KeyRows, KeyWalk};
 use crate::snapshot::IndexRuns;
 
 const SAMPLE_KEYS: usize = 4096;
+/// The number of keys of the runs after which their count is extrapolated.
+const MAX_COUNTED_KEYS: u64 = 1 << 16;
 
 /// The measured overlap between the keys of the memtable and of the runs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,6 +66,22 @@ pub(super) fn count_new_keys<'a>(
         new += u64::from(!rows.has_more_in_runs(0)?);
     }
     Ok(new)
+}
+
+/// Counts the keys that have a live row in the runs. If there are many, the first ones stand for the rest, because keys are
+/// ordered by their hash.
+pub(super) fn estimate_keys(runs: &IndexRuns) -> Result<u64, ReadError> {
+    let mut walk = KeyWalk::new(std::iter::empty(), runs.layers(), (0, &[]), DiskAccess::Wait)?;
+    let mut live = 0;
+    for _ in 0..MAX_COUNTED_KEYS {
+        if !walk.advance()? {
+            return Ok(live);
+        }
+        live += u64::from(walk.rows().count()? > 0);
+    }
+
+    let counted_share = walk.hash() as f64 / u64::MAX as f64;
+    Ok(((live as f64 / counted_share) as u64).min(runs.rows()))
 }
 
 impl Store {

@@ -20,10 +20,11 @@
 //!
 //! **Modules**
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
-//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `twins` and
-//!   `expire`. [`markers`] tracks the entries that replication between clusters adds.
+//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `twins`,
+//!   `expire` and `apply_rules`. [`markers`] tracks the entries that replication between clusters adds.
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
+//! * Expiry: [`ttl`] evaluates a TTL, [`index_expiry`] holds the rules that the log has set, and `trim` frees their rows.
 //! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
 //! * Startup and snapshots: [`recover`] scans the log, [`image`] converts to and from snapshots, [`flush`] writes runs,
 //!   [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
@@ -32,6 +33,7 @@
 
 pub mod aggregate;
 mod apply;
+mod apply_rules;
 pub mod bulk;
 pub mod check;
 mod condition;
@@ -42,6 +44,7 @@ mod expire;
 pub mod flush;
 pub mod image;
 pub mod index;
+pub mod index_expiry;
 mod key_count;
 pub mod key_rows;
 pub mod list;
@@ -56,6 +59,7 @@ pub(crate) mod size;
 mod size_estimate;
 pub mod traverse;
 pub mod tree;
+mod trim;
 pub mod ttl;
 mod twins;
 pub mod values;
@@ -77,6 +81,7 @@ use self::entry::{Expected, RowSelector};
 use self::error::PendingRead;
 pub use self::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use self::index::Index;
+use self::index_expiry::IndexExpiry;
 use self::key_count::KeyOverlap;
 use self::markers::Markers;
 use self::same_time::SameTimeRows;
@@ -95,6 +100,8 @@ pub struct Store {
     indexes: Vec<Index>,
     /// The runs of each index, which start as those of the snapshot.
     runs: Vec<IndexRuns>,
+    /// The state of expiry in each index.
+    expiry: Vec<IndexExpiry>,
     key_overlap: KeyOverlap,
     /// Whether rows were removed that `sizes` does not reflect yet.
     has_removed_rows: bool,
@@ -138,6 +145,7 @@ impl Store {
             row_limits: Vec::new(),
             overfull_keys: Vec::new(),
             runs: Vec::new(),
+            expiry: Vec::new(),
             key_overlap: KeyOverlap::default(),
             has_removed_rows: false,
             has_applied_long_entry: false,
@@ -162,6 +170,7 @@ impl Store {
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
         self.indexes.resize_with(table.indexes.len(), Index::default);
         self.runs.resize_with(table.indexes.len(), IndexRuns::default);
+        self.expiry.resize_with(table.indexes.len(), IndexExpiry::default);
         self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
         self.table = table;
         self.update_row_limits();
@@ -188,6 +197,20 @@ impl Store {
     pub fn set_expires(&mut self, expires: bool) {
         self.expires = expires;
         self.update_row_limits();
+    }
+
+    /// Returns the state of expiry in each index.
+    #[must_use]
+    pub fn expiry(&self) -> &[IndexExpiry] {
+        &self.expiry
+    }
+
+    /// Returns the state of expiry for the header of a snapshot. It is empty until the log has set a rule, and therefore
+    /// below format level 5.
+    #[must_use]
+    pub fn expiry_to_save(&self) -> Vec<IndexExpiry> {
+        let last = self.expiry.iter().rposition(|expiry| *expiry != IndexExpiry::default());
+        last.map_or_else(Vec::new, |last| self.expiry[..=last].to_vec())
     }
 
     /// Returns the table definition whose TTLs go into new entries. It has no TTLs while expiry is disabled.
@@ -382,6 +405,8 @@ pub const SINGLE_REQUEST_LEVEL: Level = Level(2);
 pub const CONDITIONAL_PUT_LEVEL: Level = Level(2);
 /// The format level from which rows are flushed to runs.
 pub const RUNS_LEVEL: Level = Level(4);
+/// The format level from which the log sets rules by which rows expire, instead of naming their keys.
+pub const EXPIRY_RULES_LEVEL: Level = Level(5);
 /// The approximate size of a row in a reply, excluding its value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 

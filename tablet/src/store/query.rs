@@ -1,5 +1,7 @@
 //! Get, scan and count. Each works on a [view](super::view) of the key, without the shard's lock.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use stela_common::log::Log;
 use stela_types::code::{Code, Refusal};
@@ -342,7 +344,7 @@ impl KeyView {
         range: &Range,
     ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadFailure> {
         let mut rows = self.rows();
-        if (range.distinct || range.at_least != 0) && rows.count()? > 0 {
+        if (range.distinct || range.at_least != 0) && rows.count_live(&self.index.removed)? > 0 {
             return Err(invalid(INVALID_ARGS).into());
         }
         let from = rows.newer_than(upper_bound(range.newest))?;
@@ -370,7 +372,7 @@ impl KeyView {
         let mut skip = match range.left {
             // Since the previous page, rows may have been inserted at the front and removed at the back.
             Some(left) if range.newest != 0 => {
-                let same = rows.count_between(newest..=newest)?;
+                let same = self.count_unremoved(&mut rows, newest..=newest)?;
                 same.saturating_sub(left as usize).max(range.skip as usize)
             }
             _ => range.skip as usize,
@@ -408,8 +410,23 @@ impl KeyView {
             }
             true
         })?;
-        let up_to_last = last.map_or(Ok(0), |last| rows.count_between(last..=newest))?;
+        let up_to_last =
+            last.map_or(Ok(0), |last| self.count_unremoved(&mut rows, last..=newest))?;
         Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed) }))
+    }
+
+    /// Counts the rows in a range of time that do not count as removed.
+    fn count_unremoved(
+        &self,
+        rows: &mut KeyRows<'_>,
+        times: RangeInclusive<u64>,
+    ) -> Result<usize, ReadError> {
+        // A rule by age removes all rows of a timestamp or none, and a scan returns none of those.
+        if !self.index.removed.depend_on_position() {
+            return rows.count_between(times);
+        }
+        let end = rows.end_of_time(*times.start(), &self.index.removed)?;
+        Ok(end.saturating_sub(rows.newer_than(*times.end())?))
     }
 
     fn found(
@@ -423,13 +440,14 @@ impl KeyView {
         FoundRows { points, rest, oldest_first: false, bytes, files }
     }
 
-    /// Counts the rows. Without a filter, expired rows are included. With one, only matching unexpired rows count.
+    /// Counts the rows. Without a filter, expired rows are included until the log removes them. With one, only matching
+    /// unexpired rows count.
     ///
     /// # Errors
     /// Fails if the request is invalid or a run is corrupt.
     pub fn count(&self, filter: Option<&CountFilter>) -> Result<u64, ReadFailure> {
         let mut rows = self.rows();
-        let Some(filter) = filter else { return Ok(rows.count()? as u64) };
+        let Some(filter) = filter else { return Ok(rows.count_live(&self.index.removed)? as u64) };
         if matches!(filter.newest_kind, Match::Gt | Match::Ge)
             || !matches!(filter.oldest_kind, Match::Gt | Match::Ge)
         {

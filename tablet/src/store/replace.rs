@@ -41,6 +41,7 @@ impl Store {
         let Some(first) = identity_dimension(row) else {
             return self.remove_copies_of_row(step, row, values_read);
         };
+        self.trim_key_at(step, &first)?;
         let (mut rows, mut earlier) = (self.key_rows(step, IDENTITY_INDEX, first.key), Vec::new());
         rows.collect_at_time(first.ts, 0, usize::MAX, &mut earlier)?;
         if earlier.is_empty() {
@@ -82,6 +83,7 @@ impl Store {
         let copy = ValueMatch::Equal(row.value);
 
         let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
+        self.trim_key_at(step, &first)?;
         let Some(original) = self.find_same_time(step, &first, copy, 1, values_read)? else {
             return Ok(None);
         };
@@ -91,6 +93,7 @@ impl Store {
 
         let mut removals = BTreeMap::new();
         for dimension in row.dimensions {
+            self.trim_key_at(step, &dimension)?;
             let copies = self.find_same_time(step, &dimension, copy, usize::MAX, values_read)?;
             let Some(copies) = copies else { return Ok(None) };
             let mut rows = self.key_rows(step, dimension.index, dimension.key);

@@ -84,10 +84,11 @@ impl Store {
         sizes.filter(|(_, index)| !index.deleted).map(|(size, _)| size.bytes()).max().unwrap_or(0)
     }
 
-    /// Takes over the estimates of a store that has the same rows.
+    /// Takes over the estimates of a store that has the same rows, apart from those that count as removed.
     pub(crate) fn inherit_sizes(&mut self, from: &Self) {
         self.sizes.iter_mut().zip(&from.sizes).for_each(|(size, known)| *size = *known);
         self.key_overlap = from.key_overlap.unsampled();
+        self.account_for_removals();
     }
 
     /// Returns whether any estimate needs to be checked with a sample.

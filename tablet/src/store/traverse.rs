@@ -18,6 +18,7 @@ use super::error::ReadError;
 use super::index::start_hash;
 use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
+use super::ttl::ExpiryRules;
 use super::view::{IndexView, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
 use super::{ROW_OVERHEAD_BYTES, Store};
 
@@ -126,12 +127,13 @@ impl Cursor {
 
     /// Returns the cursor of the row at `position`, or `None` if the key has fewer rows.
     pub(super) fn for_row(
+        removed: &ExpiryRules,
         rows: &mut KeyRows<'_>,
         position: usize,
     ) -> Result<Option<Self>, ReadError> {
         rows.seek_position(position)?;
         let Some(RowPointer { ts, .. }) = rows.next_row()? else { return Ok(None) };
-        let same = rows.not_older_than(ts)?.saturating_sub(position);
+        let same = rows.end_of_time(ts, removed)?.saturating_sub(position);
         let at = (ts, u32::try_from(same).unwrap_or(u32::MAX));
         Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), at }))
     }
@@ -147,12 +149,16 @@ impl Cursor {
 
     /// Returns the position among a key's rows at which the page starts.
     #[inline]
-    pub(super) fn position(&self, rows: &mut KeyRows<'_>) -> Result<usize, ReadError> {
+    pub(super) fn position(
+        &self,
+        removed: &ExpiryRules,
+        rows: &mut KeyRows<'_>,
+    ) -> Result<usize, ReadError> {
         let (ts, left) = self.at;
         if rows.key() != self.key || self.at == NEWEST_ROW {
             return Ok(0);
         }
-        Ok(rows.not_older_than(ts)?.saturating_sub(left as usize).max(rows.newer_than(ts)?))
+        Ok(rows.end_of_time(ts, removed)?.saturating_sub(left as usize).max(rows.newer_than(ts)?))
     }
 
     /// Returns the hash and the key at which a walk over the index starts.
@@ -238,7 +244,7 @@ impl PageView {
             points.extend(rows.rows_at(0..live.min(1))?);
             return Ok(None);
         }
-        let mut position = self.cursor.position(rows)?;
+        let mut position = self.cursor.position(&self.index.removed, rows)?;
         // The rows before the cursor were in an earlier page.
         let mut last = rows.rows_at(position.saturating_sub(1)..position)?.pop();
         let mut is_full = false;
@@ -255,7 +261,7 @@ impl PageView {
             position += 1;
             true
         })?;
-        if is_full { Cursor::for_row(rows, position) } else { Ok(None) }
+        if is_full { Cursor::for_row(&self.index.removed, rows, position) } else { Ok(None) }
     }
 }
 
@@ -302,16 +308,22 @@ mod tests {
         let mut list = List::ordered(rows.into_iter()).unwrap();
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
         // them.
-        let bytes = Cursor::for_row(&mut key_rows(&list), 2).unwrap().unwrap().encode();
+        let bytes = Cursor::for_row(&ExpiryRules::default(), &mut key_rows(&list), 2)
+            .unwrap()
+            .unwrap()
+            .encode();
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
-        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 2);
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
         list.insert(point(7));
         list.insert(point(8));
-        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 4);
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 4);
         // The older rows expire.
         list.keep(3);
-        assert_eq!(cursor.position(&mut key_rows(&list)).unwrap(), 2);
-        assert_eq!(Cursor::first(&[]).position(&mut key_rows(&list)).unwrap(), 0);
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
+        assert_eq!(
+            Cursor::first(&[]).position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(),
+            0
+        );
     }
 }

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use stela_types::schema::TtlKind;
 use stela_types::time_unit::Retention;
@@ -15,7 +16,7 @@ use super::list::List;
 const SHORT_LIST_ROWS: usize = 256;
 
 /// Selects the rows that are both old enough and far enough from the newest row of their key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ExpiryRule {
     /// The newest timestamp that expires.
     pub cutoff: u64,
@@ -37,7 +38,8 @@ impl ExpiryRule {
 }
 
 /// A set of rules, any of which makes a row expire. They are sorted, and none covers another.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<ExpiryRule>", into = "Vec<ExpiryRule>")]
 pub struct ExpiryRules(SmallVec<[ExpiryRule; 2]>);
 
 impl ExpiryRules {
@@ -91,6 +93,29 @@ impl ExpiryRules {
         self.iter().any(|own| own.covers(rule))
     }
 
+    /// Returns whether every row that expires by `other` also expires by these rules.
+    #[inline]
+    #[must_use]
+    pub fn cover_all(&self, other: &Self) -> bool {
+        other.iter().all(|rule| self.cover(rule))
+    }
+
+    /// Returns the rules by which a row expires if it does so both by these and by `other`.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let both = |a: ExpiryRule, b: ExpiryRule| ExpiryRule {
+            cutoff: a.cutoff.min(b.cutoff),
+            position: a.position.max(b.position),
+        };
+        self.iter().flat_map(|a| other.iter().map(move |b| both(a, b))).collect()
+    }
+
+    /// Returns the newest timestamp up to which rows expire regardless of their position.
+    #[must_use]
+    pub fn age_cutoff(&self) -> Option<u64> {
+        self.iter().find(|rule| rule.position == 0).map(|rule| rule.cutoff)
+    }
+
     /// Returns whether the row with this timestamp and position has expired.
     #[inline]
     #[must_use]
@@ -133,6 +158,26 @@ impl Extend<ExpiryRule> for ExpiryRules {
                 self.0.insert(at, rule);
             }
         }
+    }
+}
+
+impl FromIterator<ExpiryRule> for ExpiryRules {
+    fn from_iter<I: IntoIterator<Item = ExpiryRule>>(rules: I) -> Self {
+        let mut all = Self::default();
+        all.extend(rules);
+        all
+    }
+}
+
+impl From<Vec<ExpiryRule>> for ExpiryRules {
+    fn from(rules: Vec<ExpiryRule>) -> Self {
+        rules.into_iter().collect()
+    }
+}
+
+impl From<ExpiryRules> for Vec<ExpiryRule> {
+    fn from(rules: ExpiryRules) -> Self {
+        rules.0.into_vec()
     }
 }
 

@@ -29,8 +29,10 @@ pub(super) struct IndexView {
     pub(super) runs: IndexRuns,
     /// The full snapshot in which the memtable has values, if any.
     snapshot: Option<Arc<Snapshot>>,
-    /// The rules at the time of the read.
+    /// The rules by which the read skips rows: those of the TTL at its time, and `removed`.
     pub(super) expiry: ExpiryRules,
+    /// The rules by which rows count as removed, although they are stored.
+    pub(super) removed: ExpiryRules,
 }
 
 impl IndexView {
@@ -163,11 +165,14 @@ impl Store {
         Ok((&self.indexes[index], self.view_with(index, self.ttl_rules(index, now))))
     }
 
-    pub(super) fn view_with(&self, index: usize, expiry: ExpiryRules) -> IndexView {
+    pub(super) fn view_with(&self, index: usize, mut expiry: ExpiryRules) -> IndexView {
+        let removed = self.expiry[index].effective();
+        expiry.extend(removed.iter());
         IndexView {
             runs: self.runs[index].clone(),
             snapshot: self.snapshot.as_ref().filter(|snapshot| !snapshot.is_manifest()).cloned(),
             expiry,
+            removed,
         }
     }
 

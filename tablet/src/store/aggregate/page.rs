@@ -164,7 +164,7 @@ impl QueryView {
             )?;
         }
         let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
-        let mut position = self.cursor.position(rows)?.max(newest);
+        let mut position = self.cursor.position(&self.index.removed, rows)?.max(newest);
         let mut to = rows.not_older_than(self.start)?;
         if !self.index.expiry.is_empty() {
             to = to.min(rows.count_live(&self.index.expiry)?);
@@ -185,7 +185,8 @@ impl QueryView {
         }
         if position < to {
             let end = extend_to_timestamp_boundary(rows, position..to, page)?;
-            page.next = if end < to { Cursor::for_row(rows, end)? } else { None };
+            page.next =
+                if end < to { Cursor::for_row(&self.index.removed, rows, end)? } else { None };
         }
         Ok(())
     }
@@ -208,7 +209,7 @@ impl QueryView {
                 (entry.key, (row - entry.rows.start) as usize)
             }
         };
-        Cursor::for_row(&mut self.rows_of(key), position)
+        Cursor::for_row(&self.index.removed, &mut self.rows_of(key), position)
     }
 }
 

@@ -227,6 +227,17 @@ impl<'a> KeyRows<'a> {
         rules.count_live(self.count()?, |ts| self.newer_than(ts))
     }
 
+    /// Like [`not_older_than`](Self::not_older_than), but omits the rows that `removed` selects. Cursors count back from
+    /// this position, so it must not depend on whether a replica has freed those rows.
+    #[inline]
+    pub fn end_of_time(&mut self, ts: u64, removed: &ExpiryRules) -> Result<usize, ReadError> {
+        let end = self.not_older_than(ts)?;
+        if removed.is_empty() {
+            return Ok(end);
+        }
+        Ok(end.min(self.count_live(removed)?))
+    }
+
     /// Returns whether the runs have more than `count` live rows of the key. Runs that have been searched already are
     /// considered first.
     pub fn has_more_in_runs(&mut self, count: u64) -> Result<bool, ReadError> {

@@ -6,6 +6,7 @@
 
 mod many_keys;
 mod reads;
+mod rules;
 mod writes;
 
 use std::io::{self, Write};
@@ -46,6 +47,10 @@ struct Coverage {
     rows_removed_during_merges: u64,
     unmet_conditions: u64,
     rows_read: u64,
+    /// The rules that were lifted while their rows were stored: by age, and by position.
+    lifted_rules: [u64; 2],
+    /// The flushes that left a pass over the runs unfinished.
+    unfinished_passes: u64,
 }
 
 struct History<'a> {
@@ -63,6 +68,8 @@ struct History<'a> {
     rows: Vec<pb::Row>,
     manifest: Option<PathBuf>,
     merge: Option<PendingMerge>,
+    /// The expiry rules in force, if the history is at format level 5.
+    rules: Option<Vec<ExpiryRules>>,
     coverage: &'a mut Coverage,
 }
 
@@ -96,6 +103,7 @@ impl<'a> History<'a> {
             rows: Vec::new(),
             manifest: None,
             merge: None,
+            rules: None,
             coverage,
         };
         history.change_ttl();
@@ -108,8 +116,9 @@ impl<'a> History<'a> {
 
     /// Appends an entry, applies it to both stores, and compares the outcomes.
     fn apply(&mut self, body: &Bytes) {
-        let (at, log) = (self.fixture.entry(1, 0, body.clone()), &self.fixture.log);
-        let expected = self.oracle.apply(log, at, body).unwrap();
+        let at = self.fixture.entry(1, 0, body.clone());
+        let expected = self.apply_to_oracle(at, body);
+        let log = &self.fixture.log;
         let applied = loop {
             // Some steps have no faults, so that a step with many residency checks eventually succeeds.
             PAGE_FAULTS.set(if self.rng.random_ratio(2, 3) { self.rng.random() } else { 0 });
@@ -132,23 +141,29 @@ impl<'a> History<'a> {
     }
 
     fn flush(&mut self) {
+        self.trim_subject();
         let (max_merged_bytes, id) = (self.pick(&[0, 0, 0, 4 << 10]), self.rng.random());
         let (dir, log) = (self.run_dir.path(), &self.fixture.log);
         let mut create = |fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>| {
             create_run(dir, self.rng.random(), fill)
         };
         let runs = self.subject.flush(log, max_merged_bytes, &mut create).unwrap();
-        for (runs, memtable) in runs.iter().zip(&self.oracle.indexes) {
-            assert_eq!((runs.keys, runs.rows()), (memtable.keys(), memtable.rows()));
+        for (index, (runs, memtable)) in runs.iter().zip(&self.oracle.indexes).enumerate() {
+            if self.is_trimmed(index) {
+                assert_eq!((runs.keys, runs.rows()), (memtable.keys(), memtable.rows()));
+            }
         }
+        let mut header = self.fixture.header();
+        header.expiry = self.subject.expiry_to_save();
         let path = files::installed(dir, id);
-        manifest::write(&Disk::real(), &path, self.fixture.header(), &runs).unwrap();
+        manifest::write(&Disk::real(), &path, header, &runs).unwrap();
         self.manifest = Some(path);
         self.reload();
     }
 
     /// Flushes a slice: the subject continues with the new runs, which no manifest lists.
     fn flush_slice(&mut self) {
+        self.subject.trim_memtable_keys(&|| false).unwrap();
         let (dir, log) = (self.run_dir.path(), &self.fixture.log);
         let runs = self.subject.flush(log, 0, &mut |fill| create_run(dir, self.rng.random(), fill));
         self.subject.adopt_flushed_runs(runs.unwrap());
@@ -205,6 +220,7 @@ impl<'a> History<'a> {
             48..58 => ("delete keys", Self::delete_keys),
             58..63 => ("delete rows", Self::delete_rows),
             63..65 => ("delete times", Self::delete_times),
+            65..69 if self.rules.is_some() => ("set rules", Self::set_rules),
             65..69 => ("expire", Self::expire),
             69..72 => ("change TTL", Self::change_ttl),
             72..74 => ("change schema", Self::change_schema),
@@ -226,7 +242,9 @@ impl<'a> History<'a> {
         for step in 1..=STEPS_PER_HISTORY {
             let action = self.step();
             let context = format!("after step {step} ({action})");
-            self.compare_totals(&context);
+            if self.rules.is_none() {
+                self.compare_totals(&context);
+            }
             (0..3).for_each(|_| self.compare_key_reads(&context));
             if step.is_multiple_of(5) {
                 self.compare_aggregate(&context);
@@ -238,22 +256,28 @@ impl<'a> History<'a> {
     }
 }
 
-fn check_histories(kind: TableKind) {
+fn check_histories(kind: TableKind, level: Level) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first_seed = number("STELA_SEED").unwrap_or_else(rand::random);
     let (histories, mut coverage) = (number("STELA_HISTORIES").unwrap_or(4), Coverage::default());
     let is_covered = |coverage: &Coverage| {
         let Coverage { page_faults, rows_removed_during_merges, unmet_conditions, .. } = coverage;
-        [page_faults, rows_removed_during_merges, unmet_conditions, &coverage.rows_read]
-            .iter()
-            .all(|count| **count > 0)
+        let mut counts = vec![page_faults, rows_removed_during_merges, unmet_conditions];
+        counts.push(&coverage.rows_read);
+        if level >= EXPIRY_RULES_LEVEL {
+            counts.extend(&coverage.lifted_rules);
+            counts.push(&coverage.unfinished_passes);
+        }
+        counts.iter().all(|count| **count > 0)
     };
     let mut done = 0;
     while done < histories || !is_covered(&coverage) {
-        assert!(done < histories + 20, "the histories miss a path: {coverage:?}");
+        assert!(done < histories + 60, "the histories miss a path: {coverage:?}");
         let seed = first_seed.wrapping_add(done);
         println!("seed {seed}");
-        History::new(kind, seed, &mut coverage).run();
+        let mut history = History::new(kind, seed, &mut coverage);
+        history.rules = (level >= EXPIRY_RULES_LEVEL).then(Vec::new);
+        history.run();
         done += 1;
     }
     println!("{coverage:?}");
@@ -261,15 +285,25 @@ fn check_histories(kind: TableKind) {
 
 #[test]
 fn runs_match_the_memtable() {
-    check_histories(TableKind::Plain);
+    check_histories(TableKind::Plain, RUNS_LEVEL);
 }
 
 #[test]
 fn runs_match_the_memtable_when_rows_replace_each_other() {
-    check_histories(TableKind::Replacing);
+    check_histories(TableKind::Replacing, RUNS_LEVEL);
 }
 
 #[test]
 fn runs_match_the_memtable_without_a_schema() {
-    check_histories(TableKind::Schemaless);
+    check_histories(TableKind::Schemaless, RUNS_LEVEL);
+}
+
+#[test]
+fn expiry_rules_match_the_immediate_removal_of_rows() {
+    check_histories(TableKind::Plain, EXPIRY_RULES_LEVEL);
+}
+
+#[test]
+fn expiry_rules_match_the_immediate_removal_of_rows_that_replace_each_other() {
+    check_histories(TableKind::Replacing, EXPIRY_RULES_LEVEL);
 }

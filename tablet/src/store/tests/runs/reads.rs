@@ -78,6 +78,8 @@ impl History<'_> {
         self.compare((context, filter), |store, _| {
             let view = store.view_key(index, &key, now).unwrap();
             let between = view.count_between(oldest, (newest > 0).then_some(newest)).unwrap();
+            // This count includes the rows that are stored but count as removed.
+            let between = self.rules.is_none().then_some(between);
             (view.count(None).unwrap(), view.count(Some(&filter)).unwrap(), between)
         });
     }

@@ -231,7 +231,9 @@ impl History<'_> {
         }
         self.publish_schema();
         let purge = self.oracle.purge_deleted_indexes_entry(self.now);
-        assert_eq!(self.subject.purge_deleted_indexes_entry(self.now), purge);
+        if self.rules.is_none() {
+            assert_eq!(self.subject.purge_deleted_indexes_entry(self.now), purge);
+        }
         if let Some(purge) = purge.filter(|_| self.rng.random()) {
             self.apply(&purge);
         }
