@@ -23,7 +23,7 @@ use crate::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use crate::disk::HostedTable;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
 use crate::pacing::{PARTITIONS_PER_SECTION, Pacing};
-use crate::{removal, standby};
+use crate::{expiry, removal, standby};
 
 /// Upper limit on how long a drain order can stop a leader from admitting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -192,6 +192,7 @@ fn update_replica_definition(section: &mut Section<'_>, key: PartitionKey, table
     let same = |known: &Table| known.created_index == table.created_index && known != &**table;
     let known = section.shard.partitions.get_mut(&key);
     let Some(p) = known.filter(|p| same(p.store.table())) else { return };
+    expiry::rules::before_definition_change(section.node, p, key, &mut section.work, table);
     p.store.set_table(table.clone());
     // The commit offset of an invalid core may be beyond the end of the log.
     let committed = (!p.health.is_suspended()).then(|| p.core.commit());

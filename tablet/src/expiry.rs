@@ -1,11 +1,15 @@
 //! Removes expired rows identically on every replica.
 //!
-//! The leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
-//! [`entry`](crate::store::entry)). Every replica removes the rows when it applies the entry, so neither clock skew nor
-//! a reverted TTL change makes replicas diverge.
+//! From format level 5, the leader logs `rules` for entire indexes, and each replica frees their rows on its own.
+//!
+//! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
+//! [`entry`](crate::store::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
+//! skew nor a reverted TTL change makes replicas diverge.
 //!
 //! Until format level 2 is active, other tablets may not understand these entries, so each replica removes rows
 //! independently, as in the first release.
+
+pub(crate) mod rules;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +21,9 @@ use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::store::entry::{ExpiryRange, Writer};
-use crate::store::{ExpiryCursor, ExpiryStep, LOGGED_EXPIRY_LEVEL, RunExpiryScan};
+use crate::store::{
+    EXPIRY_RULES_LEVEL, ExpiryCursor, ExpiryStep, LOGGED_EXPIRY_LEVEL, RunExpiryScan,
+};
 use crate::write::write_internal_entry;
 
 /// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
@@ -50,6 +56,10 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
         }
         let mut took = Duration::ZERO;
         for key in node.keys() {
+            if node.level() >= EXPIRY_RULES_LEVEL {
+                took += rules::sweep(&node, key).await;
+                continue;
+            }
             let mut from = Some(ExpiryCursor::default());
             while let Some(at) = from {
                 let began = Instant::now();
@@ -134,7 +144,12 @@ pub fn remove_surplus(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
     for (key, p) in &mut shard.partitions {
         let parts = p.store.take_overfull_keys();
-        if !parts.is_empty() {
+        if parts.is_empty() {
+            continue;
+        }
+        if node.level() >= EXPIRY_RULES_LEVEL {
+            rules::trim_overfull_keys(node, p, *key, work, &parts);
+        } else {
             remove(node, p, *key, work, &parts, node.time.now());
         }
     }
@@ -149,6 +164,11 @@ fn remove(
     now: u64,
 ) {
     if parts.is_empty() || p.health.is_suspended() {
+        return;
+    }
+    // The level may have risen during a scan. Entries for ranges must not follow rules, whose rows only some replicas
+    // still store.
+    if node.level() >= EXPIRY_RULES_LEVEL {
         return;
     }
     match expiry_mode(node, p) {

@@ -134,7 +134,9 @@ impl FuzzHarness {
             && let Ok(store) = Store::load(self.table.clone(), snapshot.clone())
         {
             let rows = self.rows(&store).expect("the run is intact");
-            assert_eq!(rows[0].len() as u64, store.records(), "only dead rows are skipped");
+            if snapshot.header().expiry.is_empty() {
+                assert_eq!(rows[0].len() as u64, store.records(), "only dead rows are skipped");
+            }
             self.assert_manifest_round_trip(&store, snapshot.header().clone());
         }
         let _ = self.log.purge(self.log.end());

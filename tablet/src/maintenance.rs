@@ -20,6 +20,7 @@ use crate::partition_load;
 use crate::rebuild;
 use crate::replica::LocalReplica;
 use crate::snapshot::files as snapshots;
+use crate::store::index_expiry::IndexExpiry;
 use crate::write;
 
 /// How often waiting cores receive a tick.
@@ -242,9 +243,29 @@ impl DailySchedule {
     }
 }
 
+/// The properties of a replica's active snapshot, at least one of which every useful snapshot changes.
+#[derive(PartialEq, Default)]
+struct SnapshotProgress {
+    offset: Offset,
+    is_manifest: bool,
+    runs: usize,
+    expiry: Vec<IndexExpiry>,
+}
+
+impl SnapshotProgress {
+    fn of(replica: &LocalReplica) -> Self {
+        replica.store.snapshot().map_or_else(Self::default, |snapshot| Self {
+            offset: snapshot.header().offset,
+            is_manifest: snapshot.is_manifest(),
+            runs: snapshot.run_files().count(),
+            expiry: snapshot.header().expiry.clone(),
+        })
+    }
+}
+
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
 pub async fn run_log_compaction(node: Arc<Node>) {
-    let mut tried: BTreeMap<PartitionKey, ((Offset, bool), Millis)> = BTreeMap::new();
+    let mut tried: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
     let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
     loop {
         tokio::select! {
@@ -256,17 +277,17 @@ pub async fn run_log_compaction(node: Arc<Node>) {
             node.snapshot_all().await;
         }
         let mut may_try = |key: PartitionKey| {
-            // A conversion to runs is progress too, although the offset may stay the same.
-            let progress = |p: &LocalReplica| (p.store.base(), !p.store.has_full_snapshot());
-            let base = node.shard(key).partitions.get(&key).map(progress).unwrap_or_default();
+            let progress = node.shard(key).partitions.get(&key).map(SnapshotProgress::of);
+            let progress = progress.unwrap_or_default();
             let now = Millis::now();
-            let before = tried.insert(key, (base, now));
-            let again =
-                before.is_none_or(|(was, at)| was < base || now.since(at) > SNAPSHOT_RETRY_DELAY);
-            if let Some(before) = before.filter(|_| !again) {
-                tried.insert(key, before);
+            let is_repetition = |(before, at): &(SnapshotProgress, Millis)| {
+                *before == progress && now.since(*at) <= SNAPSHOT_RETRY_DELAY
+            };
+            if tried.get(&key).is_some_and(is_repetition) {
+                return false;
             }
-            again
+            tried.insert(key, (progress, now));
+            true
         };
         node.compact_log(&mut may_try).await;
         tried.retain(|key, _| {

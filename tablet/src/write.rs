@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 pub use crate::admission::Inbox;
 use crate::admission::QueuedWrite;
 use crate::config::Format;
+use crate::expiry;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::standby;
@@ -334,6 +335,11 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
             return refuse(waiter.caller, &refusal, epoch);
         }
     }
+    if verdict == RequestStatus::New
+        && let Err(code) = expiry::rules::lift_before_write(node, p, key, work)
+    {
+        return refuse(waiter.caller, &code.into(), epoch);
+    }
     match writes::admit(section, key, (id, verdict), body, waiter) {
         Admission::Waits => {
             if let Some(table) = metered_table {
@@ -434,6 +440,7 @@ pub(crate) fn append_without_caller(
     let level = p.store.table().options.ack;
     let admitted = p.core.admit(level, Millis::now()).map_err(code_of)?;
     p.dedup.appended(admitted.offset, request.session, request.seq);
+    p.note_appended_entry(&body);
     let (caller, admitted_at) = (Caller::Unary(oneshot::channel().0), Instant::now());
     let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
     work.write(key, Record::New { admitted, body, waiter });

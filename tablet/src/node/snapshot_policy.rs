@@ -1,7 +1,7 @@
 //! Decides which replicas need a snapshot, apart from those that [retain too much log](super::retain).
 //!
 //! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
-//! limit, or if a flush would free disk space. A full snapshot from before format level 4 is converted by a flush too.
+//! limit, or if a flush would free disk space or expired rows. A full snapshot from before format level 4 is converted by a flush too.
 //! While a replica applies a long entry, only the limit on the memtables causes a flush.
 //!
 //! These snapshots begin at a [low priority](super::snapshot_priority).
@@ -90,6 +90,9 @@ impl Node {
                     || may_rewrite && growth > p.store.snapshot().map_or(0, |s| s.bytes());
                 let is_converted = uses_runs && !p.store.has_full_snapshot();
                 if is_converted && !p.has_entries_to_flush() {
+                    if p.applied == p.store.base() && self.needs_trimming(*key, p) {
+                        due.deferrable.push(*key);
+                    }
                     continue;
                 }
                 let is_postponed = p.store.is_applying_long_entry();
@@ -101,7 +104,9 @@ impl Node {
                         memtable_bytes = memtable_bytes.saturating_sub(p.store.flushable_bytes());
                     }
                 } else if uses_runs {
-                    if !is_postponed && (!is_converted || self.flush_frees_space(*key, p)) {
+                    let frees_space =
+                        || self.flush_frees_space(*key, p) || self.needs_trimming(*key, p);
+                    if !is_postponed && (!is_converted || frees_space()) {
                         due.deferrable.push(*key);
                     }
                     if is_converted && !p.snapshots.has_failed {
@@ -122,6 +127,19 @@ impl Node {
             due.urgent.push(key);
         }
         due
+    }
+
+    /// Returns whether a flush should look for expired rows in the runs. Small runs wait for the next flush while their
+    /// index has recent rows, because a short TTL would otherwise cause a constant stream of tiny flushes.
+    fn needs_trimming(&self, key: PartitionKey, p: &LocalReplica) -> bool {
+        let is_worthwhile = |index: usize| {
+            let layers = p.store.runs()[index].layers();
+            let bytes: u64 = layers.iter().map(|layer| layer.file.file().bytes()).sum();
+            bytes > self.config.runs.flush_merge_bytes || !p.store.has_unflushed_rows(index)
+        };
+        let mut indexes = 0..p.store.runs().len();
+        indexes.any(|index| p.store.needs_trimming(index) && is_worthwhile(index))
+            && !self.merges.is_merging(key)
     }
 
     /// Returns whether a flush would let a run be deleted or rewritten. A removal takes effect on disk only once a

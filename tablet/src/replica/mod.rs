@@ -2,10 +2,12 @@
 //!
 //! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
 //! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`unmet_conditions`] remembers
-//! conditional puts that skipped rows. [`disk_wait`] tracks the read that an entry waits for.
+//! conditional puts that skipped rows. [`disk_wait`] tracks the read that an entry waits for, and `appended_rules`
+//! the expiry rules at the end of a leader's log.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
 
+mod appended_rules;
 pub mod disk_wait;
 pub mod entries;
 pub mod loading;
@@ -31,6 +33,7 @@ use stela_types::schema::{Options, Table};
 use stela_types::wire::View;
 use tokio::sync::Notify;
 
+use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
 use self::entries::{RecentEntry, ReplicaLog};
 use self::loading::{LoadedStore, LoadingProgress, StoreRebuild};
@@ -68,6 +71,9 @@ pub struct LocalReplica {
     pub rebuild_count: u64,
     /// The last entry that the leader wrote on its own initiative, to free memory.
     pub last_own_entry: Offset,
+    /// The entry that reads wait for, because it removes rows that a longer TTL would make visible again.
+    pub(crate) reads_wait_for: Offset,
+    appended_rules: Option<AppendedRules>,
     /// The state of replication between clusters.
     pub(crate) remote: RemoteState,
     /// The work done for clients in the current load window.
@@ -171,6 +177,8 @@ impl LocalReplica {
             watched: Arc::new(Notify::new()),
             rebuild_count: 0,
             last_own_entry: Offset(0),
+            reads_wait_for: Offset(0),
+            appended_rules: None,
             remote: RemoteState::default(),
             work: WorkCounter::default(),
             loading: None,
@@ -225,6 +233,7 @@ impl LocalReplica {
         self.entries.set_recent(tail);
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
         self.skipped_puts = skipped_puts;
+        self.appended_rules = None;
         self.loading = None;
         if self.health.is_intact()
             && let Some(reason) = invalid
@@ -244,11 +253,12 @@ impl LocalReplica {
         key: PartitionKey,
         until: Instant,
     ) -> Result<(), ApplyError> {
-        let Self { standing, store, entries, skipped_puts, disk_wait, parked, .. } = self;
+        let were_reads_blocked = self.are_reads_blocked();
+        let Self { standing, store, entries, skipped_puts, disk_wait, .. } = self;
         if disk_wait.is_waiting() {
             return Ok(());
         }
-        let (is_waiting, was_interrupted) = (Cell::new(false), store.is_put_interrupted());
+        let is_waiting = Cell::new(false);
         let late = || is_waiting.get() || Instant::now() >= until;
         let waits = standing.apply(late, |next| {
             let at = entries
@@ -271,14 +281,21 @@ impl LocalReplica {
             }
             applied
         })?;
-        if was_interrupted && !store.is_put_interrupted() {
-            parked.notify_waiters();
+        if were_reads_blocked && !self.are_reads_blocked() {
+            self.parked.notify_waiters();
         }
         if let Some(entry) = waits {
             tracing::warn!(%key, %entry, "an entry waits for the definition of its index from a nameserver");
         }
         self.wake_watchers();
         Ok(())
+    }
+
+    /// Returns whether reads must wait until an entry has been applied.
+    #[inline]
+    #[must_use]
+    pub fn are_reads_blocked(&self) -> bool {
+        self.store.is_put_interrupted() || self.applied < self.reads_wait_for
     }
 
     /// Wakes all waiting reads and watches, because this replica cannot serve them for now.
@@ -298,11 +315,18 @@ impl LocalReplica {
     pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, record_at: Position) {
         self.entries.truncated(to, record_at);
         self.standing.truncated(to);
-        self.last_own_entry = self.last_own_entry.min(to);
+        self.forget_own_entries_after(to);
         // The next entry may be partially applied.
         if to < self.applied || (to == self.applied && self.store.is_partly_applied()) {
             self.rebuild_after_truncation(log, key, to);
         }
+    }
+
+    /// Forgets what this replica knows as a leader about the entries after `offset`, which its log no longer has.
+    fn forget_own_entries_after(&mut self, offset: Offset) {
+        self.last_own_entry = self.last_own_entry.min(offset);
+        self.reads_wait_for = self.reads_wait_for.min(offset);
+        self.appended_rules = None;
     }
 
     /// Rebuilds the store and the request IDs after applied entries were truncated, since neither can be rolled back
@@ -360,6 +384,7 @@ impl LocalReplica {
         self.dedup = (&header.dedup).into();
         self.entries.installed(header, at);
         self.applied = header.offset;
+        self.forget_own_entries_after(header.offset);
         self.skipped_puts = SkippedPuts::of_snapshot(Some(header));
         self.health.replaced();
         std::mem::replace(&mut self.store, store)
@@ -395,6 +420,7 @@ impl LocalReplica {
             written,
         };
         self.core = Replica::new(identity, stored, now);
+        self.forget_own_entries_after(self.last());
     }
 
     /// Builds the reply to an acknowledged write, without the offset.

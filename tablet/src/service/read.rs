@@ -253,7 +253,7 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
             about(p, true),
         ));
     }
-    if p.store.is_put_interrupted() {
+    if p.are_reads_blocked() {
         let parked = p.parked.clone().notified_owned();
         return ReadStep::Park(parked, Code::NotServing.into(), about(p, false));
     }

@@ -312,6 +312,12 @@ impl Store {
         self.runs.iter().any(|runs| !runs.is_empty())
     }
 
+    /// Returns whether the memtable of an index has rows.
+    #[must_use]
+    pub fn has_unflushed_rows(&self, index: usize) -> bool {
+        self.indexes[index].rows() > 0
+    }
+
     /// Returns whether the snapshot is a full one, as opposed to a manifest.
     #[must_use]
     pub fn has_full_snapshot(&self) -> bool {

@@ -4,6 +4,7 @@ mod crash;
 mod define;
 mod discard;
 mod expiry;
+mod expiry_rules;
 #[path = "../../../../tests/src/crash/image.rs"]
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 mod image;

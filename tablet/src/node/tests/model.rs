@@ -12,11 +12,11 @@ use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 use super::runs::{run_count, start_at};
 use super::*;
 use crate::expiry;
-use crate::store::RUNS_LEVEL;
 use crate::store::query::{CountFilter, Get, Match};
 use crate::store::tests::remove_expired;
 use crate::store::traverse::PageRequest;
 use crate::store::traverse::PageRow;
+use crate::store::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 
 /// Some of these keys collide if they are joined without escaping.
 const KEYS: [&str; 12] =
@@ -394,6 +394,10 @@ impl Scenario {
 
     /// Removes expired rows through the log, as a leader with runs must.
     async fn sweep(&self) {
+        if self.running.node.level() >= EXPIRY_RULES_LEVEL {
+            expiry::rules::sweep(&self.running.node, KEY).await;
+            return;
+        }
         let mut from = Some(Default::default());
         while let Some(at) = from {
             from = expiry::scan_step(&self.running.node, KEY, at).await;
@@ -436,6 +440,12 @@ async fn rows_in_runs_agree_with_a_list_of_rows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_rows_in_runs_agree_with_a_list_of_rows() {
     agrees(Replace::Time, RUNS_LEVEL, 8000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_under_expiry_rules_agree_with_a_list_of_rows() {
+    agrees(Replace::Nothing, EXPIRY_RULES_LEVEL, 8000).await;
+    agrees(Replace::Time, EXPIRY_RULES_LEVEL, 8000).await;
 }
 
 async fn agrees(replace: Replace, level: Level, steps: u64) {
