@@ -16,6 +16,7 @@
 //! * `snapshot` makes snapshots, for which `flush` writes runs and `merge` combines them. `install` replaces a replica
 //!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `snapshot_priority` at which
 //!   CPU priority it is written, and `retain` how much log is kept. `budget` limits the writes that this causes.
+//!   `prune` deletes obsolete runs when a flush does not fit.
 //! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
 //!   else.
 
@@ -27,6 +28,7 @@ mod install;
 mod load;
 mod lost_found;
 mod merge;
+mod prune;
 pub(crate) mod restored;
 mod retain;
 mod section;

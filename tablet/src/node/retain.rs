@@ -45,6 +45,7 @@ impl Node {
         self: &Arc<Self>,
         may_try: &mut impl FnMut(PartitionKey) -> bool,
     ) {
+        self.prune_runs().await;
         self.make_due_snapshots(may_try).await;
         let mut pinning: Vec<_> = self
             .shards()
@@ -175,7 +176,7 @@ impl Node {
     }
 
     /// Returns whether free disk space is below the reserve.
-    fn is_disk_low(&self) -> bool {
+    pub(super) fn is_disk_low(&self) -> bool {
         self.disk_low.load(Ordering::Relaxed)
     }
 

@@ -102,6 +102,15 @@ pub(super) enum SnapshotKind<'a> {
     Salvage,
     /// It has the same rows as the previous snapshot, and replaces some runs with the output of a merge.
     Merge(MergeOutput<'a>),
+    /// It is at the offset of the previous snapshot, and lacks the runs whose rows later entries have removed.
+    Prune,
+}
+
+impl SnapshotKind<'_> {
+    /// Returns whether the snapshot only changes the runs of the previous one, without adding entries.
+    fn keeps_offset(&self) -> bool {
+        matches!(self, Self::Merge(_) | Self::Prune)
+    }
 }
 
 /// The inputs of a snapshot, captured under the shard lock.
@@ -119,6 +128,8 @@ struct SnapshotPlan {
     max_merged_bytes: u64,
     /// The size at which the memtables of the separate store are written to runs, if they may be sliced.
     slice_bytes: Option<u64>,
+    /// The IDs of the runs that the snapshot prunes.
+    obsolete_runs: Vec<u64>,
 }
 
 impl SnapshotPlan {
@@ -203,10 +214,10 @@ impl Node {
         kind: &SnapshotKind<'_>,
     ) -> Result<Offset, SnapshotError> {
         let Some(plan) = self.plan_snapshot(key, kind)? else {
-            return match kind {
-                SnapshotKind::Merge(_) => Err(SnapshotError::Aborted("the replica has changed")),
-                _ => Ok(Offset(0)),
-            };
+            if kind.keeps_offset() {
+                return Err(SnapshotError::Aborted("the replica has changed"));
+            }
+            return Ok(Offset(0));
         };
         let running_guard = RunningSnapshotGuard { node: self, key };
         let (offset, began) = (plan.header.offset, std::time::Instant::now());
@@ -217,6 +228,11 @@ impl Node {
                 let active = (plan.previous.as_deref(), plan.rebuilt);
                 self.write_merged_manifest(output, active, (&plan.header, &path), &mut new_runs)
             }
+            SnapshotKind::Prune => {
+                let active = plan.previous.as_deref();
+                let active = active.ok_or(SnapshotError::Aborted("the replica has no runs"))?;
+                self.write_pruned_manifest(active, &plan.obsolete_runs, &plan.header, &path)
+            }
             SnapshotKind::Committed(priority) => {
                 self.write_snapshot(&plan, &path, *priority, &mut new_runs)
             }
@@ -225,8 +241,9 @@ impl Node {
             }
         });
         let made = written.and_then(|new| self.swap_in_snapshot(key, &plan, kind, Arc::new(new)));
-        let is_merge = matches!(kind, SnapshotKind::Merge(_));
-        if !is_merge && let Some(p) = self.shard(key).partitions.get_mut(&key) {
+        if !kind.keeps_offset()
+            && let Some(p) = self.shard(key).partitions.get_mut(&key)
+        {
             p.snapshots.record_outcome(made.is_ok());
         }
         if let Err(reason) = made {
@@ -244,7 +261,7 @@ impl Node {
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
         self.with_section(key, |section| step(section, key, Input::Snapshot(offset), &[]));
         self.remove_obsolete_snapshots(key);
-        if !is_merge {
+        if !kind.keeps_offset() {
             tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
         }
         Ok(offset)
@@ -358,14 +375,17 @@ impl Node {
             return Err(Refusal::new(Code::TableNotNormal, text).into());
         }
         // Only committed entries go into a snapshot, although uncommitted ones may be visible (R28).
-        let offset = match kind {
-            SnapshotKind::Merge(_) => p.store.base(),
-            _ => p.applied.min(p.core.commit()),
-        };
+        let offset =
+            if kind.keeps_offset() { p.store.base() } else { p.applied.min(p.core.commit()) };
         if offset == Offset(0) || offset < p.store.base() {
             return Ok(None);
         }
-        let keeps_position = matches!(kind, SnapshotKind::Merge(_)) && !p.entries.is_installed();
+        let is_prune = matches!(kind, SnapshotKind::Prune);
+        let obsolete_runs = if is_prune { self.prunable_runs(p) } else { Vec::new() };
+        if is_prune && obsolete_runs.is_empty() {
+            return Ok(None);
+        }
+        let keeps_position = kind.keeps_offset() && !p.entries.is_installed();
         let replay_from = if p.last() > offset && keeps_position {
             p.entries.replay_from()
         } else if p.last() > offset {
@@ -413,6 +433,7 @@ impl Node {
             free,
             max_merged_bytes: if may_merge { self.config.runs.flush_merge_bytes } else { 0 },
             slice_bytes,
+            obsolete_runs,
         }))
     }
 

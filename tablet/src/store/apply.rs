@@ -274,6 +274,7 @@ impl Store {
             && let Some(ttl) = row.ttl
             && let Some(first) = row.dimensions.clone().next()
         {
+            self.old_row_use[first.index].note_search_from(first.ts);
             self.expire_key(step, first.index, first.key, &ttl, now)?;
             let copy = ValueMatch::Equal(row.value);
             let Some(copies) = self.find_same_time(step, &first, copy, 1, values_read)? else {

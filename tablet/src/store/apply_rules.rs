@@ -43,6 +43,7 @@ impl Store {
     /// Marks the runs whose rows have all expired by age as dead, without reading them.
     fn remove_expired_runs(&mut self, index: usize) {
         let Some(cutoff) = self.expiry[index].in_force().age_cutoff() else { return };
+        self.old_row_use[index].note_removal_up_to(cutoff);
         let runs = &mut self.runs[index];
 
         for number in 0..runs.layers().len() {

@@ -26,6 +26,7 @@ impl Store {
     ) -> Result<bool, ReadError> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
+        self.old_row_use[first.index].note_search_from(0);
         self.expire_key(step, first.index, first.key, &row.ttl.unwrap_or_default(), now)?;
         let mut rows = self.key_rows(step, first.index, first.key);
         match (rows.next_row()?, expected) {

@@ -91,6 +91,9 @@ impl Store {
                 progress.items += items;
                 continue;
             }
+            if twins.is_some() {
+                self.old_row_use[delete.index].note_search_from(0);
+            }
             let is_done = match (delete.which.key(), twins) {
                 (Some(key), _) => self.delete_key(step, &delete, key, now, twins, progress)?,
                 (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
@@ -113,6 +116,9 @@ impl Store {
             };
             if !is_done {
                 return Ok(false);
+            }
+            if let RowSelector::Times { key: None, newest, oldest: None } = delete.which {
+                self.old_row_use[delete.index].note_removal_up_to(newest);
             }
             progress.finish_item();
         }

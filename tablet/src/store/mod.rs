@@ -25,6 +25,7 @@
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
 //! * Expiry: [`ttl`] evaluates a TTL, [`index_expiry`] holds the rules that the log has set, and `trim` frees their rows.
+//!   `obsolete_runs` finds the runs that can be deleted without a flush.
 //! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
 //! * Startup and snapshots: [`recover`] scans the log, [`image`] converts to and from snapshots, [`flush`] writes runs,
 //!   [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
@@ -49,6 +50,7 @@ mod key_count;
 pub mod key_rows;
 pub mod list;
 pub mod markers;
+mod obsolete_runs;
 pub mod offset_index;
 pub mod query;
 pub mod recover;
@@ -84,6 +86,7 @@ use self::index::Index;
 use self::index_expiry::IndexExpiry;
 use self::key_count::KeyOverlap;
 use self::markers::Markers;
+use self::obsolete_runs::OldRowUse;
 use self::same_time::SameTimeRows;
 use self::size_estimate::SizeEstimate;
 use self::ttl::ExpiryRules;
@@ -102,6 +105,7 @@ pub struct Store {
     runs: Vec<IndexRuns>,
     /// The state of expiry in each index.
     expiry: Vec<IndexExpiry>,
+    old_row_use: Vec<OldRowUse>,
     key_overlap: KeyOverlap,
     /// Whether rows were removed that `sizes` does not reflect yet.
     has_removed_rows: bool,
@@ -146,6 +150,7 @@ impl Store {
             overfull_keys: Vec::new(),
             runs: Vec::new(),
             expiry: Vec::new(),
+            old_row_use: Vec::new(),
             key_overlap: KeyOverlap::default(),
             has_removed_rows: false,
             has_applied_long_entry: false,
@@ -171,6 +176,7 @@ impl Store {
         self.indexes.resize_with(table.indexes.len(), Index::default);
         self.runs.resize_with(table.indexes.len(), IndexRuns::default);
         self.expiry.resize_with(table.indexes.len(), IndexExpiry::default);
+        self.old_row_use.resize_with(table.indexes.len(), OldRowUse::default);
         self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
         self.table = table;
         self.update_row_limits();

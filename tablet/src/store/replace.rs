@@ -41,6 +41,7 @@ impl Store {
         let Some(first) = identity_dimension(row) else {
             return self.remove_copies_of_row(step, row, values_read);
         };
+        self.old_row_use[IDENTITY_INDEX].note_search_from(first.ts);
         self.trim_key_at(step, &first)?;
         let (mut rows, mut earlier) = (self.key_rows(step, IDENTITY_INDEX, first.key), Vec::new());
         rows.collect_at_time(first.ts, 0, usize::MAX, &mut earlier)?;
@@ -83,6 +84,7 @@ impl Store {
         let copy = ValueMatch::Equal(row.value);
 
         let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
+        self.old_row_use[IDENTITY_INDEX].note_search_from(first.ts);
         self.trim_key_at(step, &first)?;
         let Some(original) = self.find_same_time(step, &first, copy, 1, values_read)? else {
             return Ok(None);

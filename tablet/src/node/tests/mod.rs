@@ -14,6 +14,7 @@ mod loads;
 mod manual;
 mod model;
 mod pacing;
+mod prune;
 mod rejections;
 mod retain;
 mod runs;
