@@ -20,6 +20,7 @@ struct ReplicaTotals {
     rows: u64,
     index: u64,
     files: u64,
+    reclaimable: u64,
     runs: usize,
     waiting: u64,
     writes: Histogram,
@@ -69,6 +70,7 @@ impl ReplicaTotals {
                 sums.rows += p.store.records();
                 sums.index += p.store.memory();
                 sums.files += p.store.disk();
+                sums.reclaimable += p.store.reclaimable_bytes();
                 sums.runs += p.store.runs().iter().map(|runs| runs.layers().len()).sum::<usize>();
             }
         }
@@ -136,6 +138,11 @@ impl Node {
                 "data_bytes",
                 "The files that replicas read from: snapshots, and the log behind them.",
                 sums.files as f64,
+            ),
+            (
+                "reclaimable_bytes",
+                "The estimated size of the removed and expired rows that runs still hold.",
+                sums.reclaimable as f64,
             ),
             ("runs", "The sorted runs of all indexes.", sums.runs as f64),
             (

@@ -144,6 +144,26 @@ async fn a_run_is_searched_only_once_an_eighth_of_its_rows_have_expired() {
 }
 
 #[tokio::test]
+async fn deleted_and_expired_rows_count_as_reclaimable_until_they_are_freed() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader(config(dir.path()), 1, minutes(0)).await;
+    running.put_keys(0..4, |n| START - n * 100 * MINUTE_MS).await;
+    running.flush().await;
+    let run_bytes = stela_common::fs::read(&run_files(dir.path())[0]).unwrap().len() as u64;
+    let reclaimable = || running.with_replica(|replica| replica.store.reclaimable_bytes());
+    assert_eq!(reclaimable(), 0);
+
+    running.delete("k1").await;
+    assert_eq!(reclaimable(), run_bytes / 4);
+    running.set_ttl(minutes(250)).await;
+    running.sweep().await;
+    assert_eq!(reclaimable(), run_bytes / 2);
+
+    running.maintain().await;
+    assert_eq!(reclaimable(), 0);
+}
+
+#[tokio::test]
 async fn overwritten_rows_are_removed_by_the_flush_that_follows() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader(config(dir.path()), 1, latest(1)).await;
