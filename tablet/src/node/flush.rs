@@ -30,10 +30,7 @@ impl Node {
     /// Returns the size at which a flush of a replica writes the rows that it has rebuilt so far, or `None` if it must
     /// write them all at once. Slices include rows that later entries delete, so they need more disk space.
     pub(super) fn flush_slice_bytes(&self, store: &Store, free_bytes: u64) -> Option<u64> {
-        let unflushed =
-            if store.has_full_snapshot() { store.disk() } else { store.bytes_since_snapshot() };
-        let needed = unflushed.saturating_mul(store.table().indexes.len() as u64);
-        let fits = needed < free_bytes.saturating_sub(self.config.disk_reserve);
+        let fits = max_flush_bytes(store) < free_bytes.saturating_sub(self.config.disk_reserve);
         fits.then(|| self.config.runs.flush_slice_bytes.max(store.memtable_bytes() / MAX_SLICES))
     }
 
@@ -47,7 +44,8 @@ impl Node {
         created: &mut Vec<PathBuf>,
         must_stop: MustStop<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
-        let (check, unchecked) = (self.write_check(), Cell::new(CHECK_INTERVAL_BYTES));
+        let check = self.write_check(|| self.flush_space_left());
+        let unchecked = Cell::new(CHECK_INTERVAL_BYTES);
         let on_write = |bytes: usize| {
             if must_stop() {
                 return Err(io::Error::other("the flush has stopped to change its priority"));
@@ -67,9 +65,14 @@ impl Node {
         })
     }
 
-    /// Returns a function that fails once the tablet is stopping, or writing more would use up the disk reserve.
-    pub(super) fn write_check(&self) -> impl Fn() -> io::Result<()> + '_ {
-        let space_left = self.snapshot_space_left();
+    /// Returns how many more bytes a flush may write. It may use most of the disk reserve, because it shortens the log
+    /// and makes removals durable.
+    pub(super) fn flush_space_left(&self) -> u64 {
+        self.free_disk_bytes().saturating_sub(self.config.disk_reserve / 4)
+    }
+
+    /// Returns a function that fails once the tablet is stopping, or `space_left` returns 0.
+    pub(super) fn write_check(&self, space_left: impl Fn() -> u64) -> impl Fn() -> io::Result<()> {
         move || {
             self.check_not_stopping().map_err(io::Error::other)?;
             match space_left() {
@@ -112,6 +115,13 @@ impl Node {
         manifest::write(disk, &files::temp_path_for(path), header.clone(), &runs)?;
         Ok(Snapshot::new(self.verify_and_publish(header, path)?, runs))
     }
+}
+
+/// Returns the approximate size of the runs that a flush of a store writes if its rows cannot be compressed.
+pub(super) fn max_flush_bytes(store: &Store) -> u64 {
+    let unflushed =
+        if store.has_full_snapshot() { store.disk() } else { store.bytes_since_snapshot() };
+    unflushed.saturating_mul(store.table().indexes.len() as u64)
 }
 
 /// Returns a random ID. Wire messages use 0 to mean "no run".

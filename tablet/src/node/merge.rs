@@ -232,7 +232,7 @@ impl Node {
 
     /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.
     fn write_merged_run(&self, plan: &MergePlan, path: &Path, id: u64) -> io::Result<u64> {
-        let check = self.write_check();
+        let check = self.write_check(self.snapshot_space_left());
         let (slice_start, slice_bytes) = (Cell::new(Instant::now()), Cell::new(0));
         let on_write = |bytes: usize| {
             slice_bytes.set(slice_bytes.get() + bytes);

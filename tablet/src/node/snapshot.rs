@@ -339,7 +339,7 @@ impl Node {
         }
     }
 
-    /// Returns a function that reports how many more bytes a snapshot started now may write. A snapshot must not use
+    /// Returns a function that reports how many more bytes a full snapshot or a merge may write. It must not use
     /// the disk reserve, which would make puts fail. If they already fail, it may use most of the reserve, because it
     /// can shorten the log.
     pub(crate) fn snapshot_space_left(&self) -> impl Fn() -> u64 + '_ {
@@ -447,7 +447,10 @@ impl Node {
     ) -> Result<Snapshot, SnapshotError> {
         let key = plan.header.key;
         let priority = SnapshotPriority::new(priority, &self.snapshot_demand, Instant::now());
-        let space_left = self.snapshot_space_left();
+        let snapshot_space_left = self.snapshot_space_left();
+        let is_flush = plan.previous.as_ref().is_none_or(|previous| previous.is_manifest())
+            && plan.header.manifest.is_some();
+        let space_left = || if is_flush { self.flush_space_left() } else { snapshot_space_left() };
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
 
         // The separate store is flushed whenever its memtables hold a full slice.

@@ -2,6 +2,7 @@
 //!
 //! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
 //! limit, or if a flush would free disk space or expired rows. A full snapshot from before format level 4 is converted by a flush too.
+//! As the disk fills, flushes begin earlier, so that the rows which remain to be flushed always fit.
 //! While a replica applies a long entry, only the limit on the memtables causes a flush.
 //!
 //! These snapshots begin at a [low priority](super::snapshot_priority).
@@ -14,6 +15,7 @@ use stela_runs::MAX_DEAD_SHARE;
 use stela_types::ids::PartitionKey;
 
 use super::Node;
+use super::flush::max_flush_bytes;
 use crate::backpressure::Backlog;
 use crate::replica::LocalReplica;
 use crate::snapshot::{IndexRuns, Layer};
@@ -21,6 +23,8 @@ use crate::workers::Priority;
 
 /// Conversions stop after this time in each round, so that flushes and log trimming do not wait for all of them.
 const CONVERSION_TIME_SLICE: Duration = Duration::from_millis(500);
+/// A lack of disk space does not cause a flush that writes less than this many bytes.
+const MIN_EARLY_FLUSH_BYTES: u64 = 1 << 20;
 
 /// The replicas that need a snapshot.
 #[derive(Default)]
@@ -126,7 +130,30 @@ impl Node {
             due.deferrable.retain(|other| *other != key);
             due.urgent.push(key);
         }
+        for key in self.early_flushes() {
+            if !due.urgent.contains(&key) {
+                due.deferrable.retain(|other| *other != key);
+                due.urgent.push(key);
+            }
+        }
         due
+    }
+
+    /// Returns the replicas that must be flushed now, because the disk might soon be too full for that.
+    fn early_flushes(&self) -> Vec<PartitionKey> {
+        let may_flush = |p: &LocalReplica| {
+            p.may_snapshot()
+                && self.uses_runs(p)
+                && !p.store.has_full_snapshot()
+                && p.has_entries_to_flush()
+                && !p.store.is_applying_long_entry()
+        };
+        let mut flushes = Vec::new();
+        for shard in self.shards() {
+            let replicas = shard.partitions.iter().filter(|(_, p)| may_flush(p));
+            flushes.extend(replicas.map(|(key, p)| (max_flush_bytes(&p.store), *key)));
+        }
+        choose_early_flushes(flushes, self.flush_space_left())
     }
 
     /// Returns whether a flush should look for expired rows in the runs. Small runs wait for the next flush while their
@@ -165,5 +192,45 @@ impl Node {
         };
         !self.merges.is_merging(key)
             && p.store.runs().iter().zip(active.runs()).enumerate().any(frees_space)
+    }
+}
+
+/// Chooses the largest of some flushes, each given with its size, until the others need at most half of `space_left`.
+fn choose_early_flushes(
+    mut flushes: Vec<(u64, PartitionKey)>,
+    space_left: u64,
+) -> Vec<PartitionKey> {
+    let mut needed = flushes.iter().map(|(bytes, _)| *bytes).fold(0, u64::saturating_add);
+    flushes.sort_unstable_by_key(|(bytes, _)| Reverse(*bytes));
+
+    let mut chosen = Vec::new();
+    for (bytes, key) in flushes {
+        if needed <= space_left / 2 || bytes < MIN_EARLY_FLUSH_BYTES {
+            break;
+        }
+        needed = needed.saturating_sub(bytes);
+        chosen.push(key);
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_flushes_begin_early_until_the_others_fit_twice() {
+        const MIB: u64 = 1 << 20;
+        let chosen_pids = |space_left: u64| {
+            let sizes = [10 * MIB, 60 * MIB, MIB / 2, 30 * MIB];
+            let flushes = sizes.into_iter().zip((0..).map(|pid| PartitionKey::new(1, pid)));
+            let chosen = choose_early_flushes(flushes.collect(), space_left);
+            chosen.iter().map(|key| key.pid.0).collect::<Vec<_>>()
+        };
+
+        assert_eq!(chosen_pids(201 * MIB), [0; 0]);
+        assert_eq!(chosen_pids(200 * MIB), [1]);
+        assert_eq!(chosen_pids(80 * MIB), [1, 3]);
+        assert_eq!(chosen_pids(0), [1, 3, 0]);
     }
 }
