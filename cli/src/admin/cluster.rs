@@ -36,7 +36,7 @@ Examples:
         /// Allow the level to be raised again
         #[arg(long, group = "act")]
         release: bool,
-        /// Raise the level now, ignoring offline tablets; they must restart with a version that supports it
+        /// Raise the level now, ignoring offline tablets and unreachable clusters; they must restart with a version that supports it
         #[arg(long, group = "act")]
         raise: bool,
         #[command(flatten)]

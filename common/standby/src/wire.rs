@@ -2,6 +2,7 @@
 
 use stela_proto::{common, standby as pb};
 use stela_types::ids::{Epoch, Offset};
+use stela_types::level::Level;
 use stela_types::wire::Malformed;
 
 use crate::generation::{ClusterId, Generation, Lineage};
@@ -21,6 +22,12 @@ impl From<common::Generation> for Generation {
         let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
         Self { lineage, switchovers, primary: ClusterId(primary) }
     }
+}
+
+/// Decodes the format level that another cluster reports. Version 0.4 reports none, and replicates only at level 4.
+#[must_use]
+pub fn level(reported: u32) -> Level {
+    Level(reported.max(4))
 }
 
 /// Decodes the generation field of a message.

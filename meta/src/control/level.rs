@@ -4,6 +4,8 @@
 //! * Every nameserver counts, whether voter or learner, reachable or not. A tablet counts while it is healthy or has a
 //!   replica, but an operator may exclude offline tablets. A process that returns with too old a version is rejected,
 //!   so that no process reads data it does not understand.
+//! * A standby waits until the other clusters of its group could raise their levels too, and a primary until its
+//!   standbys have done so (X14). An operator may exclude unreachable clusters.
 //! * The level is raised only after there has been no objection for several seconds, so that a process that is being
 //!   replaced is noticed. A cluster without tables is new, and its level is raised immediately.
 
@@ -30,12 +32,15 @@ const RAISE_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of blocking processes listed in a message.
 const MAX_LISTED_BLOCKERS: usize = 5;
 
+/// The role under which a primary or a standby is listed among the processes.
+const CLUSTER_ROLE: &str = "cluster";
+
 /// A process and the format level that it reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
-    /// `nameserver` or `tablet`.
+    /// `nameserver`, `tablet` or `cluster`.
     pub role: &'static str,
-    /// The address of the process.
+    /// The address of the process, or the alias of a cluster.
     pub endpoint: String,
     /// The highest supported level, or `None` if the process has not reported one.
     pub known: Option<Level>,
@@ -43,11 +48,17 @@ pub struct Process {
     pub holds: bool,
     /// Whether the process must support a level before it can be activated.
     pub needed: bool,
-    /// Whether the process is an offline tablet.
+    /// Whether the process is an offline tablet or an unreachable cluster.
     pub offline: bool,
 }
 
 impl Process {
+    /// Describes another cluster of the group, which has reported no level if it is unreachable.
+    pub(super) fn cluster(alias: String, known: Option<Level>) -> Self {
+        let offline = known.is_none();
+        Self { role: CLUSTER_ROLE, endpoint: alias, known, holds: false, needed: true, offline }
+    }
+
     /// Returns the reason why this process blocks level `next`, if it does.
     fn blocking_reason(&self, next: Level) -> Option<String> {
         let Self { role, endpoint, .. } = self;
@@ -55,6 +66,9 @@ impl Process {
             _ if !self.needed => None,
             _ if self.holds => Some(format!("{role} {endpoint} holds it back")),
             None => Some(format!("{role} {endpoint} does not answer")),
+            Some(known) if known < next && *role == CLUSTER_ROLE => {
+                Some(format!("cluster {endpoint} is not ready for level {next}"))
+            }
             Some(known) if known < next => {
                 Some(format!("{role} {endpoint} runs a version that knows up to level {known}"))
             }
@@ -99,7 +113,7 @@ impl LevelCensus {
         (known > self.level).then_some(known)
     }
 
-    /// Stops offline tablets from blocking the level, for an operator who chooses to ignore them.
+    /// Stops offline tablets and unreachable clusters from blocking the level, for an operator who chooses to ignore them.
     #[must_use]
     pub fn without_offline(mut self) -> Self {
         for process in &mut self.processes {
@@ -129,9 +143,22 @@ fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
 }
 
 impl Control {
-    /// Returns the levels that all processes have reported to the active controller.
+    /// Returns the levels that all processes and other clusters have reported to the active controller.
     #[must_use]
     pub fn census(&self) -> LevelCensus {
+        let mut census = self.own_census();
+        census.processes.extend(self.other_clusters());
+        census
+    }
+
+    /// Returns the highest level that this cluster's own processes permit.
+    pub(super) fn permitted_level(&self) -> Level {
+        let active = self.group.store().read(|state| state.level);
+        if active >= Level::KNOWN { active } else { self.own_census().next().unwrap_or(active) }
+    }
+
+    /// Returns the levels that this cluster's processes have reported.
+    fn own_census(&self) -> LevelCensus {
         let nameservers = self.group.levels().into_iter().map(|(endpoint, reported)| Process {
             role: "nameserver",
             endpoint,
@@ -147,7 +174,7 @@ impl Control {
         })
     }
 
-    /// Raises the level immediately at an operator's request, ignoring offline tablets.
+    /// Raises the level immediately at an operator's request, ignoring offline tablets and unreachable clusters.
     ///
     /// # Errors
     /// Fails if a process blocks the next level, there is no higher level, or the proposal fails.
@@ -268,6 +295,20 @@ mod tests {
         let held = census(vec![process("nameserver", Some(2)), holds]);
         assert_eq!(held.next(), None);
         assert!(held.describe_blockers().contains("holds it back"), "{}", held.describe_blockers());
+    }
+
+    #[test]
+    fn another_cluster_blocks_the_level_and_only_an_unreachable_one_can_be_excluded() {
+        let beside = |known: Option<u32>| {
+            let other = Process::cluster("west".into(), known.map(Level));
+            census(vec![process("nameserver", Some(2)), other])
+        };
+
+        assert_eq!(beside(Some(2)).next(), Some(Level(2)));
+        assert_eq!(beside(Some(1)).without_offline().next(), None);
+        assert_eq!(beside(Some(1)).describe_blockers(), "cluster west is not ready for level 2");
+        assert_eq!(beside(None).next(), None);
+        assert_eq!(beside(None).without_offline().next(), Some(Level(2)));
     }
 
     #[test]

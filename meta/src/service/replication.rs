@@ -14,6 +14,7 @@ use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::standby::sites_client::SitesClient;
 use stela_proto::{nameserver as pb, standby};
 use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::wire::level;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::check_name;
 use stela_types::wire::{self, Malformed};
@@ -117,25 +118,48 @@ impl NameserverService {
         };
         let join = async |mut client: SitesClient<Channel>| {
             let reply = client.join(request.clone()).await?.into_inner();
-            Ok((reply.status, reply.standby))
+            Ok((reply.status, (reply.standby, level(reply.level))))
         };
-        let (cluster, site) =
-            decode_site(self.call_any(&add.nameservers, join).await?.ok_or(Malformed("standby"))?);
+        let (standby, standby_level) = self.call_any(&add.nameservers, join).await?;
+        let (cluster, site) = decode_site(standby.ok_or(Malformed("standby"))?);
+
+        // A standby of version 0.4 joins whatever the primary's level is, so it must be released again.
+        let own_level = self.group().store().read(|state| state.level);
+        if standby_level < own_level {
+            let mut text = format!(
+                "this cluster is at format level {own_level}, but the standby is at level {standby_level}: upgrade the standby's servers and let its level rise (see stela cluster level)"
+            );
+            if let Err(error) = self.send_leave(group, generation, cluster, &site).await {
+                text = format!("{text}; also run stela replication remove --detach there: {error}");
+            }
+            return Err(Refusal::new(Code::LevelTooLow, text));
+        }
         Ok(ReplicationChange::AddStandby { group, membership, cluster, site })
     }
 
-    /// Tells a removed standby that it is independent. Returns a warning if that fails.
-    async fn release_standby(&self, before: &Replication, alias: &str) -> String {
-        let Some((cluster, site)) = before.membership.find(alias) else { return String::new() };
+    /// Makes a standby of this group and generation an independent cluster.
+    async fn send_leave(
+        &self,
+        group: u64,
+        generation: Generation,
+        cluster: ClusterId,
+        site: &Site,
+    ) -> Result<(), Refusal> {
         let request = standby::LeaveRequest {
-            group: before.group,
-            generation: Some(before.role.generation().into()),
+            group,
+            generation: Some(generation.into()),
             cluster: cluster.0,
         };
         let leave = async |mut client: SitesClient<Channel>| {
             Ok((client.leave(request).await?.into_inner().status, ()))
         };
-        match self.call_any(&site.addresses(), leave).await {
+        self.call_any(&site.addresses(), leave).await
+    }
+
+    /// Tells a removed standby that it is independent. Returns a warning if that fails.
+    async fn release_standby(&self, before: &Replication, alias: &str) -> String {
+        let Some((cluster, site)) = before.membership.find(alias) else { return String::new() };
+        match self.send_leave(before.group, before.role.generation(), cluster, site).await {
             Ok(()) => String::new(),
             Err(error) => format!(
                 "standby {alias} has not been told, and may stay read-only until you run stela replication remove --detach there: {error}"

@@ -66,9 +66,11 @@ impl Sites for SitesService {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinReply>, Status> {
-        Ok(Response::new(match self.try_join(request.into_inner()).await {
-            Ok(standby) => pb::JoinReply { status: wire::ok(), standby: Some(standby) },
-            Err(refusal) => pb::JoinReply { status: wire::refused(&refusal), standby: None },
+        let joined = self.try_join(request.into_inner()).await;
+        let level = self.0.group().store().read(|state| state.level.0);
+        Ok(Response::new(match joined {
+            Ok(standby) => pb::JoinReply { status: wire::ok(), standby: Some(standby), level },
+            Err(refusal) => pb::JoinReply { status: wire::refused(&refusal), standby: None, level },
         }))
     }
 

@@ -43,7 +43,7 @@ pub(super) async fn run(node: Arc<Node>, endpoint: String) {
             sleep_until(next_poll).await;
             continue;
         }
-        let request = pb::FetchRequest { caller: node.sites.caller(), partitions };
+        let request = pb::FetchRequest { caller: node.sites.caller(node.level()), partitions };
         let fetched = match &mut client {
             Ok(client) => fetch(client, request)
                 .await

@@ -316,7 +316,7 @@ impl Sender for Primary<'_> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
         let FileRequest { snapshot_id, run_id, offset } = file;
         let (caller, stream, pid, reaching) =
-            (node.sites.caller(), stream.0, key.pid.0, reaching.0);
+            (node.sites.caller(node.level()), stream.0, key.pid.0, reaching.0);
         let request =
             pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id };
         let mut client =

@@ -9,6 +9,7 @@ use stela_proto::{common, heartbeat, standby as pb};
 use stela_standby::role::{Mode, Role};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
+use stela_types::level::Level;
 use stela_types::wire::Malformed;
 use tokio::sync::Semaphore;
 
@@ -110,12 +111,11 @@ impl Sites {
         role.check_writable(&message.primary_alias, &message.primary_nameservers).map(|()| *role)
     }
 
-    /// Returns how this tablet identifies its cluster to the primary.
-    pub(super) fn caller(&self) -> Option<pb::Caller> {
-        self.role
-            .read()
-            .as_ref()
-            .map(|(_, role)| pb::Caller { group: role.group, cluster: role.cluster })
+    /// Returns how this tablet identifies its cluster, which is at `level`, to the primary.
+    pub(super) fn caller(&self, level: Level) -> Option<pb::Caller> {
+        let known = self.role.read();
+        let (_, role) = known.as_ref()?;
+        Some(pb::Caller { group: role.group, cluster: role.cluster, level: level.0 })
     }
 
     /// Returns whether a caller belongs to another cluster of this group.

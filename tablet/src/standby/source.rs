@@ -12,7 +12,7 @@ use stela_proto::standby::source_server::{Source, SourceServer};
 use stela_standby::leader::{FetchRequest, Offer};
 use stela_standby::role::{Mode, Role};
 use stela_standby::watermark::Watermark;
-use stela_standby::wire::history;
+use stela_standby::wire::{history, level};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionId, PartitionKey, StreamId, TableId, TabletId};
 use stela_types::schema::Table;
@@ -61,6 +61,7 @@ impl SourceService {
                 "this tablet's cluster does not have that standby",
             ));
         }
+        self.check_level(caller)?;
         let role = self.0.sites.role().filter(|role| role.mode() != Mode::Standby);
         let role =
             role.ok_or_else(|| Status::unavailable("this tablet's cluster is not the primary"))?;
@@ -68,6 +69,18 @@ impl SourceService {
         let tables =
             control.tables.values().filter_map(|held| Some((held.table.stream?.0, held.table.tid)));
         Ok((role, tables.collect()))
+    }
+
+    /// Rejects a standby that may not understand this tablet's entries and snapshots (X14).
+    fn check_level(&self, caller: Option<&pb::Caller>) -> Result<(), Status> {
+        let own = self.0.level();
+        let standby = level(caller.map_or(0, |caller| caller.level));
+        if standby >= own {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "the primary is at format level {own}, but the standby is at level {standby}: upgrade the standby's servers and let its level rise (see stela cluster level)"
+        )))
     }
 
     /// Like [`accept`](Self::accept), for one partition that this tablet must lead.
@@ -120,6 +133,8 @@ impl Source for SourceService {
         let compressed = tokio::task::spawn_blocking(collect)
             .await
             .map_err(|_| Status::unavailable("the tablet stops"))??;
+        // The level may have risen while the entries were read.
+        self.check_level(caller.as_ref())?;
         self.0.sites.limiter.take(compressed.len()).await;
         Ok(Response::new(pb::FetchReply { compressed }))
     }
@@ -137,6 +152,7 @@ impl Source for SourceService {
         let wanted = FileRequest { snapshot_id, run_id, offset };
         let file =
             OutgoingFile::open(node.clone(), key, peer, wanted, Offset(reaching), permit).await?;
+        self.check_level(caller.as_ref())?;
         let chunks = stream::try_unfold((file, node), async |(mut file, node)| {
             if file.is_finished() {
                 return Ok(None);

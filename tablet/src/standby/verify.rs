@@ -65,7 +65,7 @@ async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyRep
     let remote = async {
         let history = Some((&history).into());
         let request = pb::ChecksumRequest {
-            caller: node.sites.caller(),
+            caller: node.sites.caller(node.level()),
             stream: stream.0,
             pid: key.pid.0,
             history,

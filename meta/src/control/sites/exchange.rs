@@ -156,7 +156,12 @@ impl Control {
     fn describe_for(&self, to: ClusterId) -> Option<pb::Site> {
         let site =
             self.with_sites(|sites, state, replication| sites.describe(state, replication, to))?;
-        Some(pb::Site { nameservers: self.nameservers(), ..site })
+        Some(pb::Site {
+            nameservers: self.nameservers(),
+            level: self.group.store().read(|state| state.level.0),
+            permitted_level: self.permitted_level().0,
+            ..site
+        })
     }
 
     /// Returns the addresses of this cluster's nameservers.

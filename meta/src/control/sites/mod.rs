@@ -22,12 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stela_common::clock::Millis;
 use stela_meta_state::command::Command;
 use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat;
 use stela_standby::generation::ClusterId;
 use stela_standby::role::Role;
+use stela_standby::wire::level;
 use stela_types::code::Refusal;
 use stela_types::ids::{TableId, TabletId};
 use tokio::sync::{Notify, watch};
@@ -39,6 +41,7 @@ use self::primary::PrimaryState;
 use self::progress::Progress;
 use self::standby::StandbyState;
 use super::Control;
+use super::level::Process;
 
 /// The longest time between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
@@ -126,6 +129,23 @@ impl Control {
                 .then(|| sites.progress.complete_until(state, replication.role.generation()))
         });
         times.flatten().unwrap_or_default()
+    }
+
+    /// Lists the other clusters of the group, each with the highest level that it lets this cluster activate (X14).
+    pub(super) fn other_clusters(&self) -> Vec<Process> {
+        let list = |sites: &mut SitesState, _: &State, replication: &Replication| {
+            let describe = |id: &ClusterId| {
+                let peer = sites.peers.get(id).filter(|peer| peer.is_connected(Millis::now()));
+                let reported = peer.map(|peer| match replication.is_standby() {
+                    true => peer.site.permitted_level,
+                    false => peer.site.level,
+                });
+                Process::cluster(replication.membership.alias_of(*id), reported.map(level))
+            };
+            let clusters = replication.membership.sites.keys();
+            clusters.filter(|id| **id != replication.role.cluster()).map(describe).collect()
+        };
+        self.with_sites(list).unwrap_or_default()
     }
 
     /// Proposes changes as one batch. Returns the first error.

@@ -3,7 +3,8 @@
 //!
 //! The standby first copies a snapshot with runs and dead rows. While a client writes, the table is altered, and the
 //! clusters switch over and back. The standby then fails over while the primary has a row more. Finally, the old cluster
-//! is upgraded one server at a time.
+//! is upgraded one server at a time. If this version has a higher format level, neither cluster may activate it before
+//! then, and a cluster at that level must reject an old standby.
 //!
 //! Pass: the writer sees no error. After every step, both clusters have each acknowledged row once, and their checksums
 //! are equal. The row that the failover removes is in `lost+found`.
@@ -25,7 +26,7 @@ use crate::drills::promise::Promise;
 use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys};
 use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
-use crate::workload::{DB, await_fully_replicated, create_table};
+use crate::workload::{DB, await_fully_replicated, await_supported_level, create_table};
 
 /// The first format level that has standby clusters.
 pub const REQUIRED_LEVEL: Level = Level(4);
@@ -43,15 +44,48 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let old = other_version::binary(&other.context("no release supports standby clusters")?)?;
 
     let mut outcome = Outcome::Pass;
-    for (version, programs) in [("old", [Some(old.clone()), None]), ("new", [None, Some(old)])] {
+    for (version, upgraded) in [("old", 1), ("new", 0)] {
         println!("the {version} version starts as the primary");
-        let [east, west] = programs.map(setup);
-        let mut clusters = [Cluster::start(&east).await?, Cluster::start(&west).await?];
+        let setup = setup(Some(old.clone()));
+        let mut clusters = [Cluster::start(&setup).await?, Cluster::start(&setup).await?];
+        upgrade_with_hold(&mut clusters[upgraded]).await?;
         let [east, west] = &mut clusters;
         let scenario = Box::pin(run_scenario(east, west)).await;
         outcome = outcome.max(verdict::conclude_all(plan, clusters, scenario));
     }
-    Ok(outcome)
+
+    let new = Cluster::start(&setup(None)).await?;
+    let old = Cluster::start(&setup(Some(old))).await?;
+    let rejected = check_lower_level_is_rejected(&new, &old).await;
+    Ok(outcome.max(verdict::conclude_all(plan, [new, old], rejected)))
+}
+
+/// Restarts a cluster with this version, and keeps it at its format level.
+async fn upgrade_with_hold(cluster: &mut Cluster) -> Result<()> {
+    site::run(cluster, "cluster level --hold").await?;
+    for at in 0..cluster.servers.len() {
+        cluster.stop(at)?;
+        cluster.servers[at].program = None;
+    }
+    cluster.launch_all().await
+}
+
+async fn level_of(cluster: &Cluster) -> Result<Level> {
+    let mut replies = cluster.client().await?.admin().show_level().await;
+    let (_, reply) = replies.pop().context("the cluster has no nameserver")?;
+    Ok(Level(reply?.level))
+}
+
+/// Checks that a primary rejects a standby at a lower level, and leaves it writable.
+async fn check_lower_level_is_rejected(new: &Cluster, old: &Cluster) -> Result<Vec<Promise>> {
+    if level_of(old).await? == Level::KNOWN {
+        return Ok(Vec::new());
+    }
+
+    let add = format!("replication add west --standby {}", old.nameservers());
+    site::run_rejected(new, &add, "upgrade the standby's servers").await?;
+    create_table(&old.client().await?, TABLE, PARTITIONS, 2).await?;
+    Ok(vec![Promise::new("a standby at a lower level is rejected", true)])
 }
 
 fn setup(program: Option<PathBuf>) -> Setup {
@@ -63,6 +97,9 @@ async fn run_scenario(east: &mut Cluster, west: &mut Cluster) -> Result<Vec<Prom
 
     let add = format!("replication add west --standby {} --primary-alias east", west.nameservers());
     site::run(east, &add).await?;
+    let old_level = level_of(east).await?;
+    site::run(east, "cluster level --release").await?;
+    site::run(west, "cluster level --release").await?;
 
     let writer = Writer::start([east, west], INITIAL_ROWS).await?;
     writer.verify(east).await.context("after the first copy")?;
@@ -82,9 +119,14 @@ async fn run_scenario(east: &mut Cluster, west: &mut Cluster) -> Result<Vec<Prom
     fail_over(east, west).await.context("failing over")?;
     check_rows(west, east, rows).await.context("after the failover")?;
 
+    let levels = [level_of(east).await?, level_of(west).await?];
+    ensure!(levels == [old_level; 2], "the levels rose to {levels:?} before the upgrade");
+
     let writer = Writer::start([east, west], rows).await?;
     upgrade(east, &writer).await?;
     upgrade(west, &writer).await?;
+    await_supported_level(&west.client().await?).await?;
+    ensure!(level_of(east).await? == Level::KNOWN, "the primary's level rose before the standby's");
     writer.verify(west).await.context("after the upgrade")?;
     let rows = writer.finish().await?;
     check_rows(west, east, rows).await.context("after the upgrade")?;
