@@ -21,6 +21,8 @@ use crate::staged_file::StagedFile;
 
 /// The format level from which snapshots consist of runs.
 pub(crate) const RUNS_LEVEL: Level = Level(4);
+/// The format level from which any snapshot or log chunk may have expiry rules.
+pub(crate) const EXPIRY_RULES_LEVEL: Level = Level(5);
 /// A fast compression level, because the tablet keeps serving requests during a backup.
 const COMPRESSION_LEVEL: i32 = 1;
 /// The level for incompressible data, at which zstd barely searches for matches.

@@ -23,7 +23,7 @@ use stela_types::level::Level;
 use stela_types::schema::{Index, Table, Ttl};
 
 use crate::catalog::{self, BackupFolder};
-use crate::chunk::RUNS_LEVEL;
+use crate::chunk::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
@@ -140,7 +140,7 @@ async fn run_restore(
     let is_new = check_names_available(client, &tables).await?;
     restored.notes.extend(zones::lower_options(client, &mut tables).await?);
     let level = source::format_level(client).await?;
-    tables.iter().try_for_each(|saved| check_level(saved, level))?;
+    tables.iter().try_for_each(|saved| check_level(saved, backup.level, level))?;
     let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
     let mut created = Vec::new();
     if level < TABLE_HISTORY_LEVEL {
@@ -205,13 +205,21 @@ async fn run_restore(
     Ok(restored)
 }
 
-/// Fails if a cluster at format level `level` cannot store the table's snapshots.
-pub(crate) fn check_level(saved: &TableBackup, level: Level) -> Result<(), Error> {
-    if level >= RUNS_LEVEL || !saved.has_runs() {
+/// Fails if a cluster at format level `level` cannot store the chunks of a table that was backed up at `saved_at`.
+pub(crate) fn check_level(saved: &TableBackup, saved_at: Level, level: Level) -> Result<(), Error> {
+    let needed = if saved_at >= EXPIRY_RULES_LEVEL {
+        EXPIRY_RULES_LEVEL
+    } else if saved.has_runs() {
+        RUNS_LEVEL
+    } else {
+        Level::FIRST
+    };
+    if level >= needed {
         return Ok(());
     }
+
     Err(Error::Rejected(format!(
-        "the backup of table {} needs format level {RUNS_LEVEL}, but the cluster is at level {level}: upgrade all servers and let the level rise (see stela cluster level), or restore an older backup",
+        "the backup of table {} needs format level {needed}, but the cluster is at level {level}: upgrade all servers and let the level rise (see stela cluster level), or restore an older backup",
         saved.table.full_name()
     )))
 }
@@ -475,5 +483,20 @@ impl RestoringTable {
         };
         let partitions = (0..self.replicas.len()).map(members).collect();
         ns::RestoredTable { tid: self.tid, partitions }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_of_level_5_needs_a_cluster_at_that_level() {
+        let saved = TableBackup { table: Table::new("t", 1, 1), partitions: Vec::new() };
+
+        assert!(check_level(&saved, Level(4), Level(3)).is_ok());
+        assert!(check_level(&saved, Level(5), Level(5)).is_ok());
+        let error = check_level(&saved, Level(5), Level(4)).unwrap_err().to_string();
+        assert!(error.contains("needs format level 5, but the cluster is at level 4"), "{error}");
     }
 }

@@ -56,7 +56,7 @@ async fn restore_all_partitions(
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<TestRestoreSummary, Error> {
     let level = source::format_level(client).await?;
-    backup.visible_tables().try_for_each(|saved| check_level(saved, level))?;
+    backup.visible_tables().try_for_each(|saved| check_level(saved, backup.level, level))?;
     let tablets = TabletConnections::for_client(client);
     let partitions = backup.visible_tables().map(|it| it.partitions.len()).sum();
     let (bytes, mut summary) = (AtomicU64::new(0), TestRestoreSummary::default());

@@ -22,6 +22,7 @@ use stela_proto::common::Member;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::level::Level;
 use stela_types::schema::Hidden;
 use stela_types::wire;
 use tonic::Status;
@@ -35,9 +36,9 @@ use crate::replica::unmet_conditions::SkippedPuts;
 use crate::resource_limits;
 use crate::snapshot::Header;
 use crate::snapshot::manifest::Manifest;
-use crate::store::RUNS_LEVEL;
-use crate::store::entry::{admitted_at, without_request_id};
+use crate::store::entry::{Content, Entry, admitted_at, without_request_id};
 use crate::store::traverse::PageRequest;
+use crate::store::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use stela_shard::dedup::DedupSnapshot;
 
 /// The epoch of all restored entries. The first leader gets a higher epoch.
@@ -83,7 +84,8 @@ async fn restore(
     let filling = LogRestore::begin(&node, key, is_awaiting_restore)?;
     for chunk in logs {
         if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            append_log_chunk(&filling, &location, &chunk, request.until, done.clone()).await?;
+            append_log_chunk(&node, &filling, &location, &chunk, request.until, done.clone())
+                .await?;
         }
     }
     filling.finish().await?;
@@ -157,6 +159,19 @@ fn is_awaiting_restore(p: &LocalReplica) -> bool {
     matches!(p.store.table().hidden, Some(Hidden::Restoring(_))) && !p.core.leads()
 }
 
+/// Fails unless the format level that some data of the backup needs is active.
+fn require_level(node: &Node, needed: Level) -> Result<(), Refusal> {
+    if node.level() >= needed {
+        return Ok(());
+    }
+    let text = format!(
+        "the backup needs format level {needed}, but tablet {} is at level {}: upgrade all servers and let the level rise (see stela cluster level)",
+        node.config.endpoint,
+        node.level()
+    );
+    Err(Refusal::new(Code::LevelTooLow, text))
+}
+
 /// Installs the snapshot of a backup.
 async fn install(
     node: &Arc<Node>,
@@ -166,13 +181,8 @@ async fn install(
     chunk: &BackupChunk,
     done: &AtomicU64,
 ) -> Result<(), Refusal> {
-    if !chunk.runs.is_empty() && node.level() < RUNS_LEVEL {
-        let text = format!(
-            "the backup needs format level {RUNS_LEVEL}, but tablet {} is at level {}: upgrade all servers and let the level rise (see stela cluster level)",
-            node.config.endpoint,
-            node.level()
-        );
-        return Err(Refusal::new(Code::LevelTooLow, text));
+    if !chunk.runs.is_empty() {
+        require_level(node, RUNS_LEVEL)?;
     }
     let header = move |old: Header| Header {
         id: rand::random(),
@@ -196,6 +206,7 @@ async fn install(
 
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
 async fn append_log_chunk(
+    node: &Node,
     filling: &Arc<LogRestore>,
     location: &BackupLocation,
     chunk: &BackupChunk,
@@ -203,6 +214,7 @@ async fn append_log_chunk(
     done: Arc<AtomicU64>,
 ) -> Result<(), Refusal> {
     let to = filling.clone();
+    let accepts_rules = require_level(node, EXPIRY_RULES_LEVEL);
     let appended = chunk::read(location, chunk, move |from| {
         let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
@@ -224,6 +236,11 @@ async fn append_log_chunk(
             if until != 0 && admitted_at(record.body) > until {
                 break;
             }
+            if let Err(too_low) = &accepts_rules
+                && has_expiry_rules(record.body)
+            {
+                return Err(io::Error::other(Error::Rejected(too_low.text.clone())));
+            }
             bytes += raw.len();
             batch.push((record.offset, without_request_id(record.body)));
             if bytes >= APPEND_BATCH_BYTES {
@@ -235,6 +252,10 @@ async fn append_log_chunk(
         append(&mut batch)
     });
     appended.await.map_err(|e| backup_failed(&e))
+}
+
+fn has_expiry_rules(body: &[u8]) -> bool {
+    Entry::parse(body).is_ok_and(|entry| matches!(entry.content(), Content::ExpiryRules(_)))
 }
 
 /// Reads the next raw record. Returns `None` at the end of the input.
