@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde_json::json;
 use stela_common::fs::{self, Disk};
 use stela_common::log::Position;
 use stela_golden::variants;
@@ -29,6 +30,7 @@ use tempfile::tempdir;
 use crate::config::Format;
 use crate::disk::{Fences, Files, HostedTable, Identity};
 use crate::lost::TailFileName;
+use crate::scrub::ScrubPass;
 use crate::snapshot::write::Writer as SnapshotWriter;
 use crate::snapshot::{Header, Snapshot};
 use crate::store::Store;
@@ -460,6 +462,39 @@ fn the_files_beside_the_log() {
         |name| name.to_string().into_bytes(),
         parse,
     );
+}
+
+#[test]
+fn the_position_of_the_scrub() {
+    let key = serde_json::to_value(PartitionKey::new(5, 7)).unwrap();
+    let cursors = [
+        ("log", json!({"Log": {"next": 1 << 20, "end": 1_u64 << 33}})),
+        ("replica", json!({"Replica": key})),
+        ("file", json!({"File": {"key": key, "id": u64::MAX, "chunk": 3}})),
+        ("entries", json!({"Entries": {"key": key, "next": 9, "last": 300}})),
+        ("state files", json!("StateFiles")),
+        ("finished", json!("Finished")),
+    ];
+    let sample = |(name, next): (&str, serde_json::Value)| {
+        let pass = json!({"began_at": NOW, "next": next, "bytes": 1 << 30, "corrupt": 1});
+        (name.to_owned(), serde_json::from_value::<ScrubPass>(pass).unwrap())
+    };
+    let samples = Vec::from(cursors.map(sample));
+
+    let dir = tempdir().unwrap();
+    let files = Files::new(Disk::real(), dir.path().to_owned());
+    let write = |pass: &ScrubPass| {
+        files.set_scrub_pass(pass).unwrap();
+        fs::read(dir.path().join("scrub")).unwrap()
+    };
+    let read = |bytes: &[u8]| {
+        fs::write(dir.path().join("scrub"), bytes).unwrap();
+        files.scrub_pass().map(Option::unwrap)
+    };
+    for (_, pass) in &samples {
+        assert_eq!(read(&write(pass)).unwrap(), *pass);
+    }
+    assert_golden_round_trip(FILE, "scrub", since_level(5, |_| samples.clone()), write, read);
 }
 
 /// Returns the deduplication state of a partition at offset 9.

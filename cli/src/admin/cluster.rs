@@ -298,11 +298,14 @@ fn level_answer(reply: &ShowLevelReply) -> Answer {
         ]);
     }
     let line = match (reply.level < reply.next, reply.waits.as_str()) {
-        // Scripts written for release 0.3 wait for the words "level 3 is in force".
-        (false, _) if reply.level > 3 => format!(
-            "format level {} is in force, so level 3 is in force as part of it",
+        // Scripts written for a release wait for the words with which it reported its own level.
+        (false, _) if reply.level > 4 => format!(
+            "format level {} is in force, which implies that format level 4 is in force, so level 3 is in force as part of it",
             reply.level
         ),
+        (false, _) if reply.level == 4 => {
+            "format level 4 is in force, so level 3 is in force as part of it".to_owned()
+        }
         (false, _) => format!("format level {} is in force", reply.level),
         (true, "") => {
             format!("format level {} is in force; it is about to be raised", reply.level)

@@ -7,8 +7,9 @@
 //! **Invariants**
 //! * Only committed entries are applied, in offset order. Readers therefore need no visibility filter, a truncation
 //!   needs no undo, and all replicas have the same rows in the same order (R28).
-//! * Reads skip expired rows, so the periodic sweep only frees memory and a TTL change takes effect immediately. While
-//!   expiry is disabled ([`Store::set_expires`]), rows neither expire nor are removed.
+//! * Reads skip expired rows, so a shorter TTL takes effect immediately. While expiry is disabled
+//!   ([`Store::set_expires`]), no further rows expire.
+//! * Rows that the logged [rules](index_expiry) select count as removed, whether or not this replica has freed them.
 //! * A deleted index keeps its number but cannot be read. Its rows stay until a log entry removes them
 //!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must find the same rows on every replica
 //!   and on every replay. An added index is empty until it is backfilled.
