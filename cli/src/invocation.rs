@@ -131,7 +131,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "table",
-        "show or set the options of a table, such as ack, min_insync and leader_zone",
+        "show or set the options of a table, such as ack and min_insync, or merge its runs",
         group::<admin::table::Command>,
         |m| Ok(admin::table::run(read(m)?)),
     ),

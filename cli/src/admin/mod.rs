@@ -16,6 +16,7 @@ pub(crate) mod inspect;
 mod jobs;
 pub(crate) mod lost;
 mod members;
+mod merge;
 mod metadata;
 pub(crate) mod ops;
 mod placement;

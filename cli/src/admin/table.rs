@@ -1,4 +1,4 @@
-//! `stela table set|show`: the options of a table.
+//! `stela table`: the options of a table, and merging its runs.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use stela_client::Client;
 use stela_types::schema::Options;
 
-use super::{Cluster, block_on, with_prefix};
+use super::{Cluster, block_on, merge, with_prefix};
 use crate::options;
 use crate::print::Answer;
 
@@ -31,6 +31,19 @@ pub(crate) enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Merge a table's runs now, and show the disk space that this has freed
+    #[command(after_help = "\
+Tablets free the space of deleted, replaced and expired rows automatically, once that is worth the writing. This command \
+rewrites the whole table, one replica at a time, while it keeps serving requests.")]
+    Merge {
+        /// db.table
+        table: String,
+        /// Merge only this partition
+        #[arg(long, value_name = "PID")]
+        partition: Option<u32>,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
 }
 
 /// Runs the subcommand.
@@ -52,6 +65,9 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 cluster.print_answer(&Answer::table(options::options_table(
                     &fetch_options(&client, &table).await?,
                 )))
+            }
+            Command::Merge { table, partition, cluster } => {
+                merge::run(&table, partition, &cluster).await
             }
             Command::Show { table, cluster } => {
                 let client = cluster.connect().await?;

@@ -11,6 +11,7 @@ mod idempotency;
 mod identity;
 mod import;
 mod manual;
+mod merge;
 mod omissions;
 mod placement;
 mod process;

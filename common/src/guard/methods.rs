@@ -128,7 +128,7 @@ fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
         "GetTableStatus" | "GetFollower" | "TableSchema" => RequiredAccess::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"
         | "DropReplica" | "PauseSnapshot" | "RecoverSnapshot" | "SendSnapshot" | "SetExpire"
-        | "Backup" | "Restore" | "VerifyStandby" => RequiredAccess::Cluster(Operator),
+        | "Backup" | "Restore" | "VerifyStandby" | "MergeRuns" => RequiredAccess::Cluster(Operator),
         _ => return None,
     })
 }

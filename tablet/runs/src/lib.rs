@@ -46,7 +46,9 @@ pub use block::{Block, DecodedColumn, RowBuffer};
 pub use dead_rows::DeadRows;
 pub use error::RunError;
 pub use footer::MAX_ROWS;
-pub use policy::{MAX_DEAD_SHARE, Merge, MergeRules, RunStats, choose_merge};
+pub use policy::{
+    MAX_DEAD_SHARE, Merge, MergeRules, RunStats, choose_merge, choose_requested_merge,
+};
 pub use reader::{KeyEntry, RunReader};
 pub use run::Run;
 pub use source::{DiskAccess, RunBytes};

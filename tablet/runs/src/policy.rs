@@ -18,6 +18,8 @@ const MAX_MERGED_RUNS: usize = 32;
 pub const MAX_DEAD_SHARE: f64 = 1.0 / 3.0;
 /// The runs of an idle index are joined up to this total size, if the largest grows by at least an eighth.
 const MAX_IDLE_MERGE_BYTES: u64 = 32 << 20;
+/// A requested merge joins runs up to this total size.
+const MAX_REQUESTED_MERGE_BYTES: u64 = 4 << 30;
 
 /// What the policy knows about a run.
 #[derive(Clone, Debug)]
@@ -124,6 +126,19 @@ pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
     tier().or_else(rewrite).or_else(idle).map(|runs| Merge { runs, is_required: false })
 }
 
+/// Chooses the next merge that an operator has requested: as many neighboring runs as fit into `spare_bytes`, or else
+/// one that has dead rows.
+#[must_use]
+pub fn choose_requested_merge(runs: &[RunStats], spare_bytes: u64) -> Option<Range<usize>> {
+    let is_useful = |window: &Window| match window.runs.len() {
+        1 => runs[window.runs.start].dead_share > 0.0,
+        _ => window.bytes <= MAX_REQUESTED_MERGE_BYTES,
+    };
+    let candidates =
+        windows(runs).filter(|window| window.bytes <= spare_bytes && is_useful(window));
+    candidates.max_by_key(|window| window.runs.len()).map(|window| window.runs)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,6 +219,17 @@ mod tests {
             choose_merge(&runs, &MergeRules { retained_times: Some(40..1000), ..rules }),
             None
         );
+    }
+
+    #[test]
+    fn a_requested_merge_takes_the_most_runs_that_fit_and_skips_a_lone_clean_run() {
+        let with_dead_rows = RunStats { dead_share: 0.01, ..run(100 * MIB, 0..=0) };
+        let runs = [run(MIB, 2..=2), run(MIB, 1..=1), with_dead_rows];
+
+        assert_eq!(choose_requested_merge(&runs, u64::MAX), Some(0..3));
+        assert_eq!(choose_requested_merge(&runs, 10 * MIB), Some(0..2));
+        assert_eq!(choose_requested_merge(&runs[2..], u64::MAX), Some(0..1));
+        assert_eq!(choose_requested_merge(&runs[..1], u64::MAX), None);
     }
 
     #[test]

@@ -161,6 +161,21 @@ pub(super) fn trim_overfull_keys(
     }
 }
 
+/// Logs the current rules if the replica leads, and if they may remove any row.
+pub(crate) fn log_now(node: &Node, key: PartitionKey) {
+    let now = node.time.now();
+    node.with_section(key, |section| {
+        let Some(replica) = section.shard.partitions.get_mut(&key) else { return };
+        let may_remove_rows = |index: usize| {
+            replica.store.may_have_expired_rows(index, &rules_to_log(&replica.store, index, now))
+        };
+        if may_log(node, replica) && (0..replica.store.runs().len()).any(may_remove_rows) {
+            // Without the entry, the earlier rules still apply.
+            let _ = log_current_rules(node, replica, key, &mut section.work);
+        }
+    });
+}
+
 /// Frees the rows of a replica's memtables that count as removed. A leader then logs new rules if they would remove more.
 /// Returns the time for which the shard was locked.
 pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {

@@ -115,6 +115,12 @@ pub(crate) struct MergePlan {
     pub(crate) is_required: bool,
 }
 
+impl MergePlan {
+    pub(super) fn input_ids(&self) -> impl Iterator<Item = u64> {
+        self.inputs.iter().map(|layer| layer.file.id())
+    }
+}
+
 impl Drop for MergePlan {
     fn drop(&mut self) {
         let mut busy = self.merges.inputs.lock();

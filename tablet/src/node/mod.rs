@@ -28,6 +28,7 @@ mod install;
 mod load;
 mod lost_found;
 mod merge;
+mod merge_now;
 mod prune;
 pub(crate) mod restored;
 mod retain;

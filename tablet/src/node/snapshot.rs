@@ -98,6 +98,8 @@ impl From<SnapshotError> for Refusal {
 pub(super) enum SnapshotKind<'a> {
     /// The snapshot adds the committed entries to the previous one, and begins at the given CPU priority.
     Committed(Priority),
+    /// Like [`Committed`](Self::Committed), but begins to trim the runs however few of their rows have expired.
+    Trim,
     /// It saves the readable data of a corrupt replica, even while snapshots are paused.
     Salvage,
     /// It has the same rows as the previous snapshot, and replaces some runs with the output of a merge.
@@ -130,6 +132,8 @@ struct SnapshotPlan {
     slice_bytes: Option<u64>,
     /// The IDs of the runs that the snapshot prunes.
     obsolete_runs: Vec<u64>,
+    /// Whether the snapshot begins a pass over every index that may have expired rows.
+    begins_trim_passes: bool,
 }
 
 impl SnapshotPlan {
@@ -236,7 +240,7 @@ impl Node {
             SnapshotKind::Committed(priority) => {
                 self.write_snapshot(&plan, &path, *priority, &mut new_runs)
             }
-            SnapshotKind::Salvage => {
+            SnapshotKind::Salvage | SnapshotKind::Trim => {
                 self.write_snapshot(&plan, &path, Priority::Normal, &mut new_runs)
             }
         });
@@ -434,6 +438,7 @@ impl Node {
             max_merged_bytes: if may_merge { self.config.runs.flush_merge_bytes } else { 0 },
             slice_bytes,
             obsolete_runs,
+            begins_trim_passes: matches!(kind, SnapshotKind::Trim),
         }))
     }
 
@@ -514,6 +519,9 @@ impl Node {
                 // A corrupt replica may be unable to read its runs.
                 if header.corruption.is_some() {
                     return Ok(());
+                }
+                if plan.begins_trim_passes {
+                    store.begin_trim_passes();
                 }
                 let until = Instant::now() + TRIM_TIME_SLICE;
                 Ok(store.trim_runs(&self.log, &|| Instant::now() < until && !must_stop())?)

@@ -249,6 +249,13 @@ impl Tablet for Service {
         Ok(Response::new(snapshot::make(&self.node, request.into_inner()).await))
     }
 
+    async fn merge_runs(
+        &self,
+        request: Request<pb::ReplicaRequest>,
+    ) -> Result<Response<pb::MergeRunsReply>, Status> {
+        Ok(Response::new(snapshot::merge_runs(&self.node, request.into_inner()).await))
+    }
+
     async fn pause_snapshot(
         &self,
         request: Request<pb::ReplicaRequest>,

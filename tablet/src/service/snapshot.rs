@@ -1,4 +1,4 @@
-//! Operator commands for snapshots: making one, pausing and resuming them, and waiting until a follower has one.
+//! Operator commands for snapshots: making one, merging its runs, pausing and resuming them, and waiting until a follower has one.
 //!
 //! A pause is not persisted across restarts. While it lasts, the log entries after the last snapshot cannot be trimmed.
 
@@ -28,6 +28,24 @@ pub(super) async fn make(
         Err(refusal) => (wire::refused(&refusal), 0),
     };
     pb::MakeSnapshotReply { status, offset }
+}
+
+pub(super) async fn merge_runs(
+    node: &Arc<Node>,
+    request: pb::ReplicaRequest,
+) -> pb::MergeRunsReply {
+    let key = PartitionKey::new(request.tid, request.pid);
+    let before = node.run_totals(key);
+    let merged = node.merge_now(key).await;
+    let after = node.run_totals(key);
+
+    pb::MergeRunsReply {
+        status: merged.map_or_else(|refusal| wire::refused(&refusal), |()| wire::ok()),
+        runs_before: before.runs,
+        bytes_before: before.bytes,
+        runs_after: after.runs,
+        bytes_after: after.bytes,
+    }
 }
 
 pub(super) fn pause(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply {

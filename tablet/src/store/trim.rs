@@ -18,6 +18,7 @@ use super::apply::{EntryProgress, Step};
 use super::entry::ExpiryRange;
 use super::error::ReadError;
 use super::expire::{BUCKETS_PER_STEP, ExpiryCursor};
+use super::index_expiry::IndexExpiry;
 use super::key_count::estimate_keys;
 use super::ttl::{ExpiryRule, ExpiryRules};
 use crate::snapshot::{IndexRuns, Layer, RunFile};
@@ -123,6 +124,21 @@ impl Store {
         expiry.has_pass()
             || self.has_untrimmed_runs(index, &lifted)
             || (expired > 0 && expired * ROWS_PER_EXPIRED_ROW >= self.runs[index].rows())
+    }
+
+    /// Begins a pass over each index whose runs may have expired rows, however few they are.
+    pub fn begin_trim_passes(&mut self) {
+        for index in 0..self.runs.len() {
+            if self.has_untrimmed_runs(index, &self.expiry[index].effective()) {
+                self.expiry[index].resume_pass();
+            }
+        }
+    }
+
+    /// Returns whether a pass over any index has begun and is not finished.
+    #[must_use]
+    pub fn has_trim_pass(&self) -> bool {
+        self.expiry.iter().any(IndexExpiry::has_pass)
     }
 
     /// Returns whether a flush has work to do in the runs of an index, even without new entries.

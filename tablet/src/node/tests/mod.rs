@@ -12,6 +12,7 @@ mod install;
 #[path = "loading.rs"]
 mod loads;
 mod manual;
+mod merge_now;
 mod model;
 mod pacing;
 mod prune;

@@ -65,7 +65,7 @@ enum Permission {
 use Permission::{Global, InDb, Login};
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Permission, &str); 103] = [
+const CALLS: [(&str, Permission, &str); 104] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -151,6 +151,7 @@ const CALLS: [(&str, Permission, &str); 103] = [
     ("tablet.Tablet/GetFollower", Global(1), ""),
     ("tablet.Tablet/TableSchema", Global(1), ""),
     ("tablet.Tablet/MakeSnapshot", Global(3), ""),
+    ("tablet.Tablet/MergeRuns", Global(3), ""),
     ("tablet.Tablet/FillIndex", Global(3), ""),
     ("tablet.Tablet/LostList", Global(3), ""),
     ("tablet.Tablet/LostRead", Global(3), ""),
