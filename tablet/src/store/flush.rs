@@ -1,5 +1,5 @@
 //! Writes runs: from a memtable in a flush, and from other runs in a merge. Both omit dead rows. They keep expired
-//! ones, which only the log can remove (R42), unless these have been [trimmed](super::trim).
+//! ones, which only the log can remove (R42), unless these have been trimmed (see `trim`).
 
 use std::io::{self, Write};
 use std::sync::Arc;
