@@ -1,7 +1,7 @@
 //! A per-server memory budget that covers all buffered client requests and responses.
 //!
 //! Each user has an [`Account`]. Work waits until its account has capacity, and then [charges](Charge) the bytes that
-//! it actually buffers.
+//! it actually buffers. Work whose size is not known in advance grows a [`Reservation`].
 //!
 //! **Invariants**
 //! * A user has capacity only while it holds less than what remains for the others. One user therefore gets about half
@@ -13,7 +13,9 @@
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
 mod allocator;
+mod decoded_size;
 mod request;
+mod reservation;
 mod response;
 #[cfg(test)]
 mod tests;
@@ -29,13 +31,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 pub use self::request::{BodyError, collect};
-pub(crate) use self::request::{charge_messages, watch_for_abandonment};
+pub(crate) use self::request::{RequestMemory, charge_messages, watch_for_abandonment};
+use self::reservation::Overdraft;
+pub use self::reservation::{MAX_OVERDRAFT_BYTES, Reservation, Stage};
 pub(crate) use self::response::charge_frames;
 use crate::code::{Code, Refusal};
 use crate::listen::Activity;
 
 /// The default of `--max_buffer_mb`, in bytes.
 pub const DEFAULT_BYTES: usize = 256 << 20;
+/// The default of `--query_timeout`.
+const DEFAULT_QUERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum size of a small reservation.
 pub const SMALL_BYTES: usize = 256 << 10;
 /// How long a reservation waits for capacity.
@@ -48,9 +54,12 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct Budget {
     limit: AtomicUsize,
+    query_timeout: Mutex<Duration>,
     used: AtomicUsize,
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
+    /// The overdraft of each [`Stage`].
+    overdrafts: [Overdraft; 3],
     /// The number of requests waiting for capacity.
     waiting: AtomicUsize,
     released: Notify,
@@ -65,8 +74,10 @@ impl Default for Budget {
     fn default() -> Self {
         Self {
             limit: AtomicUsize::new(DEFAULT_BYTES),
+            query_timeout: Mutex::new(DEFAULT_QUERY_TIMEOUT),
             used: AtomicUsize::new(0),
             excess: AtomicUsize::new(0),
+            overdrafts: Default::default(),
             waiting: AtomicUsize::new(0),
             released: Notify::new(),
             rejected: AtomicU64::new(0),
@@ -84,16 +95,22 @@ impl Budget {
         self.limit.store(bytes, Relaxed);
     }
 
+    /// Sets the time for which one read over HTTP may run.
+    pub fn set_query_timeout(&self, timeout: Duration) {
+        *self.query_timeout.lock() = timeout;
+    }
+
     /// Returns the limit in bytes.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.limit.load(Relaxed)
     }
 
-    /// Returns the bytes held by all users.
+    /// Returns the bytes held by all users, including overdrafts.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.used.load(SeqCst)
+        let overdrawn = self.overdrafts.iter().map(|overdraft| overdraft.bytes.load(SeqCst));
+        self.used.load(SeqCst) + overdrawn.sum::<usize>()
     }
 
     /// Returns the number of requests that were rejected after waiting for capacity.
@@ -120,6 +137,7 @@ impl Budget {
             let new = Arc::new(User {
                 budget: self.clone(),
                 used: AtomicUsize::new(0),
+                in_transfer: AtomicUsize::new(0),
                 queues: Default::default(),
                 lanes: Mutex::default(),
             });
@@ -170,6 +188,8 @@ impl Budget {
 struct User {
     budget: Arc<Budget>,
     used: AtomicUsize,
+    /// The part of `used` that waits for the user to read or send it.
+    in_transfer: AtomicUsize,
     /// The queues of small and of large reservations. Only the first entry of each is woken when bytes are released.
     queues: [tokio::sync::Mutex<()>; 2],
     /// The queue of each lane in which large reservations wait. Only its first entry joins the user's queue.
@@ -177,6 +197,10 @@ struct User {
 }
 
 impl User {
+    fn has_few_unread_bytes(&self) -> bool {
+        self.in_transfer.load(Relaxed) <= self.budget.limit() / 4
+    }
+
     fn lane_queue(&self, lane: &Arc<str>) -> Arc<tokio::sync::Mutex<()>> {
         let mut lanes = self.lanes.lock();
         lanes.get(lane).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -217,8 +241,8 @@ impl Account {
     pub fn has_capacity(&self, bytes: usize) -> bool {
         let (budget, limit) = (&self.user.budget, self.user.budget.limit());
         let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
-        let (own, all) =
-            (self.user.used.load(SeqCst), budget.used().saturating_sub(budget.excess.load(SeqCst)));
+        let own = self.user.used.load(SeqCst);
+        let all = budget.used.load(SeqCst).saturating_sub(budget.excess.load(SeqCst));
         // Favor a user that holds almost nothing, because another user's large request may depend on it, as with the
         // session of the HTTP API.
         let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
@@ -241,31 +265,54 @@ impl Account {
         if self.has_capacity(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
             return Ok(self.charge(bytes));
         }
-        let budget = &self.user.budget;
-        let wait = Box::pin(async {
-            let _waiting = WaitGuard::begin(self);
+        self.wait(async {
             let _first_in_lane = match self.lane.as_ref().filter(|_| bytes > SMALL_BYTES) {
                 Some(lane) => Some(self.user.lane_queue(lane).lock_owned().await),
                 None => None,
             };
             let _first = queue.lock().await;
-            loop {
-                let released = budget.released.notified();
-                if self.has_capacity(bytes) {
-                    return self.charge(bytes);
-                }
-                budget.close_stalled_connections();
-                // The timeout only schedules the next check for stalled connections.
-                let _ = timeout(STALL_CHECK_INTERVAL, released).await;
-            }
-        });
-        timeout(WAIT_TIMEOUT, wait).await.map_err(|_| {
-            budget.rejected.fetch_add(1, Relaxed);
-            Refusal::new(
-                Code::Busy,
-                "this user's share of the server's buffers is in use: read the pending responses or send fewer requests concurrently, or raise --max_buffer_mb",
-            )
+            self.retry_on_release(|| self.has_capacity(bytes).then(|| self.charge(bytes))).await
         })
+        .await
+    }
+
+    /// Waits until `attempt` succeeds, for at most the timeout of a reservation.
+    async fn wait_until<T>(&self, attempt: impl Fn() -> Option<T>) -> Result<T, Refusal> {
+        match attempt() {
+            Some(done) => Ok(done),
+            None => self.wait(self.retry_on_release(attempt)).await,
+        }
+    }
+
+    /// Counts the request as waiting until `granted` completes or times out.
+    fn wait<T>(
+        &self,
+        granted: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<T, Refusal>> {
+        Box::pin(async {
+            let _waiting = WaitGuard::begin(self);
+            timeout(WAIT_TIMEOUT, granted).await.map_err(|_| {
+                self.user.budget.rejected.fetch_add(1, Relaxed);
+                Refusal::new(
+                    Code::Busy,
+                    "this user's share of the server's buffers is in use: read the pending responses or send fewer requests concurrently, or raise --max_buffer_mb",
+                )
+            })
+        })
+    }
+
+    /// Repeats `attempt` whenever bytes are released.
+    async fn retry_on_release<T>(&self, attempt: impl Fn() -> Option<T>) -> T {
+        let budget = &self.user.budget;
+        loop {
+            let released = budget.released.notified();
+            if let Some(done) = attempt() {
+                return done;
+            }
+            budget.close_stalled_connections();
+            // The timeout only schedules the next check for stalled connections.
+            let _ = timeout(STALL_CHECK_INTERVAL, released).await;
+        }
     }
 
     /// Waits until the user has any capacity. The caller must charge what it buffers before waiting for anything else.
@@ -282,6 +329,20 @@ impl Account {
         let mut charge = Charge { account: self.clone(), bytes: 0, is_in_transfer: false };
         charge.resize(bytes);
         charge
+    }
+
+    /// Returns the time for which one read over HTTP may run.
+    #[must_use]
+    pub fn query_timeout(&self) -> Duration {
+        *self.user.budget.query_timeout.lock()
+    }
+
+    /// Adds to the bytes in transfer. Atomic additions wrap, so this also subtracts.
+    fn add_in_transfer(&self, change: usize) {
+        self.user.in_transfer.fetch_add(change, Relaxed);
+        if let Some(connection) = &self.connection {
+            connection.in_transfer.fetch_add(change, Relaxed);
+        }
     }
 
     /// Returns the number of bytes that the connection has received.
@@ -350,8 +411,8 @@ impl Charge {
             user.budget.excess.fetch_add(new.wrapping_sub(old), SeqCst);
         }
         user.budget.used.fetch_add(change, SeqCst);
-        if let Some(connection) = self.account.connection.as_ref().filter(|_| self.is_in_transfer) {
-            connection.in_transfer.fetch_add(change, Relaxed);
+        if self.is_in_transfer {
+            self.account.add_in_transfer(change);
         }
         if bytes < before && user.budget.waiting.load(SeqCst) > 0 {
             user.budget.released.notify_waiters();
@@ -362,11 +423,9 @@ impl Charge {
     /// count as stalled.
     #[must_use]
     pub fn in_transfer(mut self, is_in_transfer: bool) -> Self {
-        if let Some(connection) = &self.account.connection
-            && std::mem::replace(&mut self.is_in_transfer, is_in_transfer) != is_in_transfer
-        {
+        if std::mem::replace(&mut self.is_in_transfer, is_in_transfer) != is_in_transfer {
             let change = if is_in_transfer { self.bytes } else { self.bytes.wrapping_neg() };
-            connection.in_transfer.fetch_add(change, Relaxed);
+            self.account.add_in_transfer(change);
         }
         self
     }

@@ -12,7 +12,8 @@ use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Account, Charge, SMALL_BYTES};
+use super::decoded_size::{DecodedSize, layout_of_request};
+use super::{Account, Charge, Reservation, SMALL_BYTES, Stage};
 use crate::code::{Code, Refusal};
 use crate::listen::Activity;
 
@@ -23,6 +24,10 @@ const MIN_BYTES_PER_SECOND: u64 = 4096;
 const GRPC_PREFIX_BYTES: usize = 5;
 /// The services reject a longer message by its prefix, so nothing is reserved for it.
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
+/// A shorter message is decoded in at most a few MiB, so its memory is not estimated.
+const MIN_ESTIMATED_MESSAGE_BYTES: usize = 16 << 10;
+/// The limit on the memory of a decoded message. The largest permitted put of empty rows needs 198 MiB.
+const MAX_DECODED_BYTES: usize = 200 << 20;
 
 /// An error while reading a request body.
 #[derive(Debug)]
@@ -95,68 +100,144 @@ pub async fn collect(
     Ok(charge.attach(all.into()))
 }
 
-/// Finds the starts of the messages in a gRPC stream.
+/// Finds the messages in a gRPC stream, and estimates the memory in which the large ones are decoded.
 #[derive(Default)]
 struct Framing {
+    /// The layout of the messages, if it is known.
+    layout: Option<usize>,
     prefix: Vec<u8>,
     /// The bytes of the current message that have yet to arrive.
     missing: usize,
+    /// The estimate for the current message, if it is large.
+    decoded: Option<DecodedSize>,
+}
+
+/// The memory that a part of a gRPC stream needs.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+struct Needed {
+    /// The total length of the messages that start in it.
+    started: usize,
+    /// The further memory in which the messages that end in it are decoded.
+    decoded: usize,
 }
 
 impl Framing {
-    /// Returns the total length of the messages that start in this part of the stream.
-    fn advance(&mut self, mut data: &[u8]) -> usize {
-        let mut started = 0;
+    fn advance(&mut self, mut data: &[u8]) -> Needed {
+        let mut needed = Needed::default();
         loop {
-            let skipped = self.missing.min(data.len());
-            (self.missing, data) = (self.missing - skipped, &data[skipped..]);
+            let (contents, rest) = data.split_at(self.missing.min(data.len()));
+            self.missing -= contents.len();
+            self.decoded.iter_mut().for_each(|decoded| decoded.feed(contents));
+            if let Some(decoded) = self.decoded.take_if(|_| self.missing == 0) {
+                needed.decoded = needed.decoded.saturating_add(decoded.bytes());
+            }
+
             let (prefix, rest) =
-                data.split_at((GRPC_PREFIX_BYTES - self.prefix.len()).min(data.len()));
+                rest.split_at((GRPC_PREFIX_BYTES - self.prefix.len()).min(rest.len()));
             self.prefix.extend_from_slice(prefix);
-            let [_, a, b, c, d] = self.prefix[..] else { return started };
+            let [_, a, b, c, d] = self.prefix[..] else { return needed };
             self.prefix.clear();
-            (self.missing, data) = (u32::from_be_bytes([a, b, c, d]) as usize, rest);
-            started += if self.missing <= MAX_MESSAGE_BYTES { self.missing } else { 0 };
+            self.missing = u32::from_be_bytes([a, b, c, d]) as usize;
+            data = rest;
+
+            if self.missing <= MAX_MESSAGE_BYTES {
+                needed.started += self.missing;
+                let is_large = self.missing >= MIN_ESTIMATED_MESSAGE_BYTES;
+                self.decoded = self.layout.filter(|_| is_large).map(DecodedSize::new);
+            }
         }
     }
 }
 
-/// Delays each message of a gRPC request until the account has capacity for it. The charge of a complete message moves
-/// to `holder` if there is one. Otherwise it is released when the service polls for the next message.
+/// The state of a gRPC request whose messages are charged.
+struct ChargedMessages {
+    body: Body,
+    framing: Framing,
+    /// The charge for the encoded bytes of the current message.
+    encoded: Charge,
+    /// The memory in which the last complete message is decoded.
+    decoded: Option<Reservation>,
+    holder: Option<Arc<Mutex<RequestMemory>>>,
+}
+
+/// The memory that a unary call holds until it returns.
+#[derive(Debug)]
+pub(crate) struct RequestMemory {
+    charge: Charge,
+    decoded: Option<Reservation>,
+}
+
+impl From<Charge> for RequestMemory {
+    fn from(charge: Charge) -> Self {
+        Self { charge, decoded: None }
+    }
+}
+
+impl ChargedMessages {
+    async fn next_frame(&mut self) -> Option<Result<Frame<Bytes>, axum::Error>> {
+        self.decoded = None;
+        if self.framing.missing == 0 {
+            self.encoded.resize(0);
+        }
+
+        let frame = self.body.frame().await?;
+        let data = frame.as_ref().ok().and_then(Frame::data_ref);
+        let needed = data.map(|data| self.framing.advance(data)).unwrap_or_default();
+        if let Err(status) = self.reserve(needed).await {
+            return Some(Err(axum::Error::new(status)));
+        }
+
+        if let Some(holder) = self.holder.as_ref().filter(|_| self.framing.missing == 0) {
+            let mut held = holder.lock();
+            let total = held.charge.bytes() + self.encoded.bytes();
+            held.charge.resize(total);
+            held.decoded = self.decoded.take().or(held.decoded.take());
+            self.encoded.resize(0);
+        }
+        Some(frame)
+    }
+
+    async fn reserve(&mut self, needed: Needed) -> Result<(), tonic::Status> {
+        let account = self.encoded.account().clone();
+        let unavailable = |busy: Refusal| tonic::Status::unavailable(busy.text);
+
+        if needed.started > 0 {
+            // The previous message is complete, and must not count against the next one.
+            self.encoded.resize(0);
+            self.encoded = account.reserve(needed.started).await.map_err(unavailable)?;
+        }
+        let is_arriving = self.framing.missing > 0;
+        self.encoded =
+            std::mem::replace(&mut self.encoded, account.charge(0)).in_transfer(is_arriving);
+
+        if needed.decoded > MAX_DECODED_BYTES {
+            return Err(tonic::Status::out_of_range(format!(
+                "the message has so many elements that it needs more than {} MiB of memory: send it in parts",
+                MAX_DECODED_BYTES >> 20
+            )));
+        }
+        if needed.decoded > 0 {
+            let reservation = self.decoded.insert(account.reservation(Stage::Decoding));
+            reservation.grow_to(needed.decoded).await.map_err(unavailable)?;
+        }
+        Ok(())
+    }
+}
+
+/// Delays each message of a gRPC request to `path` until the account has capacity for its bytes, and its last bytes
+/// until there is memory to decode it. The memory of a complete message moves to `holder` if there is one. Otherwise it
+/// is released when the service polls for the next message.
 pub(crate) fn charge_messages(
     body: Body,
-    account: Account,
-    holder: Option<Arc<Mutex<Charge>>>,
+    path: &str,
+    account: &Account,
+    holder: Option<Arc<Mutex<RequestMemory>>>,
 ) -> Body {
-    let state = (body, Framing::default(), account.charge(0), holder);
-    let frames =
-        futures::stream::unfold(state, |(mut body, mut framing, mut charge, holder)| async move {
-            if framing.missing == 0 {
-                charge.resize(0);
-            }
-            let mut frame = body.frame().await?;
-            let data = frame.as_ref().ok().and_then(Frame::data_ref);
-            let started = data.map_or(0, |data| framing.advance(data));
-            if started > 0 {
-                // The previous message is complete, and must not count against the next one.
-                charge.resize(0);
-                match charge.account().reserve(started).await {
-                    Ok(reserved) => charge = reserved,
-                    Err(busy) => {
-                        frame = Err(axum::Error::new(tonic::Status::unavailable(busy.text)))
-                    }
-                }
-            }
-            charge = charge.in_transfer(framing.missing > 0);
-            if let Some(holder) = holder.as_ref().filter(|_| framing.missing == 0) {
-                let mut held = holder.lock();
-                let total = held.bytes() + charge.bytes();
-                held.resize(total);
-                charge.resize(0);
-            }
-            Some((frame, (body, framing, charge, holder)))
-        });
-    Body::new(StreamBody::new(frames))
+    let framing = Framing { layout: layout_of_request(path), ..Framing::default() };
+    let state =
+        ChargedMessages { body, framing, encoded: account.charge(0), decoded: None, holder };
+    let next = |mut state: ChargedMessages| async move { Some((state.next_frame().await?, state)) };
+    Body::new(StreamBody::new(futures::stream::unfold(state, next)))
 }
 
 /// Makes the connection linger if the body is dropped before its end, so that the client can read the early response.
@@ -215,7 +296,8 @@ mod tests {
         let stream: Vec<u8> = lengths.iter().flat_map(message).collect();
         for size in 1..=stream.len() {
             let mut framing = Framing::default();
-            let started: usize = stream.chunks(size).map(|chunk| framing.advance(chunk)).sum();
+            let started: usize =
+                stream.chunks(size).map(|chunk| framing.advance(chunk).started).sum();
             assert_eq!((started, framing.missing), (310, 0), "chunks of {size}");
         }
     }

@@ -131,3 +131,76 @@ fn a_request_larger_than_the_budget_leaves_room_for_others() {
     drop(oversized);
     assert_eq!((budget.used(), budget.excess.load(SeqCst)), (0, 0));
 }
+
+/// Grows a reservation in steps of 1 MiB until it would have to wait.
+fn grow_within_budget(reservation: &Reservation) {
+    while reservation.try_grow_to(reservation.bytes() + MIB) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservations_that_wait_for_each_other_finish_one_at_a_time() {
+    let budget = budget();
+    let account = budget.account("ada", None);
+    let peak = AtomicUsize::new(0);
+    let request = async || {
+        let reservation = account.reservation(Stage::Gateway);
+        for total in 1..=100 {
+            reservation.grow_to(total * MIB).await.unwrap();
+            peak.fetch_max(budget.used(), SeqCst);
+            tokio::task::yield_now().await;
+        }
+    };
+
+    futures::future::join_all((0..8).map(|_| request())).await;
+
+    assert!(peak.into_inner() <= 32 * MIB + 100 * MIB);
+    assert_eq!(budget.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdraft_is_limited_and_leaves_the_capacity_of_others_unchanged() {
+    let budget = budget();
+    let account = budget.account("ada", None);
+    let large = account.reservation(Stage::Gateway);
+
+    large.grow_to(MAX_OVERDRAFT_BYTES).await.unwrap();
+
+    assert!(large.is_overdrawn() && account.has_capacity(8 * MIB));
+    assert_eq!(large.grow_to(MAX_OVERDRAFT_BYTES + 1).await.unwrap_err().code, Code::TooLarge);
+    let second = account.reservation(Stage::Gateway);
+    assert_eq!(second.grow_to(100 * MIB).await.unwrap_err().code, Code::Busy);
+    account.reservation(Stage::Storage).grow_to(100 * MIB).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_take_turns_at_the_overdraft() {
+    let budget = budget();
+    let order = Mutex::new(Vec::new());
+    let request = async |user| {
+        let reservation = budget.account(user, None).reservation(Stage::Gateway);
+        reservation.grow_to(100 * MIB).await.unwrap();
+        order.lock().push(user);
+        tokio::task::yield_now().await;
+    };
+
+    futures::future::join_all(["ada", "ada", "ada", "bob"].map(request)).await;
+
+    assert_eq!(*order.lock(), ["ada", "bob", "ada", "ada"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_with_unread_responses_gets_no_overdraft_and_blocks_no_other() {
+    let budget = budget();
+    let [ada, bob] = ["ada", "bob"].map(|user| budget.account(user, None));
+    let unread = ada.charge(20 * MIB).in_transfer(true);
+    let blocked = ada.reservation(Stage::Gateway);
+    grow_within_budget(&blocked);
+    let mut growing = std::pin::pin!(blocked.grow_to(100 * MIB));
+    assert!(futures::poll!(&mut growing).is_pending());
+
+    bob.reservation(Stage::Gateway).grow_to(100 * MIB).await.unwrap();
+    assert!(futures::poll!(&mut growing).is_pending());
+
+    drop(unread);
+    growing.await.unwrap();
+}

@@ -18,7 +18,7 @@ use super::connection::ConnectionAuth;
 use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, revocable, routes};
-use crate::budget::{self, Account, BodyError, Charge};
+use crate::budget::{self, Account, BodyError, Charge, RequestMemory};
 use crate::code::{Code, Refusal};
 use crate::http::{self, Rejected, rejected};
 use crate::listen::Activity;
@@ -197,11 +197,16 @@ async fn within_budget(
     let (mut head, mut body) = request.into_parts();
     let account = account(guard, info, head.extensions.get(), head.extensions.get());
     let held = match account.reserve(REQUEST_OVERHEAD_BYTES).await {
-        Ok(charge) => Arc::new(Mutex::new(charge)),
+        Ok(charge) => Arc::new(Mutex::new(RequestMemory::from(charge))),
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
     if info.grpc {
-        body = budget::charge_messages(body, account.clone(), is_unary.then(|| held.clone()));
+        body = budget::charge_messages(
+            body,
+            head.uri.path(),
+            &account,
+            is_unary.then(|| held.clone()),
+        );
     }
     head.extensions.insert(account.clone());
     let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();

@@ -1,0 +1,206 @@
+//! Memory that a request reserves piece by piece, each time before it allocates more.
+//!
+//! Requests that hold memory and wait for more could wait for each other. One of them at a time therefore gets the
+//! *overdraft*, with which it grows beyond the budget until it finishes.
+//!
+//! **Invariants**
+//! * Each [`Stage`] has at most one overdraft, of at most [`MAX_OVERDRAFT_BYTES`]. It does not reduce the capacity of
+//!   other requests.
+//! * Users take turns at the overdraft. A user gets none while many of its responses are unread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+
+use parking_lot::Mutex;
+
+use super::{Account, Charge, SMALL_BYTES, User};
+use crate::code::{Code, Refusal};
+
+/// The most that one request may use beyond the budget.
+pub const MAX_OVERDRAFT_BYTES: usize = 256 << 20;
+
+/// The part of a server that a reservation is for. A request in one part may wait for the next, so each has an
+/// overdraft of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stage {
+    /// The HTTP API.
+    Gateway,
+    /// The decoding of gRPC messages.
+    Decoding,
+    /// The reads of a tablet.
+    Storage,
+}
+
+/// The overdraft of one stage.
+#[derive(Debug, Default)]
+pub(super) struct Overdraft {
+    queue: Mutex<OverdraftQueue>,
+    pub(super) bytes: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+struct OverdraftQueue {
+    /// The ID of the reservation that has the overdraft.
+    owner: Option<u64>,
+    /// One entry for each wait, oldest first, with the ID of its reservation.
+    waiters: Vec<(u64, Arc<User>)>,
+}
+
+impl Overdraft {
+    /// Returns whether a waiting reservation has the overdraft now.
+    fn try_acquire(&self, id: u64) -> bool {
+        let mut queue = self.queue.lock();
+        let next = queue.waiters.iter().find(|(_, user)| user.has_few_unread_bytes());
+        if queue.owner.is_none() && next.is_some_and(|(next, _)| *next == id) {
+            queue.owner = Some(id);
+        }
+        queue.owner == Some(id)
+    }
+
+    /// Ends the overdraft of one of a user's reservations, and moves that user's waiters after all others.
+    fn release(&self, user: &Arc<User>) {
+        let mut queue = self.queue.lock();
+        queue.owner = None;
+        queue.waiters.sort_by_key(|(_, waiter)| Arc::ptr_eq(waiter, user));
+        self.bytes.store(0, SeqCst);
+    }
+}
+
+/// The memory of one request, which only grows, and is released on drop. Concurrent parts of the request may share it.
+#[derive(Debug)]
+pub struct Reservation {
+    id: u64,
+    stage: Stage,
+    account: Account,
+    held: Mutex<Held>,
+}
+
+#[derive(Debug)]
+struct Held {
+    charge: Charge,
+    /// The bytes beyond the budget, or `None` if the reservation does not have the overdraft.
+    overdrawn: Option<usize>,
+}
+
+impl Account {
+    /// Returns an empty reservation.
+    #[must_use]
+    pub fn reservation(&self, stage: Stage) -> Reservation {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let held = Mutex::new(Held { charge: self.charge(0), overdrawn: None });
+        Reservation { id: NEXT_ID.fetch_add(1, Relaxed), stage, account: self.clone(), held }
+    }
+
+    /// Returns whether a reservation may grow by `step` to `total` bytes within the budget.
+    fn may_grow(&self, step: usize, total: usize) -> bool {
+        // A large reservation must leave room for small ones, however small its steps are.
+        let counted = if total <= SMALL_BYTES { step } else { step.max(SMALL_BYTES + 1) };
+        step <= self.user.budget.limit() / 4 && self.has_capacity(counted)
+    }
+}
+
+impl Reservation {
+    fn overdraft(&self) -> &Overdraft {
+        &self.account.user.budget.overdrafts[self.stage as usize]
+    }
+
+    /// Returns the number of reserved bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let held = self.held.lock();
+        held.charge.bytes() + held.overdrawn.unwrap_or(0)
+    }
+
+    /// Returns whether the reservation has the overdraft, for which other requests may be waiting.
+    #[must_use]
+    pub fn is_overdrawn(&self) -> bool {
+        self.held.lock().overdrawn.is_some()
+    }
+
+    /// Grows the reservation to at least `total` bytes, if that needs no wait.
+    #[must_use]
+    pub fn try_grow_to(&self, total: usize) -> bool {
+        let mut held = self.held.lock();
+        let beyond_charge = total.saturating_sub(held.charge.bytes());
+        match held.overdrawn {
+            _ if beyond_charge == 0 => {}
+            Some(_) if beyond_charge > MAX_OVERDRAFT_BYTES => return false,
+            Some(overdrawn) => {
+                held.overdrawn = Some(overdrawn.max(beyond_charge));
+                self.overdraft().bytes.fetch_max(beyond_charge, SeqCst);
+            }
+            None if self.account.may_grow(beyond_charge, total) => held.charge.resize(total),
+            None => return false,
+        }
+        true
+    }
+
+    /// Grows the reservation to at least `total` bytes, and waits for capacity or the overdraft if necessary.
+    ///
+    /// # Errors
+    /// Returns [`Code::TooLarge`] if even the overdraft is too small, and [`Code::Busy`] after a wait of 20 s.
+    pub async fn grow_to(&self, total: usize) -> Result<(), Refusal> {
+        if self.try_grow_to(total) {
+            return Ok(());
+        }
+
+        let _queued = QueueGuard::join(self);
+        let attempt = || {
+            if self.try_grow_to(total) {
+                return Some(Ok(()));
+            }
+            if total.saturating_sub(self.held.lock().charge.bytes()) > MAX_OVERDRAFT_BYTES {
+                return Some(Err(too_large_error()));
+            }
+            if self.overdraft().try_acquire(self.id) {
+                self.held.lock().overdrawn.get_or_insert(0);
+            }
+            self.try_grow_to(total).then_some(Ok(()))
+        };
+        self.account.wait_until(attempt).await?
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.held.get_mut().overdrawn.is_some() {
+            self.overdraft().release(&self.account.user);
+            self.account.user.budget.released.notify_waiters();
+        }
+    }
+}
+
+/// Keeps a reservation in the queue for the overdraft until this guard is dropped.
+struct QueueGuard<'a>(&'a Reservation);
+
+impl<'a> QueueGuard<'a> {
+    fn join(reservation: &'a Reservation) -> Self {
+        let waiter = (reservation.id, reservation.account.user.clone());
+        reservation.overdraft().queue.lock().waiters.push(waiter);
+        Self(reservation)
+    }
+}
+
+impl Drop for QueueGuard<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.0.overdraft().queue.lock();
+        if let Some(position) = queue.waiters.iter().position(|(id, _)| *id == self.0.id) {
+            queue.waiters.remove(position);
+        }
+
+        // The next waiter may have been waiting only for this one.
+        let is_free = queue.owner.is_none() && !queue.waiters.is_empty();
+        drop(queue);
+        if is_free {
+            self.0.account.user.budget.released.notify_waiters();
+        }
+    }
+}
+
+fn too_large_error() -> Refusal {
+    let text = format!(
+        "the request needs over {} MiB more memory than its user's share of --max_buffer_mb has left: send it in parts",
+        MAX_OVERDRAFT_BYTES >> 20
+    );
+    Refusal::new(Code::TooLarge, text)
+}
