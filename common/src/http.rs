@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::handler::Handler;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderValue, Method, StatusCode};
@@ -35,6 +35,8 @@ use crate::logging;
 
 /// The maximum size of a request body.
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
+/// Parsed JSON takes up to this many times the length of its text.
+const PARSED_COPIES: usize = 80;
 
 /// An HTTP error: its status, and the error for its body.
 pub type Rejected = (StatusCode, Refusal);
@@ -108,6 +110,8 @@ pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
     // A router has only one fallback, so `own` must have the default one.
     let all = grpc
         .merge(own.merge(log_routes()).into_axum())
+        // axum's extractors would read a body without the budget, so they reject every body.
+        .layer(DefaultBodyLimit::max(0))
         .fallback(not_found)
         .method_not_allowed_fallback(async |request: Request| method_not_allowed(&request))
         .layer(from_fn_with_state(guard.clone(), guard::check));
@@ -132,10 +136,16 @@ fn cors_layer(origins: &[HeaderValue]) -> CorsLayer {
 ///
 /// # Errors
 /// Fails if the body is too long, times out, or is not the expected JSON.
-pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> {
+pub async fn read<T: DeserializeOwned + Send + 'static>(request: Request) -> Result<T, Rejected> {
     let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
-    match budget::collect(request.into_body(), MAX_BODY_BYTES, &account, 1, |_| 0).await {
-        Ok(bytes) => parse(&bytes).map_err(|refusal| (StatusCode::BAD_REQUEST, refusal)),
+    match budget::collect(request.into_body(), MAX_BODY_BYTES, &account, PARSED_COPIES, |_| 0).await
+    {
+        Ok(bytes) => {
+            // A nameserver's thread also runs Raft, and parsing cannot be interrupted.
+            let parsed = tokio::task::spawn_blocking(move || parse(&bytes)).await;
+            let parsed = parsed.unwrap_or_else(|_| Err(Code::NotServing.into()));
+            parsed.map_err(|refusal| (StatusCode::BAD_REQUEST, refusal))
+        }
         Err(BodyError::TooLong) => {
             let text = format!("the body is longer than {MAX_BODY_BYTES} bytes");
             Err((StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text)))
