@@ -7,7 +7,7 @@ use stela_proto::tablet::{Target, answer, call};
 use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
-use super::link::{CallFailure, Deadline, Link};
+use super::link::{CallFailure, Deadline, Link, OutgoingCall};
 use super::routing::Route;
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -82,6 +82,8 @@ pub(super) struct Attempts<'a> {
     attempt_timeout: Duration,
     /// Whether the server may hold the request, in which case silence does not indicate a failure.
     is_long_poll: bool,
+    /// The memory that the reply to a read may take, or 0 if it is unlimited.
+    max_reply_bytes: u64,
     tries: u32,
     /// Redirects followed since the last pause.
     redirects: u32,
@@ -110,6 +112,7 @@ impl<'a> Attempts<'a> {
             deadline,
             attempt_timeout: INITIAL_ATTEMPT_TIMEOUT,
             is_long_poll: false,
+            max_reply_bytes: 0,
             tries: 0,
             redirects: 0,
             unanswered: 0,
@@ -124,6 +127,13 @@ impl<'a> Attempts<'a> {
     pub(super) fn extend_timeout(&mut self, wait: Duration) {
         self.attempt_timeout += wait;
         self.is_long_poll = !wait.is_zero();
+    }
+
+    /// Limits the replies of the following attempts. The time for which the request has `waited` for that memory does
+    /// not count towards its deadline.
+    pub(super) fn allow_reply(&mut self, bytes: u64, waited: Duration) {
+        self.max_reply_bytes = bytes;
+        self.deadline += waited;
     }
 
     /// Returns the replica and the epoch for the next attempt of a request to the leader.
@@ -181,7 +191,8 @@ impl<'a> Attempts<'a> {
         let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
         let deadline = Deadline { at, limit: self.deadline };
         let until_replaced = || Box::pin(self.wait_until_replaced(link.endpoint())) as _;
-        link.call(driver.handle(), (kind, size), deadline, until_replaced).await
+        let call = OutgoingCall { kind, size, max_reply_bytes: self.max_reply_bytes };
+        link.call(driver.handle(), call, deadline, until_replaced).await
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.

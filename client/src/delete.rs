@@ -14,6 +14,7 @@ use stela_proto::tablet as pb;
 
 use super::attempts::backoff;
 use super::key::ExactKeyMatcher;
+use super::metering::{Pacer, Reserved};
 use super::read::ScanOptions;
 use super::write::PartitionWrite;
 use super::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
@@ -25,6 +26,10 @@ use stela_types::schema::{Table, limits};
 
 /// The format level from which a delete can have an idempotency key.
 const IDEMPOTENT_DELETE_LEVEL: Level = Level(4);
+/// The index entries of a page of rows are deleted in batches of this size, because a row has one for every index.
+const MAX_ENTRY_BATCH_BYTES: usize = 8 << 20;
+/// The memory of an index entry in addition to its key.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 /// The rows of a key that a delete covers. Times are in ms since 1970. The default covers all rows of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -220,27 +225,36 @@ impl Client {
             range.at_least = u32::MAX;
         }
         let (mut outcome, mut cursor) = (PutOutcome::default(), ScanOptions::default());
+        let mut pacer = Pacer::default();
         loop {
             let page = self.scan_page(table, index, key, range, cursor, ReadFrom::Leader).await;
             let (page, end) = page.map_err(WriteError::Refused)?;
-            let (mut parts, mut last) = (EntriesByPartition::new(), EntriesByPartition::new());
-            for (ts, value) in &page.rows {
-                if only.is_some_and(|only| {
-                    !only.matches_row(value) || deletion.newest.is_some_and(|n| *ts > n)
-                }) {
-                    continue;
-                }
-                for (pid, row) in index_entries(definition, index, *ts, value) {
-                    let found_by = row.index == index;
-                    if only.is_some() && found_by {
-                        last.entry(pid).or_default().push(row);
-                    } else if !deletion.only_there && (only.is_some() || pid != own) {
-                        parts.entry(pid).or_default().push(row);
+            let mut rows = page.rows.iter().peekable();
+            while rows.peek().is_some() {
+                let (mut parts, mut last) = (EntriesByPartition::new(), EntriesByPartition::new());
+                let mut reserved = Reserved::default();
+                let mut bytes = 0;
+                while let Some((ts, value)) = rows.next_if(|_| bytes < MAX_ENTRY_BATCH_BYTES) {
+                    if only.is_some_and(|only| {
+                        !only.matches_row(value) || deletion.newest.is_some_and(|n| *ts > n)
+                    }) {
+                        continue;
                     }
+                    for (pid, row) in index_entries(definition, index, *ts, value) {
+                        bytes += ENTRY_OVERHEAD_BYTES + row.key.len();
+                        let found_by = row.index == index;
+                        if only.is_some() && found_by {
+                            last.entry(pid).or_default().push(row);
+                        } else if !deletion.only_there && (only.is_some() || pid != own) {
+                            parts.entry(pid).or_default().push(row);
+                        }
+                    }
+                    reserved.resize(bytes).await.map_err(WriteError::Refused)?;
+                    pacer.tick().await;
                 }
-            }
-            for parts in [parts, last] {
-                outcome.add(self.delete_rows(table, definition.version(), parts).await?);
+                for parts in [parts, last] {
+                    outcome.add(self.delete_rows(table, definition.version(), parts).await?);
+                }
             }
             let last = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
             match (last, end.left) {

@@ -12,19 +12,25 @@ use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use stela_query::features::{FeatureDefinition, FeaturePlan, Lookup, Source, Step, WindowPass};
+use stela_query::TimedRow;
+use stela_query::features::{
+    FeatureDefinition, FeaturePlan, Lookup, PassStep, Source, Step, WindowPass,
+};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::Table;
+use tokio::sync::watch;
 
 use super::fields::{self, Fields};
-use super::requests::{Meter, now};
+use super::metering::{Pacer, Reserved};
+use super::requests::now;
+use super::turn::Turn;
 use super::{Client, GivenKey, ScanRows, TableHandle};
 
 const MAX_ENTITIES: usize = 10_000;
 const MAX_RESULT_BYTES: usize = 64 << 20;
 const MAX_CONCURRENT_SCANS: usize = 32;
-/// The lower limit in a server, which can charge a page of rows to its budget only once it has arrived.
+/// The lower limit in a server, where each scan reserves memory for its reply.
 const MAX_METERED_SCANS: usize = 4;
 /// The approximate memory usage of a result field, without its string.
 const FIELD_BYTES: usize = 96;
@@ -45,8 +51,25 @@ struct Entity {
     event: Option<Vec<u8>>,
 }
 
-/// Some fields of a result with their positions, and the most memory that their computation used.
-type Computed = (Vec<(usize, Value)>, usize);
+/// Some fields of a result with their positions.
+#[derive(Default)]
+struct Computed {
+    fields: Vec<(usize, Value)>,
+    reserved: Reserved,
+}
+
+impl Computed {
+    /// Shrinks a reservation that covers the fields to their size.
+    async fn new(fields: Vec<(usize, Value)>, mut reserved: Reserved) -> Result<Self, Refusal> {
+        let bytes = fields.iter().map(|(_, value)| FIELD_BYTES + string_bytes(value)).sum();
+        reserved.resize(bytes).await?;
+        Ok(Self { fields, reserved })
+    }
+}
+
+fn string_bytes(value: &Value) -> usize {
+    if let Value::Varchar(text) = value { text.len() } else { 0 }
+}
 
 impl Client {
     /// Opens the tables of a feature definition in a database, and checks the definition against them.
@@ -146,56 +169,61 @@ impl Features {
         &self,
         entities: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<T>, Refusal> {
-        self.compute(entities, None).await
+        let results = self.compute(entities, &mut Reserved::default()).await?;
+        let convert = |values| Ok(fields::deserialize_values(&self.plan.output, 0, values)?);
+        results.into_iter().map(convert).collect()
     }
 
-    /// Computes the features of entities. `meter` is called whenever the memory use grows.
-    pub(crate) async fn compute<'e, T: DeserializeOwned, E: Serialize + ?Sized + 'e>(
+    /// Computes the values of each entity's result. `reserved` grows to cover them.
+    pub(crate) async fn compute<'e, E: Serialize + ?Sized + 'e>(
         &self,
         entities: impl IntoIterator<Item = &'e E>,
-        meter: Option<&Meter<'_>>,
-    ) -> Result<Vec<T>, Refusal> {
+        reserved: &mut Reserved,
+    ) -> Result<Vec<Vec<Value>>, Refusal> {
         let entities = self.convert(entities)?;
+        let input_bytes = entities.len() * self.plan.input.columns.len() * size_of::<Value>();
+        reserved.resize(input_bytes).await?;
         self.check_units().await?;
-        let (steps, output) = (self.plan.steps.len(), &self.plan.output);
-        let concurrency = if meter.is_some() { MAX_METERED_SCANS } else { MAX_CONCURRENT_SCANS }
-            .min(entities.len() * steps)
-            .max(1);
-        let run = |job: usize| self.run_step(&entities[job / steps], job % steps);
-        let mut computed = stream::iter(0..entities.len() * steps).map(run).buffered(concurrency);
-        let (mut results, mut result_bytes, mut working_bytes) = (Vec::new(), 0, 0);
+
+        let steps = self.plan.steps.len();
+        let max_scans =
+            if reserved.is_metered() { MAX_METERED_SCANS } else { MAX_CONCURRENT_SCANS };
+        let finished_jobs = watch::Sender::new(0);
+        let run = |job: usize| {
+            let turn = Turn::new(&finished_jobs, job);
+            self.run_step(&entities[job / steps], job % steps, turn)
+        };
+        let mut computed = stream::iter(0..entities.len() * steps).map(run).buffered(max_scans);
+
+        let width = self.plan.output.columns.len();
+        let mut results = Vec::new();
+        let mut result_bytes = 0;
+        let mut pacer = Pacer::default();
         for _ in &entities {
-            let mut values = vec![Value::Null; output.columns.len()];
-            let (earlier_bytes, mut result_growth) = (working_bytes, FIELD_BYTES * values.len());
+            result_bytes += FIELD_BYTES * width;
+            reserved.add(size_of::<Value>() * width).await?;
+            let mut values = vec![Value::Null; width];
             for _ in 0..steps {
-                let (fields, bytes) = computed.next().await.ok_or(Code::Malformed)??;
-                working_bytes = working_bytes.max(bytes * concurrency);
-                for (at, value) in fields {
-                    result_growth += if let Value::Varchar(text) = &value { text.len() } else { 0 };
-                    values[at] = value;
-                }
+                let Computed { fields, reserved: of_step } =
+                    computed.next().await.ok_or(Code::Malformed)??;
+                let strings: usize = fields.iter().map(|(_, value)| string_bytes(value)).sum();
+                result_bytes += strings;
+                check_result_size(result_bytes)?;
+
+                drop(of_step);
+                finished_jobs.send_modify(|count| *count += 1);
+                reserved.add(strings).await?;
+                fields.into_iter().for_each(|(at, value)| values[at] = value);
             }
-            result_bytes += result_growth;
-            if result_bytes > MAX_RESULT_BYTES {
-                let text = format!(
-                    "the features need more than {} MiB: pass fewer entities per call",
-                    MAX_RESULT_BYTES >> 20
-                );
-                return Err(Refusal::new(Code::TooLarge, text));
-            }
-            // A server holds each result twice: converted, and in its response.
-            meter
-                .map_or(Ok(()), |meter| meter(2 * result_growth + working_bytes - earlier_bytes))?;
             results.push(values);
+            pacer.tick().await;
         }
+
         // A scan finds its index by name, and learns of a new definition while it runs.
         for ((source, _), table) in self.plan.steps.iter().zip(&self.tables) {
             source.check_unchanged(&table.routes.definition())?;
         }
-        results
-            .into_iter()
-            .map(|values| Ok(fields::deserialize_values(output, 0, values)?))
-            .collect()
+        Ok(results)
     }
 
     /// Rejects an index whose `bigint` times have no declared unit and are not in ms, where a window would cover other rows.
@@ -248,7 +276,12 @@ impl Features {
         converted.collect()
     }
 
-    async fn run_step(&self, entity: &Entity, number: usize) -> Result<Computed, Refusal> {
+    async fn run_step(
+        &self,
+        entity: &Entity,
+        number: usize,
+        turn: Turn,
+    ) -> Result<Computed, Refusal> {
         let ((source, step), table) = (&self.plan.steps[number], &self.tables[number]);
         let text = |at: &usize| {
             Some(&entity.values[*at])
@@ -261,11 +294,8 @@ impl Features {
         let scan = || table.scan(&key).index(&source.index);
         match step {
             Step::Windows(windows) => {
-                aggregate(
-                    WindowPass::new(source, windows, entity.time, entity.event.as_deref())?,
-                    scan,
-                )
-                .await
+                let pass = WindowPass::new(source, windows, entity.time);
+                aggregate(pass, entity.event.as_deref(), scan, turn).await
             }
             // As in a join, a null matches no row.
             Step::Lookup(_) if has_null => Ok(Computed::default()),
@@ -274,25 +304,67 @@ impl Features {
     }
 }
 
-/// Feeds a pass with the scans that it needs, page by page.
+fn check_result_size(bytes: usize) -> Result<(), Refusal> {
+    if bytes <= MAX_RESULT_BYTES {
+        return Ok(());
+    }
+    let text = format!(
+        "the features need more than {} MiB: pass fewer entities per call",
+        MAX_RESULT_BYTES >> 20
+    );
+    Err(Refusal::new(Code::TooLarge, text))
+}
+
+/// Feeds a pass with the current event and with the scans that it needs, page by page.
 async fn aggregate<'a>(
     mut pass: WindowPass<'_>,
+    event: Option<&[u8]>,
     scan: impl Fn() -> ScanRows<'a, ()>,
+    mut turn: Turn,
 ) -> Result<Computed, Refusal> {
-    let mut peak_bytes = 0;
+    let mut reserved = Reserved::default();
+    if let Some(event) = event {
+        let (page, steps) = pass.steps_for_event(event);
+        run_steps(&mut pass, steps, &page, &mut reserved, &mut turn).await?;
+    }
+
     while let Some(fetch) = pass.next_fetch() {
         let mut rest = Some(scan().start(fetch.oldest).until(fetch.newest));
         while let Some(scan) = rest.filter(|_| pass.wanted_rows(fetch) > 0) {
             let (page, more) = scan.limit(pass.wanted_rows(fetch)).fetch().await?;
-            let rows: Vec<(u64, &[u8])> =
+            let rows: Vec<TimedRow<'_>> =
                 page.iter().map(|(time, row)| (*time, &row[..])).collect();
-            pass.add(&rows)?;
-            peak_bytes =
-                peak_bytes.max(pass.bytes() + rows.iter().map(|(_, row)| row.len()).sum::<usize>());
+            let steps = pass.steps_for_page(&rows);
+            run_steps(&mut pass, steps, &rows, &mut reserved, &mut turn).await?;
             rest = more;
         }
     }
-    Ok((pass.finish()?, peak_bytes))
+    Computed::new(pass.finish()?, reserved).await
+}
+
+/// Adds a page to a pass. The memory for each step is reserved first, and other tasks can run between the steps.
+async fn run_steps(
+    pass: &mut WindowPass<'_>,
+    steps: Vec<PassStep>,
+    page: &[TimedRow<'_>],
+    reserved: &mut Reserved,
+    turn: &mut Turn,
+) -> Result<(), Refusal> {
+    // While this scan yields, the others reuse the allowance of its reply.
+    let mut of_page = Reserved::default();
+    of_page.resize(page.iter().map(|(_, row)| size_of::<TimedRow<'_>>() + row.len()).sum()).await?;
+
+    let mut pacer = Pacer::default();
+    for step in steps {
+        let bytes = pass.max_bytes_after(&step, page);
+        if reserved.is_metered() {
+            turn.wait_if_large(bytes).await;
+        }
+        reserved.resize(bytes).await?;
+        pass.run(step, page)?;
+        pacer.tick().await;
+    }
+    reserved.resize(pass.bytes()).await
 }
 
 async fn look_up(
@@ -308,20 +380,20 @@ async fn look_up(
     while let Some(scan) = rest {
         let (page, more) = scan.fetch().await?;
         if let Some((_, row)) = page.first() {
+            let mut reserved = Reserved::default();
+            reserved.resize(row.len()).await?;
             let values = stela_types::row::decode(&source.table.columns, row).map_err(|error| {
                 Refusal::new(
                     Code::Malformed,
                     format!("a row of table {}: {error}", source.table.name),
                 )
             })?;
-            return Ok((
-                lookup
-                    .fields
-                    .iter()
-                    .map(|(field, column)| (*field, values[*column].clone()))
-                    .collect(),
-                row.len(),
-            ));
+            let strings: usize =
+                lookup.fields.iter().map(|(_, column)| string_bytes(&values[*column])).sum();
+            reserved.add(strings).await?;
+            let fields =
+                lookup.fields.iter().map(|(field, column)| (*field, values[*column].clone()));
+            return Computed::new(fields.collect(), reserved).await;
         }
         rest = more;
     }

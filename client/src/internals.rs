@@ -3,20 +3,24 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
-use stela_types::row;
+use stela_types::row::{self, Value};
 use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
 use super::Key as _;
+use super::link::OutgoingCall;
+use super::metering::Reserved;
 use super::read::{
     Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
     get_request, into_get_result, into_scan_result, read_target, scan_request, unexpected_reply,
 };
 use super::write::PutMode;
 use super::{
-    AggregateRows, Client, GivenKey, PutOutcome, PutRows, Row, ScanRows, TableHandle, WriteError,
+    AggregateRows, Client, GivenKey, Page, PutOutcome, PutRows, Row, ScanRows, TableHandle,
+    WriteError, fields,
 };
 
 impl TableHandle {
@@ -46,18 +50,46 @@ impl TableHandle {
     }
 }
 
+/// The rows of a query or a feature request, whose memory stays reserved until this is dropped.
+pub struct ResultRows {
+    /// The columns of the rows, as a table definition.
+    pub table: Table,
+    rows: Vec<(u64, Vec<Value>)>,
+    _reserved: Reserved,
+}
+
+impl ResultRows {
+    /// Removes the rows, each with its time.
+    pub fn take(&mut self) -> Vec<(u64, Vec<Value>)> {
+        std::mem::take(&mut self.rows)
+    }
+
+    /// Converts one of the rows.
+    ///
+    /// # Errors
+    /// Fails if the row cannot be converted to `T`.
+    pub fn convert<T: DeserializeOwned>(
+        &self,
+        time: u64,
+        values: Vec<Value>,
+    ) -> Result<T, Refusal> {
+        Ok(fields::deserialize_values(&self.table, time, values)?)
+    }
+}
+
 impl super::Features {
-    /// Like [`get_all`](Self::get_all). Calls `meter` with the additional bytes whenever the memory use grows, and fails
-    /// with its error.
+    /// Like [`get_all`](Self::get_all), without converting the results.
     ///
     /// # Errors
     /// See [`get`](Self::get).
-    pub async fn get_all_metered<T: serde::de::DeserializeOwned, E: serde::Serialize>(
+    pub async fn get_all_values<E: serde::Serialize>(
         &self,
         entities: &[E],
-        meter: &(dyn Fn(usize) -> Result<(), Refusal> + Sync),
-    ) -> Result<Vec<T>, Refusal> {
-        self.compute(entities, Some(meter)).await
+    ) -> Result<ResultRows, Refusal> {
+        let mut reserved = Reserved::default();
+        let rows = self.compute(entities, &mut reserved).await?;
+        let rows = rows.into_iter().map(|values| (0, values)).collect();
+        Ok(ResultRows { table: self.output().clone(), rows, _reserved: reserved })
     }
 }
 
@@ -70,6 +102,15 @@ impl PutRows<'_> {
 }
 
 impl<T> ScanRows<'_, T> {
+    /// Like [`page`](Self::page), but returns the time and the stored bytes of each row. `reserved` grows to cover
+    /// the rows of all replies but the last.
+    ///
+    /// # Errors
+    /// Returns the error reported by the cluster.
+    pub async fn stored_page(self, reserved: &mut Reserved) -> Result<Page<(u64, Bytes)>, Refusal> {
+        self.fetch_page(reserved).await
+    }
+
     /// Reads the time and the stored bytes of all rows.
     ///
     /// # Errors
@@ -85,12 +126,15 @@ impl<T> ScanRows<'_, T> {
     }
 }
 
-impl<'a, T> AggregateRows<'a, T> {
-    /// Calls `meter` with the additional bytes whenever the query's memory use grows. An error from `meter` aborts the
-    /// query.
-    pub fn metered(mut self, meter: &'a (dyn Fn(usize) -> Result<(), Refusal> + Sync)) -> Self {
-        self.meter = Some(meter);
-        self
+impl<T> AggregateRows<'_, T> {
+    /// Runs the query without converting its result.
+    ///
+    /// # Errors
+    /// Returns the error reported by the cluster.
+    pub async fn values(self) -> Result<ResultRows, Refusal> {
+        let mut reserved = Reserved::default();
+        let (table, rows) = self.execute_within(&mut reserved).await?;
+        Ok(ResultRows { table, rows, _reserved: reserved })
     }
 
     /// Returns the result's schema as a table definition, and the time and encoded bytes of each result row.
@@ -191,9 +235,9 @@ impl Client {
         let driver = &self.0.driver;
         let link = driver.site().link(endpoint);
         let deadline = Instant::now() + self.0.timeout;
-        let answer = link
-            .call(driver.handle(), (kind, q.size), deadline, || Box::pin(std::future::pending()))
-            .await;
+        let call = OutgoingCall { kind, size: q.size, max_reply_bytes: 0 };
+        let answer =
+            link.call(driver.handle(), call, deadline, || Box::pin(std::future::pending())).await;
         let kind = answer.map_err(|lost| Refusal::new(Code::RpcFailed, lost.text))?;
         let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
         outcome?;

@@ -65,6 +65,10 @@ mod level;
 mod link;
 mod link_pin;
 mod manage;
+#[cfg(feature = "internals")]
+pub mod metering;
+#[cfg(not(feature = "internals"))]
+mod metering;
 mod nameservers;
 mod primary_finder;
 mod rate_limit;
@@ -80,6 +84,7 @@ mod site;
 mod table;
 mod time_unit;
 mod token;
+mod turn;
 mod unary;
 mod versions;
 mod watch;
@@ -104,6 +109,8 @@ pub use self::admin::{Admin, TableOptions};
 pub use self::delete::Deletion;
 pub use self::error::{ConnectError, WriteError};
 pub use self::features::Features;
+#[cfg(feature = "internals")]
+pub use self::internals::ResultRows;
 pub use self::key::{GivenKey, Key};
 pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};

@@ -128,6 +128,15 @@ struct State {
     waker: Option<Waker>,
 }
 
+/// A call that has no ID yet.
+pub(super) struct OutgoingCall {
+    pub(super) kind: call::Kind,
+    /// The approximate size of the request in bytes.
+    pub(super) size: usize,
+    /// The memory that the reply to a read may take, or 0 if it is unlimited.
+    pub(super) max_reply_bytes: u64,
+}
+
 struct QueuedCall {
     call: Call,
     size: usize,
@@ -218,11 +227,11 @@ impl Link {
     pub(super) async fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,
-        (kind, size): (call::Kind, usize),
+        call: OutgoingCall,
         deadline: impl Into<Deadline>,
         until_replaced: impl FnOnce() -> BoxFuture<'a, ()>,
     ) -> Reply {
-        let (id, event) = self.enqueue(runtime, kind, size, deadline.into());
+        let (id, event) = self.enqueue(runtime, call, deadline.into());
         let mut forget = CancelGuard(Some((self, id)));
         let reply = match event.await {
             Ok(CallEvent::Completed(reply)) => reply,
@@ -277,14 +286,13 @@ impl Link {
     fn enqueue(
         self: &Arc<Self>,
         runtime: &Handle,
-        kind: call::Kind,
-        size: usize,
+        OutgoingCall { kind, size, max_reply_bytes }: OutgoingCall,
         deadline: Deadline,
     ) -> (u64, oneshot::Receiver<CallEvent>) {
         let id = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
         let queued = QueuedCall {
-            call: Call { id, kind: Some(kind) },
+            call: Call { id, kind: Some(kind), max_reply_bytes },
             size,
             waiting: Waiter { deadline, answer, silent_sweeps: 0 },
         };

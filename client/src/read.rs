@@ -10,6 +10,7 @@ use stela_query::RowFilter;
 use super::attempts::{Attempts, RetryAction};
 use super::follower_reads::ReplicaChooser;
 use super::link::Link;
+use super::metering::ReplyAllowance;
 use super::requests::{Sending, may_have_ambiguous_keys, split_ambiguous_keys};
 use super::write::WriteToken;
 use super::{Client, TableHandle};
@@ -428,6 +429,7 @@ impl Client {
         request: &'a (dyn Fn(u64) -> pb::call::Kind + Send + Sync),
     ) -> Sending<'a, Result<(Arc<Link>, pb::answer::Kind), Refusal>> {
         Box::pin(async move {
+            let mut allowance = ReplyAllowance::reserve(!wait.is_zero()).await?;
             let deadline = Instant::now() + self.0.timeout;
             // Long polls are exempt from the in-flight budget, because they would starve other requests.
             let _permit = match wait {
@@ -440,6 +442,7 @@ impl Client {
             };
             let mut attempts = Attempts::new(&self.0, q.table, q.pid, deadline + wait);
             attempts.extend_timeout(wait);
+            attempts.allow_reply(allowance.max_reply_bytes(), Duration::ZERO);
             let mut chooser = match from {
                 ReadFrom::Leader => None,
                 _ => ReplicaChooser::new(&self.0, q).map(Box::new),
@@ -456,9 +459,15 @@ impl Client {
                     Some((link, epoch)) => {
                         match attempts.attempt(&link, request(epoch), q.size).await {
                             Err(lost) => attempts.on_no_response(&lost).await,
+                            Ok(pb::answer::Kind::NeededBytes(needed)) => {
+                                raise_allowance(&mut allowance, &mut attempts, needed).await?
+                            }
                             Ok(kind) => match common(&kind) {
                                 None => return Err(unexpected_reply(link.endpoint())),
-                                Some((Ok(()), ..)) => return Ok((link, kind)),
+                                Some((Ok(()), ..)) => {
+                                    allowance.cover(&kind).await?;
+                                    return Ok((link, kind));
+                                }
                                 Some((Err(refusal), leader, epoch)) => {
                                     let advice =
                                         attempts.retry_action_for(refusal.code, Some(q.index));
@@ -478,6 +487,23 @@ impl Client {
             Err(attempts.into_error())
         })
     }
+}
+
+/// Reserves the memory that a tablet has asked for. Returns whether a retry can succeed.
+async fn raise_allowance(
+    allowance: &mut ReplyAllowance,
+    attempts: &mut Attempts<'_>,
+    needed: u64,
+) -> Result<bool, Refusal> {
+    let limit = allowance.max_reply_bytes();
+    if limit == 0 || needed <= limit {
+        return Ok(false);
+    }
+
+    let began = Instant::now();
+    allowance.raise_to(needed).await?;
+    attempts.allow_reply(allowance.max_reply_bytes(), began.elapsed());
+    Ok(true)
 }
 
 pub(super) fn unexpected_reply(endpoint: &str) -> Refusal {

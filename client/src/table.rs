@@ -15,7 +15,7 @@ use super::{Client, Shared};
 use stela_types::code::{Code, Refusal};
 use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
-use stela_types::schema::{Index, Table};
+use stela_types::schema::{Index, Table, limits};
 use stela_types::table;
 
 /// Returns the indexes added after the given schema version. A schemaless table has none.
@@ -190,10 +190,17 @@ impl TableHandle {
             _ => Cow::Borrowed(values),
         };
         let value = Bytes::from(row::encode(&schema.columns, &values)?);
-        let dimensions = schema
-            .live_indexes()
-            .filter_map(|(at, index)| Some((u32::try_from(at).ok()?, schema.key(index, &values))));
-        Ok(Row { time, dimensions: dimensions.collect(), value })
+        let mut dimensions = Vec::with_capacity(schema.indexes.len());
+        for (at, index) in schema.live_indexes() {
+            let key = schema.key(index, &values);
+            let is_too_long = key.len() > limits::KEY;
+            dimensions.extend(u32::try_from(at).ok().map(|at| (at, key)));
+            // A put rejects the row, and further copies of a large column would only take memory.
+            if is_too_long {
+                break;
+            }
+        }
+        Ok(Row { time, dimensions, value })
     }
 
     /// Adds the keys of the indexes that were added after the table was opened.

@@ -7,6 +7,7 @@ pub mod budget;
 pub mod clock;
 pub mod discovery;
 pub mod failpoint;
+pub mod grpc_stream;
 pub mod guard;
 pub mod http;
 pub mod infinite;

@@ -367,8 +367,12 @@ mod tests {
 
     #[test]
     fn fields_of_later_versions_are_skipped() {
-        let mut bytes = SessionFrame::from(vec![Call { id: 3, kind: None }]).encode_to_vec();
+        let mut bytes = SessionFrame::from(vec![Call { id: 3, kind: None, max_reply_bytes: 0 }])
+            .encode_to_vec();
         uint64::encode(9, &1, &mut bytes);
-        assert_eq!(SessionFrame::decode(&bytes[..]).unwrap().calls, [Call { id: 3, kind: None }]);
+        assert_eq!(
+            SessionFrame::decode(&bytes[..]).unwrap().calls,
+            [Call { id: 3, kind: None, max_reply_bytes: 0 }]
+        );
     }
 }

@@ -301,6 +301,7 @@ async fn serve(
     let service = Service::new(node.clone(), inbox.clone());
     let mut routes = Routes::builder();
     routes.add_service(service.tablet()).add_service(service.replication());
+    service.add_session_route(&mut routes);
     routes.add_service(standby::source_service(node.clone()));
     discovery::attach(&mut routes, "stela.tablet.Tablet");
     let own = Arc::downgrade(node);

@@ -444,6 +444,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "MiB of memory for the requests and responses of clients, at least 32; one user gets at most half, and further requests wait",
     ),
     flag(
+        "query_timeout",
+        Kind::Number,
+        "600",
+        SERVERS,
+        "seconds after which a read, an aggregate query or a feature request over HTTP is aborted",
+    ),
+    flag(
         "http_idle_timeout",
         Kind::Number,
         "75",

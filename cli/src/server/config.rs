@@ -125,6 +125,13 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
         )));
     }
     guard.budget.set_limit(buffer_mb << 20);
+    let query_timeout = flags.number("query_timeout");
+    if !(1..=86_400).contains(&query_timeout) {
+        return Err(FlagError::new(format!(
+            "--query_timeout must be between 1 and 86400 seconds, not {query_timeout}"
+        )));
+    }
+    guard.budget.set_query_timeout(Duration::from_secs(query_timeout));
     let idle = flags.number("http_idle_timeout");
     if !(1..=86_400).contains(&idle) {
         return Err(FlagError::new(format!(

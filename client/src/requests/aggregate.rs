@@ -4,18 +4,23 @@ use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
-use stela_query::{Condition, Function, PartialResult, QueryResult, QueryText};
+use stela_query::{
+    Condition, Function, PartialResult, Query, QueryResult, QueryText, values_bytes,
+};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::{Index, Table};
+use tokio::sync::watch;
 
+use super::super::metering::{Pacer, Reserved};
 use super::super::read::{self, ReadFrom, with_epoch};
+use super::super::turn::Turn;
 use super::super::{GivenKey, fields};
 use super::{RowSelector, Sending, placed};
 
@@ -23,10 +28,8 @@ placed!(AggregateRows<T>, conditions);
 
 /// The number of partitions or keys that are queried concurrently.
 const MAX_CONCURRENT_SOURCES: usize = 4;
-/// The memory overhead of one field of a converted row, in addition to its value.
-const FIELD_OVERHEAD_BYTES: usize = 96;
-/// How long result rows are computed before yielding to other tasks.
-const YIELD_INTERVAL: Duration = Duration::from_micros(500);
+/// The memory of a bucket's entry in a map, and of a result row's vector, in addition to their values.
+const ROW_OVERHEAD_BYTES: usize = 96;
 
 /// An aggregate query: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
 #[must_use = "the query does not run until it is awaited"]
@@ -40,12 +43,8 @@ pub struct AggregateRows<'a, T> {
     text: QueryText,
     /// An additional filter for a query over all keys.
     matching: Option<Condition>,
-    /// Called whenever the query's memory use grows. An error aborts the query.
-    pub(crate) meter: Option<&'a Meter<'a>>,
     row_type: PhantomData<fn() -> T>,
 }
-
-pub(crate) type Meter<'a> = dyn Fn(usize) -> Result<(), Refusal> + Sync + 'a;
 
 /// The rows in one partition that a single sequence of requests aggregates.
 struct Source {
@@ -64,7 +63,6 @@ impl<'a, T> AggregateRows<'a, T> {
             range: (None, None),
             text: QueryText::default(),
             matching: None,
-            meter: None,
             row_type: PhantomData,
         }
     }
@@ -227,10 +225,6 @@ impl<'a, T> AggregateRows<'a, T> {
         self.of(Function::percentile(percent), column)
     }
 
-    fn meter(&self, more_bytes: usize) -> Result<(), Refusal> {
-        self.meter.map_or(Ok(()), |meter| meter(more_bytes))
-    }
-
     /// Returns the sources to query. Duplicate keys count once.
     fn sources(&self) -> Result<Vec<Source>, Refusal> {
         let table = self.selector.table;
@@ -262,7 +256,9 @@ impl<'a, T> AggregateRows<'a, T> {
         schema: &Table,
         index: u32,
         source: Source,
-    ) -> Result<PartialResult, Refusal> {
+        mut turn: Turn,
+    ) -> Result<(PartialResult, Reserved), Refusal> {
+        let mut reserved = Reserved::default();
         let RowSelector { table, replicas, .. } = self.selector;
         let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
@@ -282,18 +278,32 @@ impl<'a, T> AggregateRows<'a, T> {
                 |epoch| pb::call::Kind::Aggregate(with_epoch(&request, epoch, |r| &mut r.target));
             let reply: pb::AggregateReply =
                 table.client.send_read_with_wait(&q, replicas, Duration::ZERO, call).await?;
-            let before = answer.bytes();
+
+            // The reply's allowance also covers its decoded copy, which the merge moves into the answer.
             answer.merge(query.decode_partials(&reply.buckets, &schema.columns)?)?;
-            self.meter(answer.bytes().saturating_sub(before))?;
+            reserved.resize(answer.bytes()).await?;
             if reply.cursor.is_empty() {
-                return Ok(answer.into_partial_result());
+                return Ok((answer.into_partial_result(), reserved));
             }
-            request.cursor = reply.cursor;
+
+            request.cursor = Bytes::copy_from_slice(&reply.cursor);
+            drop(reply);
+            if reserved.is_metered() {
+                turn.wait_if_large(answer.bytes()).await;
+            }
         }
     }
 
     /// Runs the query. Returns the result's schema as a table definition, and the time and values of each result row.
-    pub(crate) async fn execute(mut self) -> Result<(Table, Vec<(u64, Vec<Value>)>), Refusal> {
+    pub(crate) async fn execute(self) -> Result<(Table, Vec<(u64, Vec<Value>)>), Refusal> {
+        self.execute_within(&mut Reserved::default()).await
+    }
+
+    /// Like [`execute`](Self::execute). `reserved` grows to cover the result.
+    pub(crate) async fn execute_within(
+        mut self,
+        reserved: &mut Reserved,
+    ) -> Result<(Table, Vec<(u64, Vec<Value>)>), Refusal> {
         let (index, (start, end)) = (self.selector.resolve().await?.index, self.range);
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
             let text = format!("the start of the range, {start}, must not be after its end, {end}");
@@ -316,41 +326,65 @@ impl<'a, T> AggregateRows<'a, T> {
         if let Some(index) = schema.indexes.get(index as usize).filter(|_| has_several_keys) {
             query.check_several_keys(&index.columns)?;
         }
+
+        // The sources are merged in order, so that the result does not depend on the timing of the replies.
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let gather = |source| self.aggregate_source(&schema, index, source);
-        let mut partials = stream::iter(sources).map(gather).buffered(MAX_CONCURRENT_SOURCES);
-        while let Some(parts) = partials.next().await {
-            answer.merge(parts?)?;
+        let merged_sources = watch::Sender::new(0);
+        let aggregate = |(number, source): (usize, Source)| {
+            self.aggregate_source(&schema, index, source, Turn::new(&merged_sources, number))
+        };
+        let mut partials = stream::iter(sources.into_iter().enumerate())
+            .map(aggregate)
+            .buffered(MAX_CONCURRENT_SOURCES);
+        while let Some(finished) = partials.next().await {
+            let (parts, of_source) = finished?;
+            answer.merge(parts)?;
+            drop(of_source);
+            reserved.resize(answer.bytes()).await?;
+            merged_sources.send_modify(|count| *count += 1);
         }
-        let before = answer.bytes();
+        drop(partials);
+
+        reserved.resize(answer.max_bytes_when_complete(&self.text, start, end)).await?;
         answer.complete(&self.text, start, end)?;
-        self.meter(answer.bytes().saturating_sub(before))?;
-        let (columns, mut rows) = (answer.columns().to_vec(), Vec::new());
-        let mut last_yield = Instant::now();
-        for bucket in answer.rows() {
-            let (time, values) = bucket?;
-            let time =
-                if self.text.every.is_some() { time } else { unit.to_millis(start.unwrap_or(0)) };
-            // Each row is held three times: as values, converted, and in the caller's output format.
-            let bytes: usize = values.iter().map(value_bytes).sum();
-            self.meter(3 * bytes + FIELD_OVERHEAD_BYTES * (columns.len() + 1))?;
-            rows.push((time, values));
-            if last_yield.elapsed() > YIELD_INTERVAL {
-                tokio::task::yield_now().await;
-                last_yield = Instant::now();
-            }
-        }
-        if let Some(gap_fill) = self.text.gap_fill(&query)? {
-            self.meter(3 * gap_fill.apply(&mut rows)?)?;
-        }
+        let fixed_time = unit.to_millis(start.unwrap_or(0));
+        let columns = answer.columns().to_vec();
+        let rows = self.finalize(&query, answer, fixed_time, reserved).await?;
+
         let indexes = vec![Index::new("time", &[])];
         Ok((Table { columns, indexes, ..Table::new(&schema.name, 1, 1) }, rows))
     }
-}
 
-/// Returns the approximate size of a value when it is encoded.
-fn value_bytes(value: &Value) -> usize {
-    size_of::<u64>() + if let Value::Varchar(text) = value { text.len() } else { 0 }
+    /// Computes the result rows, and resizes `reserved` to them. Without buckets, each has the time `fixed_time`.
+    async fn finalize(
+        &self,
+        query: &Query,
+        answer: QueryResult<'_>,
+        fixed_time: u64,
+        reserved: &mut Reserved,
+    ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
+        // A sliding window keeps merged copies of some buckets.
+        let state_bytes = answer.bytes() * if self.text.window.is_some() { 2 } else { 1 };
+        let mut rows = Vec::new();
+        let mut row_bytes = 0;
+        let mut pacer = Pacer::default();
+
+        reserved.resize(state_bytes).await?;
+        for bucket in answer.rows() {
+            let (time, values) = bucket?;
+            row_bytes += ROW_OVERHEAD_BYTES + values_bytes(&values);
+            reserved.resize(state_bytes + row_bytes).await?;
+            rows.push((if self.text.every.is_some() { time } else { fixed_time }, values));
+            pacer.tick().await;
+        }
+
+        if let Some(gap_fill) = self.text.gap_fill(query)? {
+            reserved.resize(row_bytes + gap_fill.max_added_bytes(&rows)).await?;
+            row_bytes += gap_fill.apply(&mut rows)?;
+        }
+        reserved.resize(row_bytes).await?;
+        Ok(rows)
+    }
 }
 
 impl<T: DeserializeOwned> AggregateRows<'_, T> {

@@ -24,7 +24,6 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, Index};
 
 pub use self::aggregate::AggregateRows;
-pub(super) use self::aggregate::Meter;
 pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 use self::selector::RowSelector;

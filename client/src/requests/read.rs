@@ -13,6 +13,7 @@ use stela_types::code::{Code, Refusal};
 use super::super::TableHandle;
 use super::super::fields;
 use super::super::key::Key as _;
+use super::super::metering::Reserved;
 use super::super::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
 use super::{RowSelector, ScannedRow, Sending, placed};
 
@@ -174,37 +175,11 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// See [`get`](super::super::TableHandle::get).
     pub async fn page(self) -> Result<Page<T>, Refusal> {
         let (table, key) = (self.selector.table, self.selector.key.to_key());
-        let is_filtered = !self.selector.conditions.is_empty();
-        let (mut rows, mut bytes, mut rest) = (Vec::new(), 0, Some(self));
-        // A tablet examines a limited number of rows per reply, however few of them match.
-        while let Some(scan) = rest
-            .take_if(|scan| rows.is_empty() || is_filtered && scan.limit > 0 && bytes < PAGE_BYTES)
-        {
-            let (found, more) = scan.fetch().await?;
-            bytes += found.iter().map(|(_, value)| value.len()).sum::<usize>();
-            rows.extend(found);
-            rest = more;
-        }
+        let Page { rows, next } = self.fetch_page(&mut Reserved::default()).await?;
         let schema = table.schema();
         let read =
             |(time, value): (u64, Bytes)| fields::deserialize_row(schema, &key, time, &value);
-        let next = rest.map(|rest| rest.page_token());
         Ok(Page { rows: rows.into_iter().map(read).collect::<Result<_, _>>()?, next })
-    }
-
-    /// Returns the token at which the scan resumes: `time.skip.left`, or `otime.skip` for an oldest-first scan.
-    /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
-    /// is 0.
-    fn page_token(&self) -> String {
-        let (st, skip) = (self.range.st, self.range.skip);
-        match (self.resume_time, self.left) {
-            _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
-            (Some(first), _) => format!("o{first}.{skip}"),
-            (None, Some(0)) => format!("{st}.{skip}"),
-            (None, Some(left)) => format!("{st}.{skip}.{left}"),
-            (None, None) if self.has_creation_time() => format!("{st}.{skip}."),
-            (None, None) => format!("{st}.{skip}"),
-        }
     }
 
     /// Resumes after an earlier page of the same scan, given its [`Page::next`] token.
@@ -281,6 +256,44 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 impl<T> ScanRows<'_, T> {
     fn has_creation_time(&self) -> bool {
         self.selector.table.schema().created > 0
+    }
+
+    /// Returns the token at which the scan resumes: `time.skip.left`, or `otime.skip` for an oldest-first scan.
+    /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
+    /// is 0.
+    fn page_token(&self) -> String {
+        let (st, skip) = (self.range.st, self.range.skip);
+        match (self.resume_time, self.left) {
+            _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
+            (Some(first), _) => format!("o{first}.{skip}"),
+            (None, Some(0)) => format!("{st}.{skip}"),
+            (None, Some(left)) => format!("{st}.{skip}.{left}"),
+            (None, None) if self.has_creation_time() => format!("{st}.{skip}."),
+            (None, None) => format!("{st}.{skip}"),
+        }
+    }
+
+    /// Reads the stored rows of a page. `reserved` grows to cover the rows of all replies but the last.
+    pub(crate) async fn fetch_page(
+        self,
+        reserved: &mut Reserved,
+    ) -> Result<Page<(u64, Bytes)>, Refusal> {
+        let is_filtered = !self.selector.conditions.is_empty();
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut rest = Some(self);
+
+        // A tablet examines a limited number of rows per reply, however few of them match.
+        while let Some(scan) = rest
+            .take_if(|scan| rows.is_empty() || is_filtered && scan.limit > 0 && bytes < PAGE_BYTES)
+        {
+            reserved.resize(bytes + size_of_val(&rows[..])).await?;
+            let (found, more) = scan.fetch().await?;
+            bytes += found.iter().map(|(_, value)| value.len()).sum::<usize>();
+            rows.extend(found);
+            rest = more;
+        }
+        Ok(Page { rows, next: rest.map(|rest| rest.page_token()) })
     }
 
     /// Reads a page. Also returns the remainder of the scan, if any.

@@ -9,6 +9,7 @@ use stela_types::schema::Ack;
 use tokio_util::sync::CancellationToken;
 
 use super::super::fields::{self, ConversionError, Fields};
+use super::super::metering::Reserved;
 use super::super::write::{PutMode, PutOptions, check_row_limits};
 use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
 use super::selector::{ResolvedKey, RowSelector};
@@ -19,6 +20,11 @@ const BATCH_BYTES: usize = 1 << 20;
 /// The number of rows per batch of a put with an idempotency key. Batching by size would let a schema change between
 /// two attempts give the same id to different rows. This value must never change.
 const IDEMPOTENT_BATCH_ROWS: usize = 1000;
+
+/// The memory of a key or a value in addition to its bytes.
+const ALLOCATION_OVERHEAD_BYTES: usize = 64;
+/// Encoded rows are reserved whenever they have grown by this size.
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
 placed!(DeleteRows);
 
@@ -71,18 +77,9 @@ impl PutRows<'_> {
         };
         let untimed: Vec<bool> =
             given.iter().map(|(_, own)| own.is_none() && self.time.is_none()).collect();
-        let several = given.len() > 1;
-        let rows = given.into_iter().enumerate().map(|(at, fields)| {
-            let row =
-                encode_row(table, fields, time).and_then(|row| check_row_limits(&row).map(|_| row));
-            row.map_err(|mut e| {
-                if several {
-                    e.text = format!("row {}: {}", at + 1, e.text);
-                }
-                WriteError::Refused(e)
-            })
-        });
-        let rows = rows.collect::<Result<Vec<Row>, _>>()?;
+        let mut reserved = Reserved::default();
+        let rows =
+            encode_rows(table, given, time, &mut reserved).await.map_err(WriteError::Refused)?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
         let (total, mut stored, mut sent) = (rows.len(), 0, 0);
         let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
@@ -211,6 +208,34 @@ impl<'a> IntoFuture for DeleteRows<'a> {
             }
         })
     }
+}
+
+/// Encodes and checks all rows of a put. `reserved` grows to cover them.
+async fn encode_rows(
+    table: &TableHandle,
+    given: Vec<(Fields, Option<u64>)>,
+    time: u64,
+    reserved: &mut Reserved,
+) -> Result<Vec<Row>, Refusal> {
+    let is_batch = given.len() > 1;
+    let mut rows = Vec::with_capacity(given.len());
+    let mut unreserved_bytes = 0;
+    for (at, fields) in given.into_iter().enumerate() {
+        let encoded =
+            encode_row(table, fields, time).and_then(|row| check_row_limits(&row).map(|_| row));
+        let row = encoded.map_err(|error| match is_batch {
+            true => Refusal::new(error.code, format!("row {}: {}", at + 1, error.text)),
+            false => error,
+        })?;
+
+        // A row has a key for every index, so it can be far larger than its fields.
+        unreserved_bytes += row.size() + (row.dimensions.len() + 1) * ALLOCATION_OVERHEAD_BYTES;
+        if unreserved_bytes > RESERVATION_STEP_BYTES {
+            reserved.add(std::mem::take(&mut unreserved_bytes)).await?;
+        }
+        rows.push(row);
+    }
+    Ok(rows)
 }
 
 /// Rejects a batch whose rows would replace each other only because they all default to the current time. `untimed`

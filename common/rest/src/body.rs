@@ -9,7 +9,7 @@ use axum::http::header::CONTENT_ENCODING;
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 use serde_json::Value;
-use stela_client::{Code, Refusal};
+use stela_client::{Code, Refusal, metering};
 use stela_common::budget::{self, Account, BodyError};
 use stela_common::infinite::NonFiniteQuoter;
 
@@ -23,6 +23,8 @@ const MAX_VALUES: usize = 2_000_000;
 const IN_MEMORY_COPIES: usize = 3;
 /// The memory overhead of a parsed value, in addition to its text.
 const VALUE_BYTES: usize = 48;
+/// The further overhead of an object or an array, which usually becomes a row.
+const CONTAINER_BYTES: usize = 128;
 
 /// A request body and the memory account of its sender.
 pub(crate) struct RequestBody {
@@ -60,12 +62,11 @@ pub(crate) async fn read<T>(
     request: impl Into<RequestBody>,
     handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    read_charged(
-        request.into(),
-        |json| count_elements(json).1.min(MAX_VALUES) * VALUE_BYTES,
-        handle,
-    )
-    .await
+    let overhead = |json: &[u8]| {
+        let (containers, values) = count_elements(json);
+        containers.min(MAX_CONTAINERS) * CONTAINER_BYTES + values.min(MAX_VALUES) * VALUE_BYTES
+    };
+    read_charged(request.into(), overhead, handle).await
 }
 
 /// Like [`read`], for any format. `overhead` returns the memory that handling a body needs in addition to its copies.
@@ -81,10 +82,15 @@ pub(crate) async fn read_charged<T>(
         return Err(Failure::nothing_stored(Refusal::new(Code::Malformed, text)));
     }
     // The expanded body is dropped while the request waits for its reservation.
-    let extra = |bytes: &[u8]| match is_gzip {
-        true => expand(bytes)
-            .map_or(0, |expanded| expanded.len() * IN_MEMORY_COPIES + overhead(&expanded)),
-        false => overhead(bytes),
+    let extra = |bytes: &[u8]| {
+        let extra = match is_gzip {
+            true => expand(bytes)
+                .map_or(0, |expanded| expanded.len() * IN_MEMORY_COPIES + overhead(&expanded)),
+            false => overhead(bytes),
+        };
+        // The rows of an ordinary write fit into the body's charge, and need not wait for memory a second time.
+        metering::add_prepaid_bytes(extra + bytes.len() * (IN_MEMORY_COPIES - 1));
+        extra
     };
     let charged = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra)
         .await

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -12,6 +12,7 @@ use stela_client::Ttl;
 use super::body::RequestBody;
 use super::manage::{Column, Index, empty_success, without_stored};
 use super::reply::{Failure, Result, ok};
+use super::threads::Lane;
 use super::{Gateway, TablePath, body};
 
 /// The requested changes, applied in field order. The first failure aborts the rest.
@@ -33,12 +34,13 @@ struct Changes {
 pub(super) async fn alter_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let changes = body::parse_value::<Changes>(&bytes)?;
-        let table = gateway.regular.table(&name).await?;
+        let table = gateway.upstream(lane).table(&name).await?;
         for column in &changes.add_columns {
             if column.not_null {
                 let text = format!("column {}: an added column must be nullable, because it is null in existing rows", column.name);

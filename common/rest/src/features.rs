@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::Value;
@@ -10,10 +10,11 @@ use stela_client::{FeatureDefinition, Features, TableHandle};
 
 use super::body::{self, RequestBody};
 use super::format::Format;
-use super::json::{InputRow, OutputRow};
+use super::json::InputRow;
 use super::manage::without_stored;
-use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result};
+use super::row_writer::write_result;
+use super::threads::Lane;
 use super::{Gateway, TablePath};
 
 #[derive(Deserialize)]
@@ -56,21 +57,21 @@ pub(super) async fn compute(
     Path(TablePath { db, .. }): Path<TablePath>,
     Query(parameters): Query<Vec<(String, String)>>,
     format: Format,
-    memory: Memory,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Result {
+    let upstream = gateway.upstream(lane);
     body::read(request, async |bytes| {
         let FeatureRequest { definition, entities } = body::parse_value(&bytes)?;
         let output = Output::parse(format, &parameters)?;
         let path = |table: &str| TablePath { db: db.clone(), table: table.to_owned() };
         let paths: Vec<TablePath> = definition.tables()?.into_iter().map(path).collect();
-        let cached = try_join_all(paths.iter().map(|path| gateway.regular.table(path))).await?;
-        match respond(&definition, &cached, &entities, output, &memory).await {
+        let cached = try_join_all(paths.iter().map(|path| upstream.table(path))).await?;
+        match respond(&definition, &cached, &entities, output).await {
             // A table may have been altered or recreated since it was cached.
             Err(failure) if failure.may_be_stale_schema() => {
-                let fresh =
-                    try_join_all(paths.iter().map(|path| gateway.regular.open(path))).await?;
-                respond(&definition, &fresh, &entities, output, &memory).await
+                let fresh = try_join_all(paths.iter().map(|path| upstream.open(path))).await?;
+                respond(&definition, &fresh, &entities, output).await
             }
             outcome => outcome,
         }
@@ -84,22 +85,13 @@ async fn respond(
     tables: &[Arc<TableHandle>],
     entities: &[Value],
     output: Output,
-    memory: &Memory,
 ) -> Result {
-    let features = &Features::new(definition, tables)?;
-    let entities: &Vec<InputRow<'_>> =
-        &entities.iter().map(|entity| InputRow::new(entity, features.input())).collect();
-    let run = |meter: Arc<Meter>| async move {
-        let rows: Vec<OutputRow> =
-            features.get_all_metered(entities, &|bytes| meter.add(bytes)).await?;
-        let convert = |row: OutputRow| {
-            if output.numbers_as_text { row.with_numbers_as_text(features.output()) } else { row }
-        };
-        Ok(output.format.respond(
-            features.output().columns.iter().map(|column| column.name.as_str()),
-            rows.into_iter().map(convert),
-            None,
-        ))
-    };
-    memory.query_without_waiting(run).await
+    let features = Features::new(definition, tables)?;
+    let entities: Vec<InputRow<'_>> =
+        entities.iter().map(|entity| InputRow::new(entity, features.input())).collect();
+    let result = features.get_all_values(&entities).await?;
+
+    let columns = features.output().columns.iter();
+    let fields: Vec<&str> = columns.map(|column| column.name.as_str()).collect();
+    write_result(output.format, &fields, result, output.numbers_as_text).await
 }

@@ -3,15 +3,8 @@
 use std::convert::Infallible;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse as _, Response};
-use serde::Serialize;
-
-use super::{csv, reply};
-
-/// The header of a CSV response that has the token of the next page.
-const NEXT_PAGE_HEADER: &str = "stela-next-page";
 
 /// The format that a request has asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,32 +28,5 @@ impl<S: Sync> FromRequestParts<S> for Format {
         } else {
             Self::Json
         })
-    }
-}
-
-impl Format {
-    /// Returns a response with rows that have these fields, and the token of the next page.
-    pub(crate) fn respond<'a, R: Serialize>(
-        self,
-        fields: impl Iterator<Item = &'a str>,
-        rows: impl IntoIterator<Item = R>,
-        next: Option<String>,
-    ) -> Response {
-        #[derive(Serialize)]
-        struct Rows<R> {
-            rows: Vec<R>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            next: Option<String>,
-        }
-        if self == Self::Json {
-            return reply::ok(Rows { rows: rows.into_iter().collect(), next });
-        }
-        let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CACHE_CONTROL, "no-store")];
-        (
-            headers,
-            next.map(|token| [(NEXT_PAGE_HEADER, token)]),
-            csv::write(fields, rows.into_iter()),
-        )
-            .into_response()
     }
 }

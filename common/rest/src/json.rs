@@ -174,38 +174,22 @@ impl<'de> Deserialize<'de> for OutputRow {
     }
 }
 
-/// The result rows of an aggregate query, which share the names of their fields.
-pub(crate) struct ResultRows {
-    pub(crate) columns: Vec<Column>,
-    /// The value of each column, followed by the row's time unless a column has that name.
-    pub(crate) rows: Vec<Vec<StoredValue>>,
+/// A result row, which serializes as an object with the names in `fields`.
+pub(crate) struct NamedValues<'a> {
+    pub(crate) fields: &'a [&'a str],
+    pub(crate) values: Vec<StoredValue>,
 }
 
-impl ResultRows {
-    /// Converts 64-bit integers to strings.
-    pub(crate) fn convert_numbers_to_text(&mut self) {
-        for (StoredValue(value), column) in
-            self.rows.iter_mut().flat_map(|row| row.iter_mut().zip(&self.columns))
-        {
-            convert_bigint_to_text(value, column);
-        }
+impl Serialize for NamedValues<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(self.fields.iter().zip(self.values.iter().map(|StoredValue(value)| value)))
     }
 }
 
-impl ResultRows {
-    pub(crate) fn fields(&self) -> impl Iterator<Item = &str> {
-        self.columns.iter().map(|column| column.name.as_str()).chain(["time"])
-    }
-
-    /// Returns the rows, each of which serializes as an object.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = impl Serialize> {
-        struct Row<'a>(&'a ResultRows, &'a [StoredValue]);
-        impl Serialize for Row<'_> {
-            fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                to.collect_map(self.0.fields().zip(self.1.iter().map(|StoredValue(value)| value)))
-            }
-        }
-        self.rows.iter().map(|row| Row(self, row))
+/// Converts the 64-bit integers among the values of these columns to strings.
+pub(crate) fn convert_numbers_to_text(values: &mut [StoredValue], columns: &[Column]) {
+    for (StoredValue(value), column) in values.iter_mut().zip(columns) {
+        convert_bigint_to_text(value, column);
     }
 }
 

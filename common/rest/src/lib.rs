@@ -6,9 +6,10 @@
 //! `GET /openapi.json` describes all endpoints.
 //!
 //! **Invariants**
-//! * External input can neither cause a panic nor use unbounded memory: bodies, pages, queries and watches are charged
-//!   to the server's [budget](stela_common::budget).
-//! * Requests run on dedicated threads, so heavy JSON processing delays neither heartbeats nor elections.
+//! * External input can neither cause a panic nor use unbounded memory: every request runs within `memory`, which
+//!   draws its body, its state and its response from the server's [budget](stela_common::budget).
+//! * Requests run on dedicated `threads`, and expensive ones on further threads, so they delay neither heartbeats and
+//!   elections nor small requests.
 //! * The response to a write reports whether anything was stored: `"stored"` is the number of rows, or `null` if the
 //!   outcome is unknown.
 
@@ -24,6 +25,7 @@ mod manage;
 mod memory;
 mod openmldb;
 mod reply;
+mod row_writer;
 mod rows;
 mod threads;
 mod upstream;
@@ -50,7 +52,7 @@ const OPENAPI: &str = include_str!("../openapi.json");
 /// Forwards a server's HTTP requests to its cluster.
 pub struct Gateway {
     regular: Arc<Upstream>,
-    /// The client for bulk writes. A client has one I/O thread, on which they would delay all other requests.
+    /// The client for requests with large bodies. A client has one I/O thread, on which they would delay all other requests.
     bulk: Arc<Upstream>,
     threads: Threads,
 }
@@ -64,7 +66,7 @@ impl Gateway {
         Arc::new(Self { regular, bulk, threads: Threads::default() })
     }
 
-    /// Returns the client that sends the writes of a lane.
+    /// Returns the client for the requests that begin in a lane.
     fn upstream(&self, lane: Lane) -> &Arc<Upstream> {
         match lane {
             Lane::Regular => &self.regular,

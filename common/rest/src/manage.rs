@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use stela_client::{Code, ColumnType, NewTable, Refusal, Replace, TableOption, TimeUnit, Ttl};
 
 use super::body::RequestBody;
 use super::reply::{Failure, Result, ok};
+use super::threads::Lane;
 use super::{Gateway, TablePath, body};
 
 #[derive(Deserialize)]
@@ -134,12 +135,13 @@ fn unknown_field_error(name: &str) -> Failure {
 pub(super) async fn create_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let table = body::parse_value::<Table>(&bytes)?.definition(&name.db)?;
-        gateway.regular.client().await?.create_table(table).await?;
+        gateway.upstream(lane).client().await?.create_table(table).await?;
         gateway.clear_table_cache();
         empty_success()
     })
@@ -158,7 +160,11 @@ pub(super) async fn drop_table(
 }
 
 /// `POST /dbs` with `{"name": ..}`
-pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: RequestBody) -> Result {
+pub(super) async fn create_db(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(lane): Extension<Lane>,
+    request: RequestBody,
+) -> Result {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Database {
@@ -167,7 +173,7 @@ pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: Requ
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let Database { name } = body::parse_value(&bytes)?;
-        gateway.regular.client().await?.create_db(&name).await?;
+        gateway.upstream(lane).client().await?.create_db(&name).await?;
         empty_success()
     })
     .await

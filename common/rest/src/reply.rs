@@ -144,7 +144,7 @@ pub(crate) fn response(status: StatusCode, body: &Map<String, Value>) -> Respons
     json_response(status, format!("{}\n", Value::Object(body.clone())))
 }
 
-fn json_response(status: StatusCode, body: String) -> Response {
+pub(crate) fn json_response(status: StatusCode, body: impl IntoResponse) -> Response {
     let mut response = (status, body).into_response();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -17,13 +17,14 @@ use bytes::Bytes;
 use chrono::DateTime;
 use serde::Serialize;
 use serde_json::Value;
+use stela_client::metering::Reserved;
 use stela_client::{CountRows, GivenKey, Key as _, QueryText, ScanRows, TableHandle};
 
 use super::body::RequestBody;
 use super::format::Format;
-use super::json::{self, InputRow, OutputRow, ResultRows};
-use super::memory::{Memory, Meter};
+use super::json::{self, InputRow, OutputRow};
 use super::reply::{Failure, Result, ok};
+use super::row_writer::{RowWriter, write_result};
 use super::threads::{Disconnected, Lane};
 use super::{Gateway, TablePath, body, idempotency};
 
@@ -308,15 +309,11 @@ pub(super) async fn read(
     Path(name): Path<TablePath>,
     Query(pairs): UrlParameters,
     format: Format,
-    memory: Memory,
 ) -> Result {
-    let (gateway, pairs, memory) = (&gateway, &pairs, &memory);
-    gateway
-        .regular
-        .with_table(&name, |table| async move {
-            read_from(gateway, &table, pairs, format, memory).await
-        })
-        .await
+    let (gateway, pairs) = (&gateway, &pairs);
+    let read =
+        |table: Arc<TableHandle>| async move { read_from(gateway, &table, pairs, format).await };
+    gateway.regular.with_table(&name, read).await
 }
 
 async fn read_from(
@@ -324,30 +321,25 @@ async fn read_from(
     table: &TableHandle,
     pairs: &[(String, String)],
     format: Format,
-    memory: &Memory,
 ) -> Result {
     let others = ["limit", "page", "newest", "numbers", "oldest_first", "format", AGGREGATE_MARKER];
     let accepted = [&RANGE_PARAMETERS[..], &others].concat();
     let params = RowParams::parse(table, pairs, &accepted)?.in_unit_of(table).await?;
     let params = RowParams { format: params.format.or(Some(format)), ..params };
     if !params.query.aggregates.is_empty() {
-        return memory.query(|meter| aggregates(table, &params, meter)).await;
+        aggregates(table, &params).await
+    } else if params.keys.is_empty() {
+        read_all_keys(gateway, table, &params).await
+    } else {
+        read_keys(table, &params).await
     }
-    if params.keys.is_empty() {
-        return memory.page(read_all_keys(gateway, table, &params)).await;
-    }
-    let probe = async {
-        for key in &params.keys {
-            params
-                .index
-                .iter()
-                .fold(table.count(key), |count, index| count.index(index))
-                .end(1)
-                .await?;
-        }
-        Ok(())
-    };
-    memory.page_when_reachable(|| read_keys(table, &params), probe).await
+}
+
+/// Starts a page of a table's rows, and returns the number of rows that it may have.
+fn start_page(table: &TableHandle, params: &RowParams) -> (RowWriter, usize) {
+    let writer = RowWriter::new(params.format.unwrap_or_default(), table.fields().into_iter());
+    let limit = params.limit.unwrap_or(DEFAULT_PAGE_ROWS).min(writer.max_page_rows());
+    (writer, limit)
 }
 
 /// Returns a page of the rows of the requested keys.
@@ -367,21 +359,32 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
             number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
         page = Some(rest).filter(|rest| !rest.is_empty());
     }
-    let (mut rows, limit) = (Vec::new(), params.limit.unwrap_or(DEFAULT_PAGE_ROWS));
+
+    let (mut writer, limit) = start_page(table, params);
     let (mut next, mut bytes) = (None, 0);
-    while key_index < params.keys.len() && rows.len() < limit && bytes < MAX_PAGE_BYTES {
+    while key_index < params.keys.len() && writer.rows() < limit && bytes < MAX_PAGE_BYTES {
+        let key = params.keys[key_index].to_key();
         let mut scan = within!(table.scan::<OutputRow>(&params.keys[key_index]), params);
         scan = conditions.iter().fold(scan, ScanRows::filter);
-        scan = scan.limit(if params.newest { 1 } else { limit - rows.len() });
+        scan = scan.limit(if params.newest { 1 } else { limit - writer.rows() });
         if params.oldest_first {
             scan = scan.oldest_first();
         }
         if let Some(page) = page.take() {
             scan = scan.from_page(page)?;
         }
-        let found = scan.page().await?;
-        bytes += found.rows.iter().map(OutputRow::size).sum::<usize>();
-        rows.extend(found.rows.into_iter().map(|row| params.format_row(table, row)));
+
+        let mut reserved = Reserved::default();
+        let found = scan.stored_page(&mut reserved).await?;
+        for (time, value) in &found.rows {
+            let convert = || {
+                let row: OutputRow = table.convert(&key, *time, value)?;
+                bytes += row.size();
+                Ok(params.format_row(table, row))
+            };
+            writer.push(key.len() + value.len(), convert).await?;
+        }
+
         next = found.next.filter(|_| !params.newest);
         if !several || next.is_some() {
             break;
@@ -392,23 +395,22 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
         next = (key_index < params.keys.len())
             .then(|| format!("{key_index}k{}", next.unwrap_or_default()));
     }
-    Ok(params.format.unwrap_or_default().respond(table.fields().into_iter(), rows, next))
+    Ok(writer.finish(next))
 }
 
 /// Computes aggregates over the requested keys, or over the whole table.
-async fn aggregates(table: &TableHandle, params: &RowParams, meter: Arc<Meter>) -> Result {
-    let meter = |bytes| meter.add(bytes);
+async fn aggregates(table: &TableHandle, params: &RowParams) -> Result {
     let request = match &params.keys[..] {
-        [] => table.aggregate_all(),
+        [] => table.aggregate_all::<()>(),
         keys => table.aggregate_keys(keys),
     };
-    let request = within!(request, params).with_query(params.query.clone()).metered(&meter);
-    let (result, rows) = request.with_columns().await?;
-    let mut rows = ResultRows { columns: result.columns, rows };
-    if params.numbers_as_text {
-        rows.convert_numbers_to_text();
-    }
-    Ok(params.format.unwrap_or_default().respond(rows.fields(), rows.iter(), None))
+    let result = within!(request, params).with_query(params.query.clone()).values().await?;
+
+    // The values of a row are followed by its time, unless a column has that name.
+    let columns = result.table.columns.clone();
+    let fields: Vec<&str> =
+        columns.iter().map(|column| column.name.as_str()).chain(["time"]).collect();
+    write_result(params.format.unwrap_or_default(), &fields, result, params.numbers_as_text).await
 }
 
 /// Returns a page of the rows of all keys, partition by partition.
@@ -432,18 +434,19 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
         }
     };
     let client = gateway.regular.client().await?;
-    let limit = params.limit.unwrap_or(DEFAULT_PAGE_ROWS);
-    let (mut rows, partitions) = (Vec::new(), table.schema().partition_num);
+    let (mut writer, limit) = start_page(table, params);
+    let partitions = table.schema().partition_num;
     let mut bytes = 0;
-    while rows.len() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
-        let left = u32::try_from(limit - rows.len()).unwrap_or(0).min(1000);
+    while writer.rows() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
+        let left = u32::try_from(limit - writer.rows()).unwrap_or(0).min(1000);
         let conditions = &params.query.conditions;
         let page =
             client.traverse_where(table, pid, left, cursor, params.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
             if !(params.newest && std::mem::replace(&mut last, key.clone()) == key) {
-                rows.push(params.format_row(table, table.convert(&key, time, &value)?));
+                let convert = || Ok(params.format_row(table, table.convert(&key, time, &value)?));
+                writer.push(key.len() + value.len(), convert).await?;
             }
         }
         (pid, cursor) = match page.next {
@@ -453,7 +456,7 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     }
     let text = |bytes| BASE64_URL_SAFE_NO_PAD.encode(bytes);
     let next = (pid < partitions).then(|| format!("{pid}.{}.{}", text(cursor), text(last)));
-    Ok(params.format.unwrap_or_default().respond(table.fields().into_iter(), rows, next))
+    Ok(writer.finish(next))
 }
 
 #[derive(Serialize)]
@@ -510,6 +513,11 @@ pub(super) async fn put(
     headers: &HeaderMap,
     disconnected: &Disconnected,
 ) -> Result {
+    // Every row gets a value for each column, however few it has.
+    let mut reserved = Reserved::default();
+    let row_bytes = table.schema().columns.len() * size_of::<stela_client::Value>();
+    reserved.resize(rows.len() * row_bytes).await.map_err(Failure::nothing_stored)?;
+
     let given: Vec<InputRow<'_>> =
         rows.iter().map(|row| InputRow::new(row, table.schema())).collect();
     let mut put = table.put_all(&given).until_cancelled(disconnected.0.clone());
@@ -526,6 +534,8 @@ pub(super) async fn put(
     drop(given);
     drop(rows);
 
+    // The put replaces these values with encoded rows, which it reserves itself.
+    drop(reserved);
     let outcome = put.await?;
     Ok(ok(Written { stored, existed: outcome.existed && stored > 0 }))
 }

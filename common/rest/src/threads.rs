@@ -1,29 +1,42 @@
 //! The threads that handle HTTP requests. A nameserver does all other work on one thread, which a large JSON body could
 //! block for a second.
 //!
-//! Bulk writes have threads of their own for the same reason: parsing a body cannot be interrupted, so a small request would
-//! wait for all bodies before it.
+//! Expensive requests have threads of their own for the same reason, at a lower priority:
+//! * A request with a large body runs there from the start, because parsing a body cannot be interrupted.
+//! * Any other request moves to the threads for queries once it has reserved much memory or used much CPU time. Everything
+//!   on those threads yields frequently, so a page of rows does not wait for a body.
 
+use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::Method;
+use axum::http::header::CONTENT_ENCODING;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use rustix::time::{ClockId, clock_gettime};
+use stela_client::metering::metered;
 use stela_client::{Code, Refusal};
+use stela_common::budget::Account;
 use stela_common::priority::lower_current_thread;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
+use super::memory::RequestMemory;
 use super::reply::Failure;
 
-/// A write with a longer body, or one of unknown length, is a bulk write.
+/// A request with a longer body, or with one that is compressed or of unknown length, is a bulk request.
 const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
+/// A small request may use this much CPU time, plus a share of its duration, which a watch needs.
+const MAX_SMALL_CPU_TIME: Duration = Duration::from_millis(3);
+const MAX_SMALL_CPU_SHARE: f64 = 0.02;
 const REGULAR_THREADS: usize = 2;
-/// Bulk writes use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
+/// Bulk requests and queries each use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
 /// still have to wait until a running one has used its time slice.
 static BULK_THREADS: LazyLock<usize> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -43,6 +56,7 @@ pub(crate) enum Lane {
 pub(crate) struct Threads {
     regular: LazyRuntime,
     bulk: LazyRuntime,
+    queries: LazyRuntime,
 }
 
 impl Threads {
@@ -52,6 +66,67 @@ impl Threads {
             Lane::Bulk => self.bulk.get("stela-rest-bulk", *BULK_THREADS, lower_current_thread),
         }
     }
+}
+
+impl Gateway {
+    /// Runs `work` within `memory`. Work of the regular lane moves to the threads for queries once it proves expensive.
+    pub(crate) async fn run_metered<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        memory: Arc<RequestMemory>,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let mut work = Box::pin(metered(memory.clone(), work));
+        if matches!(lane, Lane::Bulk) {
+            return Ok(work.await);
+        }
+
+        // The regular client must not be started at a low priority.
+        let may_move = || self.regular.is_connected();
+        if let Some(done) = run_while_small(work.as_mut(), &memory, may_move).await {
+            return Ok(done);
+        }
+
+        let runtime =
+            self.threads.queries.get("stela-rest-read", *BULK_THREADS, lower_current_thread);
+        let runtime = runtime.map_err(|error| threads_error(&error))?;
+        AbortOnDropHandle::new(runtime.spawn(work)).await.map_err(|error| unfinished_error(&error))
+    }
+}
+
+/// Polls `work` until it completes. Returns `None` earlier if it has become expensive and `may_move`.
+async fn run_while_small<T>(
+    mut work: Pin<&mut impl Future<Output = T>>,
+    memory: &RequestMemory,
+    may_move: impl Fn() -> bool,
+) -> Option<T> {
+    let began = Instant::now();
+    let mut cpu_time = Duration::ZERO;
+    std::future::poll_fn(|context| {
+        let before = thread_cpu_time();
+        if let Poll::Ready(done) = work.as_mut().poll(context) {
+            return Poll::Ready(Some(done));
+        }
+
+        cpu_time += thread_cpu_time().saturating_sub(before);
+        let allowed = MAX_SMALL_CPU_TIME + began.elapsed().mul_f64(MAX_SMALL_CPU_SHARE);
+        let is_expensive = cpu_time > allowed || memory.is_large();
+        if is_expensive && may_move() { Poll::Ready(None) } else { Poll::Pending }
+    })
+    .await
+}
+
+/// Returns the CPU time of this thread. Elapsed time would make a small request expensive whenever it is preempted.
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+fn threads_error(error: &std::io::Error) -> Refusal {
+    Refusal::new(Code::Busy, format!("cannot start threads: {error}"))
+}
+
+fn unfinished_error(error: &tokio::task::JoinError) -> Refusal {
+    Refusal::new(Code::Busy, format!("the request was not finished: {error}"))
 }
 
 /// A runtime that its first request starts.
@@ -85,43 +160,92 @@ impl Drop for LazyRuntime {
 #[derive(Clone)]
 pub(crate) struct Disconnected(pub(crate) CancellationToken);
 
-/// Runs a request on the request runtime until its caller disconnects. Row changes are not aborted, because that could
-/// leave a row in only some indexes: a put stops before its next batch, and a deletion completes its key.
+/// Runs a request on the request threads and within the budget, until its caller disconnects or a read times out. Row
+/// changes are not aborted, because that could leave a row in only some indexes: a put stops before its next batch, and
+/// a deletion completes its key.
 pub(crate) async fn run_on_request_threads(
     State(gateway): State<Arc<Gateway>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let busy_response =
-        |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
-    let changes_rows = match *request.method() {
-        Method::PUT => true,
-        Method::POST | Method::DELETE => {
-            ["/rows", "/write"].iter().any(|end| request.uri().path().ends_with(end))
-        }
-        _ => false,
-    };
+    let effect = Effect::of(&request);
+    let lane = lane_of(&request);
+    let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+    let timeout = account.query_timeout();
+
     let disconnected = CancellationToken::new();
     request.extensions_mut().insert(Disconnected(disconnected.clone()));
-    let _on_disconnect = disconnected.drop_guard();
-    let length = request.body().size_hint().upper();
-    let is_bulk = changes_rows
-        && request.method() != Method::DELETE
-        && length.is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES);
-    let lane = if is_bulk { Lane::Bulk } else { Lane::Regular };
     request.extensions_mut().insert(lane);
-    let task = match gateway.threads.runtime(lane) {
-        Ok(runtime) => runtime.spawn(next.run(request)),
-        Err(e) => return busy_response(format!("cannot start threads: {e}")),
+    let _on_disconnect = disconnected.drop_guard();
+
+    let memory = RequestMemory::new(account);
+    let own_gateway = gateway.clone();
+    let run = async move {
+        let response = own_gateway.run_metered(lane, memory.clone(), next.run(request)).await?;
+        Ok(memory.charge_response(response))
     };
-    let result = if changes_rows { task.await } else { AbortOnDropHandle::new(task).await };
-    result.unwrap_or_else(|e| busy_response(format!("the request was not finished: {e}")))
+    let task = match gateway.threads.runtime(lane) {
+        Ok(runtime) => runtime.spawn(run),
+        Err(error) => return Failure::from(threads_error(&error)).into_response(),
+    };
+
+    let joined = match effect {
+        Effect::ChangesRows => task.await,
+        Effect::ChangesMetadata => AbortOnDropHandle::new(task).await,
+        Effect::Reads => {
+            let timed = tokio::time::timeout(timeout, AbortOnDropHandle::new(task)).await;
+            timed.unwrap_or_else(|_| Ok(Err(timeout_error(timeout))))
+        }
+    };
+    let result = joined.unwrap_or_else(|error| Err(unfinished_error(&error)));
+    result.unwrap_or_else(|refusal| Failure::from(refusal).into_response())
+}
+
+/// What a request does, which decides when it may be aborted.
+#[derive(Clone, Copy)]
+enum Effect {
+    Reads,
+    ChangesRows,
+    ChangesMetadata,
+}
+
+impl Effect {
+    fn of(request: &Request) -> Self {
+        let ends_with = |end: &str| request.uri().path().ends_with(end);
+        match *request.method() {
+            Method::GET | Method::HEAD => Self::Reads,
+            Method::POST if ends_with("/features") => Self::Reads,
+            Method::PUT => Self::ChangesRows,
+            Method::POST | Method::DELETE if ends_with("/rows") || ends_with("/write") => {
+                Self::ChangesRows
+            }
+            _ => Self::ChangesMetadata,
+        }
+    }
+}
+
+fn lane_of(request: &Request) -> Lane {
+    let is_small =
+        request.body().size_hint().upper().is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES)
+            && !request.headers().contains_key(CONTENT_ENCODING);
+    let ignores_body = matches!(*request.method(), Method::GET | Method::HEAD | Method::DELETE);
+    if is_small || ignores_body { Lane::Regular } else { Lane::Bulk }
+}
+
+fn timeout_error(timeout: Duration) -> Refusal {
+    let text = format!(
+        "the request was aborted after {} s: read fewer rows, or raise --query_timeout",
+        timeout.as_secs()
+    );
+    Refusal::new(Code::Busy, text)
 }
 
 #[cfg(test)]
 mod tests {
     use axum::body::{Body, to_bytes};
     use axum::middleware::from_fn_with_state;
+    use stela_client::metering::{Pacer, Reserved};
+    use stela_common::budget::Budget;
     use tower::ServiceExt as _;
 
     use super::*;
@@ -145,5 +269,41 @@ mod tests {
             let response = router.clone().oneshot(request).await.unwrap();
             assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), *expected);
         }
+    }
+
+    #[tokio::test]
+    async fn work_stops_being_small_when_it_has_used_much_cpu_time_or_memory() {
+        let is_small = async |work: futures::future::BoxFuture<'static, ()>| {
+            let memory = RequestMemory::new(Account::default());
+            let work = std::pin::pin!(metered(memory.clone(), work));
+            run_while_small(work, &memory, || true).await.is_some()
+        };
+        let reserve =
+            |bytes| Box::pin(async move { Reserved::default().resize(bytes).await.unwrap() });
+        let compute = async {
+            let mut pacer = Pacer::default();
+            loop {
+                pacer.tick().await;
+            }
+        };
+
+        assert!(is_small(reserve(100 << 10)).await);
+        assert!(!is_small(reserve(8 << 20)).await);
+        assert!(!is_small(Box::pin(compute)).await);
+    }
+
+    #[tokio::test]
+    async fn a_read_is_aborted_at_the_query_timeout() {
+        let budget = Arc::new(Budget::default());
+        budget.set_query_timeout(Duration::from_millis(1));
+        let endless = std::future::pending::<()>;
+        let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
+        let router = axum::Router::new().fallback(endless).layer(layer);
+        let request = Request::get("/tables/t/rows").extension(budget.account("ada", None));
+
+        let response = router.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+
+        let body = to_bytes(response.into_body(), 1000).await.unwrap();
+        assert!(String::from_utf8_lossy(&body).contains("--query_timeout"));
     }
 }

@@ -80,6 +80,10 @@ impl Upstream {
         self.client.get_or_try_init(connect_unless_failed).await
     }
 
+    pub(crate) fn is_connected(&self) -> bool {
+        self.client.initialized()
+    }
+
     async fn connect(&self) -> Result<Client, Refusal> {
         match Client::connect((self.options)()).await {
             Ok(client) => {

@@ -2,7 +2,8 @@
 //! the last id when they reconnect (`Last-Event-ID`).
 //!
 //! A watch keeps a request open on each partition, whose reply arrives whether or not the client reads. To bound
-//! memory, the watch is closed when the client or the budget stalls it, and is later reopened from its token.
+//! memory, the watch is closed when the client or the budget stalls it, or when it has more memory than it still needs. It
+//! is then reopened from its token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::StreamExt as _;
 use serde_json::json;
+use stela_client::metering::Pacer;
 use stela_client::{Refusal, TableHandle, Watch, WatchToken};
 use stela_common::budget::{Account, Charge};
 use tokio::sync::{mpsc, oneshot};
@@ -21,9 +23,10 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::json::OutputRow;
-use super::memory::{Memory, PAGE_BYTES};
+use super::memory::{CallerAccount, RequestMemory};
 use super::reply::{Result, status};
 use super::rows::RowParams;
+use super::threads::Lane;
 use super::{Gateway, TablePath};
 
 /// The maximum number of events queued for a slow client.
@@ -31,6 +34,8 @@ const QUEUED_EVENTS: usize = 64;
 /// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a quiet
 /// watch would fall out of the log, and could not resume.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A watch continues only while its user could buffer this many more bytes.
+const MIN_CAPACITY_BYTES: usize = 512 << 10;
 /// The watch counts as stalled if the event queue stays full for this long.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -41,18 +46,14 @@ pub(super) async fn watch(
     Path(name): Path<TablePath>,
     Query(pairs): Query<Vec<(String, String)>>,
     headers: HeaderMap,
-    Memory(account): Memory,
+    CallerAccount(account): CallerAccount,
 ) -> Result {
-    let (pairs, headers, account) = (&pairs, &headers, &account);
-    gateway
-        .regular
-        .with_table(&name, |table| async move {
-            start_stream(table, pairs, headers, account.clone()).await
-        })
-        .await
+    let start = |table| start_stream(gateway.clone(), table, &pairs, &headers, account.clone());
+    gateway.regular.with_table(&name, start).await
 }
 
 async fn start_stream(
+    gateway: Arc<Gateway>,
     table: Arc<TableHandle>,
     pairs: &[(String, String)],
     headers: &HeaderMap,
@@ -67,10 +68,10 @@ async fn start_stream(
     let (events, queued) = mpsc::channel(QUEUED_EVENTS);
     let (opened_tx, opened_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let feed = Feed { table, params, account, events };
+        let feed = Arc::new(Feed { table, params, account, events });
         tokio::select! {
             () = feed.events.closed() => {}
-            _ = feed.run(after, opened_tx) => {}
+            _ = feed.run(&gateway, after, opened_tx) => {}
         }
     });
     // Report an invalid request as an HTTP error, before the stream starts.
@@ -93,28 +94,41 @@ struct Feed {
 
 impl Feed {
     async fn run(
-        &self,
+        self: &Arc<Self>,
+        gateway: &Gateway,
         after: Option<WatchToken>,
         opened_tx: oneshot::Sender<std::result::Result<(), Refusal>>,
     ) -> Option<()> {
-        let mut token = match self.open(after.clone()).await {
+        let mut token = match self.open(after).await {
             Ok(watch) => watch.token().clone(),
             Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
         };
         opened_tx.send(Ok(())).ok()?;
         // Send an id without data, so that a client that disconnects before the first row resumes from here.
         self.events.send(self.position(&token)).await.ok()?;
-        // A resumed watch probably has a backlog of rows, so reserve memory for a page.
-        let mut reservation = if after.is_some() { PAGE_BYTES } else { 0 };
         loop {
-            let Ok(charge) = self.account.reserve(reservation).await else { continue };
-            match self.open(Some(token)).await {
-                Ok(watch) => token = self.forward(watch, charge).await?,
-                Err(refusal) => return self.events.send(self.error(&refusal)).await.ok(),
-            }
-            // The watch is reopened when the client has read everything.
+            let memory = RequestMemory::new(self.account.clone());
+            let part = self.clone().run_part(token, memory.clone());
+            token = gateway.run_metered(Lane::Regular, memory, part).await.ok()??;
+
+            // The watch is reopened when the client has read everything, and the budget has capacity.
             drop(self.events.reserve_many(QUEUED_EVENTS).await.ok()?);
-            reservation = PAGE_BYTES;
+            while self.account.reserve(MIN_CAPACITY_BYTES).await.is_err() {}
+        }
+    }
+
+    /// Opens the watch after `token`, and forwards its rows until it must be closed. Returns the token to resume from.
+    async fn run_part(
+        self: Arc<Self>,
+        token: WatchToken,
+        memory: Arc<RequestMemory>,
+    ) -> Option<WatchToken> {
+        match self.open(Some(token)).await {
+            Ok(watch) => self.forward(watch, &memory).await,
+            Err(refusal) => {
+                self.events.send(self.error(&refusal)).await.ok()?;
+                None
+            }
         }
     }
 
@@ -138,22 +152,26 @@ impl Feed {
         watch.await
     }
 
-    /// Forwards the rows of a watch until it stalls, and returns the token after the last event sent. `buffered` starts
-    /// as the reservation for the first rows, and then tracks the size of the watch's buffer.
+    /// Forwards the rows of a watch until it must be closed, and returns the token after the last event sent.
     async fn forward(
         &self,
         mut watch: Watch<'_, OutputRow>,
-        mut buffered: Charge,
+        memory: &RequestMemory,
     ) -> Option<WatchToken> {
         let mut sent = Arc::new(watch.token().clone());
-        // The reservation covers the first event, so that every reopening makes progress.
-        let mut is_reserved = buffered.bytes() > 0;
+        let mut has_sent = false;
+        let mut pacer = Pacer::default();
         loop {
-            let next = timeout(PROGRESS_INTERVAL, watch.next()).await;
-            buffered.resize(watch.buffered_bytes());
-            if !std::mem::take(&mut is_reserved) && !self.account.has_capacity(PAGE_BYTES / 8) {
+            // Every reopening sends at least one event, so that the watch makes progress.
+            let is_drained = watch.buffered_bytes() == 0;
+            let blocks_others = !self.account.has_capacity(MIN_CAPACITY_BYTES)
+                || (is_drained && memory.is_overdrawn());
+            if has_sent && blocks_others {
                 return Some(Arc::unwrap_or_clone(sent));
             }
+
+            pacer.tick().await;
+            let next = timeout(PROGRESS_INTERVAL, watch.next()).await;
             let (event, token) = match next {
                 Ok(Some(Ok(new))) => {
                     let data = serde_json::to_string(&self.params.format_row(&self.table, new.row))
@@ -164,6 +182,10 @@ impl Feed {
                 }
                 Ok(Some(Err(refusal))) => (self.error(&refusal), Arc::new(watch.token().clone())),
                 Ok(None) => return None,
+                // A watch that has become idle gives back the memory of its largest replies.
+                Err(_) if *watch.token() == *sent && has_sent && memory.is_large() => {
+                    return Some(Arc::unwrap_or_clone(sent));
+                }
                 Err(_) if *watch.token() == *sent => continue,
                 Err(_) => (self.position(watch.token()), Arc::new(watch.token().clone())),
             };
@@ -172,6 +194,7 @@ impl Feed {
                 Err(_) => return Some(Arc::unwrap_or_clone(sent)),
             }
             sent = token;
+            has_sent = true;
         }
     }
 

@@ -249,13 +249,6 @@ impl Account {
         is_first || own + all + 2 * bytes.min(limit / 4) < available
     }
 
-    /// Returns whether a reservation of this size excludes a second one by the same user, so that waiting for more is
-    /// pointless.
-    #[must_use]
-    pub fn is_largest(&self, bytes: usize) -> bool {
-        bytes >= self.user.budget.limit() / 4
-    }
-
     /// Waits for capacity and charges the bytes.
     ///
     /// # Errors

@@ -133,12 +133,12 @@ impl<'a> BucketTable<'a> {
         }
     }
 
+    /// Returns the approximate memory usage of all buckets in bytes.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(crate) fn exact_bytes(&self) -> usize {
-        partial::total_bytes(&self.partials)
+        let Some((bucket, counted)) = self.updated else { return self.bytes };
+        let width = self.query.aggregates.len();
+        self.bytes + partial::total_bytes(&self.partials[bucket * width..][..width]) - counted
     }
 
     /// Sorts the buckets by group and time.

@@ -9,6 +9,7 @@ use stela_types::schema::ColumnType;
 
 use super::filter::Fields;
 use super::function::Accumulator;
+use super::memory::MAX_QUERY_BYTES;
 use super::partial::PartialAggregate;
 use super::{Aggregate, Aggregator};
 
@@ -25,6 +26,7 @@ pub struct BatchColumn {
     pub nulls: Vec<bool>,
     text: String,
     string_ends: Vec<usize>,
+    longest_string: usize,
     /// For each string, the start of a time bucket and the number of the string's bucket in it. Only a group-by column
     /// has these.
     string_buckets: Vec<(u64, usize)>,
@@ -36,6 +38,7 @@ impl BatchColumn {
         self.text.clear();
         self.string_ends.clear();
         self.string_buckets.clear();
+        self.longest_string = 0;
     }
 
     /// Returns the number of strings.
@@ -47,6 +50,7 @@ impl BatchColumn {
     /// Stores a string that rows can refer to, and returns its number.
     pub fn add_string(&mut self, string: &str) -> u64 {
         self.text.push_str(string);
+        self.longest_string = self.longest_string.max(string.len());
         self.string_ends.push(self.text.len());
         self.string_ends.len() as u64 - 1
     }
@@ -97,8 +101,24 @@ impl ColumnBatch {
 }
 
 impl Aggregator<'_> {
+    /// Returns the most [`bytes`](Self::bytes) that the aggregator has after this many rows of a batch are added.
+    #[must_use]
+    #[inline]
+    pub fn max_bytes_after_columns(&self, batch: &ColumnBatch, rows: usize) -> usize {
+        let longest = batch.columns.iter().map(|column| column.longest_string).max().unwrap_or(0);
+        self.growth.bound(self.bytes(), rows, rows * longest)
+    }
+
     /// Adds a range of the rows in a batch. Among rows with the same key and time, the newest insert must come first.
     pub fn add_columns(&mut self, batch: &mut ColumnBatch, rows: Range<usize>) {
+        if self.is_over_limit() || self.max_bytes_after_columns(batch, rows.len()) > MAX_QUERY_BYTES
+        {
+            for row in rows {
+                self.add_near_limit(batch.times[row], &self.fields(batch, row));
+            }
+            return;
+        }
+
         match (&self.query.condition, &self.query.group_by[..]) {
             (None, []) => self.add_by_time(batch, rows),
             (None, &[group])

@@ -5,7 +5,7 @@ use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType};
 
 use super::aggregator::{GroupKey, values_bytes};
-use super::memory::check_memory;
+use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::parse::parse_literal;
 use super::{Function, Query, invalid_parameter};
 
@@ -66,6 +66,23 @@ impl GapFill {
             },
         );
         Ok(Self { group_columns, fields: fields.collect::<Result<_, Refusal>>()? })
+    }
+
+    /// Returns the most bytes that [`apply`](Self::apply) adds to these rows.
+    #[must_use]
+    pub fn max_added_bytes(&self, rows: &[Row]) -> usize {
+        let string_bytes =
+            |value: &Value| values_bytes(std::slice::from_ref(value)) - size_of::<Value>();
+        let longest = |(number, rule): (usize, &FieldRule)| match &rule.method {
+            Method::Constant(value) => string_bytes(value),
+            Method::Previous if rule.kind == ColumnType::Varchar => {
+                let values = rows.iter().map(|(_, values)| &values[self.group_columns + number]);
+                values.map(string_bytes).max().unwrap_or(0)
+            }
+            Method::Previous | Method::Linear => 0,
+        };
+        let per_row: usize = self.fields.iter().enumerate().map(longest).sum();
+        per_row.saturating_mul(rows.len()).min(MAX_QUERY_BYTES)
     }
 
     /// Fills rows that are ordered by group and then by time. Returns the size of the added values in bytes.

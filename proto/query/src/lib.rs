@@ -43,7 +43,7 @@ pub mod zones;
 
 use stela_types::code::{Code, Refusal};
 
-pub use aggregator::{Aggregator, PartialResult};
+pub use aggregator::{Aggregator, PartialResult, values_bytes};
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
 pub use bind::bind;

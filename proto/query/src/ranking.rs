@@ -23,11 +23,12 @@ pub(crate) struct Ranking {
     order: Order,
     capacity: usize,
     pub(crate) entries: Vec<(u64, Value)>,
+    heap_bytes: usize,
 }
 
 impl Ranking {
     pub(crate) fn new(order: Order, capacity: usize) -> Self {
-        Self { order, capacity, entries: Vec::new() }
+        Self { order, capacity, entries: Vec::new(), heap_bytes: 0 }
     }
 
     /// Adds a value after those that rank the same.
@@ -60,15 +61,17 @@ impl Ranking {
     }
 
     fn insert(&mut self, at: usize, entry: (u64, Value)) {
-        self.entries.truncate(self.capacity - 1);
+        if self.entries.len() >= self.capacity
+            && let Some(last) = self.entries.pop()
+        {
+            self.heap_bytes -= entry_bytes(&last);
+        }
+        self.heap_bytes += entry_bytes(&entry);
         self.entries.insert(at, entry);
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.entries
-            .iter()
-            .map(|(time, value)| size_of_val(time) + values_bytes(std::slice::from_ref(value)))
-            .sum()
+        self.heap_bytes
     }
 
     /// Returns the values in order, followed by nulls up to the capacity.
@@ -76,4 +79,8 @@ impl Ranking {
         let values = self.entries.into_iter().map(|(_, value)| value);
         values.chain(std::iter::repeat(Value::Null)).take(self.capacity)
     }
+}
+
+fn entry_bytes((time, value): &(u64, Value)) -> usize {
+    size_of_val(time) + values_bytes(std::slice::from_ref(value))
 }

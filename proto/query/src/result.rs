@@ -7,7 +7,7 @@ use stela_types::row::Value;
 use stela_types::schema::Column;
 
 use super::aggregator::{self, BucketId, GroupKey, PartialResult, bucket_bytes};
-use super::memory::check_memory;
+use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::partial::{self, PartialAggregate};
 use super::window::{SlidingWindow, Window};
 use super::{Query, QueryText};
@@ -75,6 +75,41 @@ impl<'a> QueryResult<'a> {
             return Err(Refusal::new(Code::TooLarge, text));
         }
         check_memory(self.partials.bytes)
+    }
+
+    /// Returns the most [`bytes`](Self::bytes) that the result has after [`complete`](Self::complete).
+    #[must_use]
+    pub fn max_bytes_when_complete(
+        &self,
+        text: &QueryText,
+        start: Option<u64>,
+        end: Option<u64>,
+    ) -> usize {
+        let buckets_per_group = match text.every {
+            Some(_) if !text.fill => return self.bytes(),
+            Some(_) => {
+                let starts = || self.partials.buckets.keys().map(|(_, start)| *start);
+                let millis = |time| self.query.unit.to_millis(time);
+                let first = start.map(millis).or_else(|| starts().min()).unwrap_or(0);
+                let last = end.map(millis).or_else(|| starts().max()).unwrap_or(first);
+                // Months and clock changes make some buckets shorter than their nominal length.
+                let shortest = (self.query.every.length.nominal_ms() / 2).max(1);
+                usize::try_from(last.saturating_sub(first) / shortest)
+                    .unwrap_or(usize::MAX)
+                    .saturating_add(2)
+            }
+            None => 1,
+        };
+
+        let mut groups: Vec<&GroupKey> =
+            self.partials.buckets.keys().map(|(group, _)| group).collect();
+        groups.dedup();
+        let empty_bytes = partial::total_bytes(&self.query.empty_partials());
+        let group_bytes: usize =
+            groups.iter().map(|group| aggregator::values_bytes(&group.0)).sum();
+        let added =
+            (group_bytes + groups.len().max(1) * empty_bytes).saturating_mul(buckets_per_group);
+        self.bytes().saturating_add(added).min(MAX_QUERY_BYTES)
     }
 
     /// Adds empty buckets and sets the sliding window, as far as the query requests them. Call this after all rows in

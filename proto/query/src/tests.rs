@@ -454,3 +454,44 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_state_exceeds_the_memory_limit_by_at_most_one_value() {
+    const STRING_BYTES: usize = 2 << 20;
+    let columns = columns();
+    let rows: Vec<Row> =
+        (0..4).map(|n| (9 - n, None, None, Some("x".repeat(STRING_BYTES)))).collect();
+    let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+    let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+    let lags: Vec<String> = (37..=100).map(|n| format!("lag{n}=room")).collect();
+    let query = text(&lags.join("&")).to_query(&columns, None).unwrap();
+
+    let mut by_row = Aggregator::new(&query, &columns);
+    by_row.add(&timed).unwrap();
+    let mut by_column = Aggregator::new(&query, &columns);
+    by_column.add_columns(&mut to_batch(&rows, query.column_mask().len()), 0..rows.len());
+
+    for aggregator in [by_row, by_column] {
+        assert!(aggregator.bytes() <= super::memory::MAX_QUERY_BYTES + STRING_BYTES + 100);
+        assert_eq!(aggregator.finish().unwrap_err().code, stela_types::code::Code::TooLarge);
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_state_stays_within_its_predicted_size(rows in rows(), step in 1..70usize) {
+        let columns = columns();
+        let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+        let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+        for grouping in ["", "every=10s", "by=room", "by=n&by=room&every=1s"] {
+            let words = format!("{}&{}&{grouping}", every_aggregate(), later_aggregates());
+            let query = text(&words).to_query(&columns, None).unwrap();
+            let mut aggregator = Aggregator::new(&query, &columns);
+            for rows in timed.chunks(step) {
+                let bound = aggregator.max_bytes_after(rows);
+                aggregator.add(rows).unwrap();
+                prop_assert!(aggregator.bytes() <= bound, "{}", words);
+            }
+        }
+    }
+}

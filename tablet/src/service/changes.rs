@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::log::{Log, RecordRef};
@@ -24,16 +25,23 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
 use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
+use super::requests::REPLY_COPIES;
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, PutCondition, Row};
-use crate::store::error::{ReadError, ReadFailure};
+use crate::store::error::{ReadError, ReadFailure, ReadMemory};
 use crate::store::view::KeyView;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.
 const READ_BATCH_BYTES: usize = 256 << 10;
+/// A batch that is larger than this ends with a large entry, and is decoded on a worker.
+const MAX_SHORT_BATCH_BYTES: usize = 2 * READ_BATCH_BYTES;
+/// The memory of a row in a reply, besides its key and value.
+const ROW_OVERHEAD_BYTES: usize = 176;
+/// A watch moves each row through this many vectors.
+const CALLER_ROW_COPIES: usize = 3;
 const MAX_WATCHED_KEYS: usize = 10_000;
 
 /// Serves a watch request, waiting for a row if none has been written since the client's offset.
@@ -189,8 +197,18 @@ impl Read for pb::ChangesRequest {
         Ok(found)
     }
 
-    fn read(found: FoundChanges, log: &Log) -> Result<(pb::ChangesReply, usize), ReadFailure> {
+    fn is_bulky(found: &FoundChanges) -> bool {
+        let bytes: usize = found.records.iter().map(|(record, _)| record.body().len()).sum();
+        bytes > MAX_SHORT_BATCH_BYTES
+    }
+
+    fn read(
+        found: FoundChanges,
+        log: &Log,
+        memory: &impl ReadMemory,
+    ) -> Result<(pb::ChangesReply, usize), ReadFailure> {
         let mut rows = Vec::new();
+        let mut bytes = 0;
         for (record, refused) in &found.records {
             let Ok(Content::Rows(stored)) = Entry::parse(record.body()).map(|e| e.content()) else {
                 continue;
@@ -200,6 +218,8 @@ impl Read for pb::ChangesRequest {
                     && !refused.contains(log, place, &row)?
                     && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
+                    bytes += ROW_OVERHEAD_BYTES + REPLY_COPIES * (key.len() + row.value.len());
+                    memory.ensure(bytes)?;
                     let copy = Bytes::copy_from_slice;
                     let offset = record.offset().0;
                     rows.push(pb::NewRow {
@@ -225,5 +245,9 @@ impl Read for pb::ChangesRequest {
 impl SessionRead for pb::ChangesRequest {
     fn answer(id: u64, reply: pb::ChangesReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Changes(reply)) });
+    }
+
+    fn decoded_bytes(reply: &pb::ChangesReply) -> usize {
+        reply.encoded_len() + CALLER_ROW_COPIES * size_of_val(&reply.rows[..])
     }
 }

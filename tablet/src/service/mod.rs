@@ -18,6 +18,7 @@ use futures::Stream;
 use futures::stream::BoxStream;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
+use stela_common::grpc_stream::{self, IncomingMessages};
 use stela_common::guard::{self, Role, SessionAuthorizer};
 use stela_common::metrics::MetricsText;
 use stela_proto::replication::replication_server::{Replication, ReplicationServer};
@@ -30,6 +31,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::schema::limits;
 use tokio::sync::{Semaphore, oneshot};
+use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::read::{Read, ReplyMetadata};
@@ -116,6 +118,28 @@ impl Service {
         TabletServer::new(self.clone())
             .max_decoding_message_size(MAX_REQUEST_BYTES)
             .max_encoding_message_size(MAX_REPLY_BYTES)
+    }
+
+    /// Adds the method `Session` to the routes that have the [service for clients](Self::tablet). It has a codec of its
+    /// own, because tonic's would retain the largest request and the largest reply for as long as a session lasts.
+    pub(crate) fn add_session_route(&self, routes: &mut RoutesBuilder) {
+        let service = self.clone();
+        let handler = async move |request: axum::extract::Request| service.session(request);
+        grpc_stream::add_route(routes, "/stela.tablet.Tablet/Session", handler);
+    }
+
+    fn session(&self, request: axum::extract::Request) -> axum::response::Response {
+        let (head, body) = request.into_parts();
+        let rights = head.extensions.get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
+        let answers = session::serve(
+            self.node.clone(),
+            self.inbox.clone(),
+            rights,
+            account(&head.extensions),
+            head.headers.contains_key(stela_proto::PROGRESS_HEADER),
+            IncomingMessages::new(body, MAX_REQUEST_BYTES),
+        );
+        grpc_stream::respond(answers)
     }
 
     /// The service for other tablets.
@@ -406,25 +430,6 @@ impl Tablet for Service {
     ) -> Result<Response<pb::ReplicaReply>, Status> {
         let request = request.into_inner();
         self.with_files(move |files| lost::remove(files, &request)).await
-    }
-
-    async fn session(
-        &self,
-        request: Request<Streaming<pb::SessionFrame>>,
-    ) -> Result<Response<tonic::codegen::BoxStream<pb::SessionAnswer>>, Status> {
-        let rights =
-            request.extensions().get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
-        let (node, inbox) = (self.node.clone(), self.inbox.clone());
-        let account = account(request.extensions());
-        let reports_progress = request.metadata().contains_key(stela_proto::PROGRESS_HEADER);
-        Ok(Response::new(session::serve(
-            node,
-            inbox,
-            rights,
-            account,
-            reports_progress,
-            request.into_inner(),
-        )))
     }
 }
 

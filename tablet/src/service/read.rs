@@ -2,13 +2,14 @@
 //! Followers serve a read only if the client allows it, and their reply includes the offset that they have applied.
 //!
 //! A [view](crate::store::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
-//! only the read that caused it. Reads that are likely to fault run on a separate thread.
+//! only the read that caused it. Reads that are likely to fault run on a separate thread, and so do reads whose work is not
+//! bounded by a page. Such a read reserves its memory before it allocates it, and starts again if it had to wait for that.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stela_common::budget::Account;
+use stela_common::budget::{Account, MAX_OVERDRAFT_BYTES, Reservation, Stage};
 use stela_common::clock::Millis;
 use stela_common::log::Log;
 use stela_proto::tablet as pb;
@@ -24,7 +25,7 @@ use tokio::sync::futures::OwnedNotified;
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::error::ReadFailure;
+use crate::store::error::{ReadFailure, ReadMemory, Unmetered};
 use crate::store::view::KeyView;
 use crate::workers::WorkerPermit;
 use crate::write::code_of;
@@ -59,7 +60,11 @@ pub(super) trait Read {
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
     /// Returns the reply, and the number of examined rows if that can be much more than it returns.
-    fn read(found: Self::Found, log: &Log) -> Result<(Self::Reply, usize), ReadFailure>;
+    fn read(
+        found: Self::Found,
+        log: &Log,
+        memory: &impl ReadMemory,
+    ) -> Result<(Self::Reply, usize), ReadFailure>;
     fn reply(outcome: Result<Self::Reply, Refusal>, metadata: ReplyMetadata) -> Self::Reply;
 
     /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
@@ -76,6 +81,11 @@ pub(super) trait Read {
     /// Returns whether the read examines many more rows than it returns, and so runs on one of the
     /// [workers](crate::workers).
     fn is_long(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the rows that were found make the read [long](Self::is_long) after all.
+    fn is_bulky(_found: &Self::Found) -> bool {
         false
     }
 
@@ -100,6 +110,26 @@ pub(super) trait Read {
 pub(super) trait SessionRead: Read {
     /// Adds the reply to the answers of a session.
     fn answer(id: u64, reply: Self::Reply, to: &mut pb::SessionAnswer);
+
+    /// Returns the approximate memory that the caller needs to receive and decode the reply.
+    fn decoded_bytes(reply: &Self::Reply) -> usize;
+}
+
+/// The memory of a read on another thread: an estimate that is charged while it runs, and a reservation for the rest.
+struct DeferredMemory {
+    estimate: usize,
+    reservation: Arc<Reservation>,
+}
+
+impl ReadMemory for DeferredMemory {
+    #[inline]
+    fn ensure(&self, bytes: usize) -> Result<(), ReadFailure> {
+        let beyond_estimate = bytes.saturating_sub(self.estimate);
+        if beyond_estimate == 0 || self.reservation.try_grow_to(beyond_estimate) {
+            return Ok(());
+        }
+        Err(ReadFailure::NeedsMemory(beyond_estimate))
+    }
 }
 
 /// Returns the target replica, if its table is visible to this request.
@@ -121,6 +151,8 @@ enum ReadStep<R: Read> {
     Read(R::Found, Option<Epoch>, ReplyMetadata),
     /// Start over, because files of the view have been replaced.
     Retry,
+    /// Start over once the reservation has this many bytes.
+    Reserve(usize),
 }
 
 /// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
@@ -132,34 +164,58 @@ pub(super) async fn serve_read<R: Read>(
     account: &Account,
 ) -> R::Reply {
     let deadline = tokio::time::Instant::now() + PERMIT_WAIT_TIMEOUT;
+    let reservation = Arc::new(account.reservation(Stage::Storage));
+    let mut is_bulky = false;
     loop {
-        if let Err(busy) = account.admit().await {
+        // A read that has waited for its memory must not wait for others while it holds that.
+        let has_reserved = reservation.bytes() > 0;
+        if !has_reserved && let Err(busy) = account.admit().await {
             return R::reply(Err(busy), ReplyMetadata::default());
         }
-        let mut worker =
-            if needs_worker(node, request) { Some(WorkerPermit::acquire().await) } else { None };
-        if worker.is_some() && !account.has_capacity(0) {
+        let is_long = is_bulky || has_reserved || needs_worker(node, request);
+        let mut worker = if is_long { Some(WorkerPermit::acquire().await) } else { None };
+        if worker.is_some() && !has_reserved && !account.has_capacity(0) {
             continue;
         }
+
         let mut step = locate_rows(node, request, since);
         if let ReadStep::Read(found, epoch, about) = step {
+            if worker.is_none() && R::is_bulky(&found) {
+                is_bulky = true;
+                continue;
+            }
+
             // Many reads can be on other threads at a time, so they are charged in advance.
-            let is_deferred = request.is_long() || node.exceeds_page_cache.load(Ordering::Relaxed);
+            let is_deferred =
+                is_long || request.is_long() || node.exceeds_page_cache.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
-            let work = |found, node: Arc<Node>| move || R::read(found, &node.log);
+            let work = |found, node: Arc<Node>| {
+                let memory =
+                    DeferredMemory { estimate: R::REPLY_BYTES, reservation: reservation.clone() };
+                move || R::read(found, &node.log, &memory)
+            };
             let read = match worker.take() {
                 Some(worker) => worker.run(work(found, node.clone())).await,
                 None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
-                None => Ok(R::read(found, &node.log)),
+                None => Ok(R::read(found, &node.log, &Unmetered)),
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
             step = confirm_read::<R>(node, request, since, read, epoch, about);
         }
         drop(worker);
+
         let (parked, refusal, about) = match step {
             ReadStep::Answer(reply) => return reply,
             ReadStep::Park(parked, refusal, about) => (parked, refusal, about),
             ReadStep::Read(..) | ReadStep::Retry => continue,
+            ReadStep::Reserve(bytes) => {
+                // The margin keeps a read that grows in small steps from starting over for each.
+                let with_margin = (2 * bytes).min(MAX_OVERDRAFT_BYTES).max(bytes);
+                match reservation.grow_to(with_margin).await {
+                    Ok(()) => continue,
+                    Err(refusal) => return R::reply(Err(refusal), ReplyMetadata::default()),
+                }
+            }
         };
         // Changes caused only by the passing of time send no notification, so check again soon.
         let recheck_at = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
@@ -193,14 +249,15 @@ pub(super) fn try_serve_read<R: Read>(
     }
     let mut step = locate_rows(node, request, since);
     if let ReadStep::Read(found, epoch, about) = step {
-        if node.exceeds_page_cache.load(Ordering::Relaxed) {
+        if node.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
             return None;
         }
-        step = confirm_read::<R>(node, request, since, R::read(found, &node.log), epoch, about);
+        let read = R::read(found, &node.log, &Unmetered);
+        step = confirm_read::<R>(node, request, since, read, epoch, about);
     }
     match step {
         ReadStep::Answer(reply) => Some(reply),
-        ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry => None,
+        ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry | ReadStep::Reserve(_) => None,
     }
 }
 
@@ -346,6 +403,7 @@ fn confirm_read<R: Read>(
         Err(ReadFailure::Refused(refusal)) => {
             return ReadStep::Answer(R::reply(Err(refusal), found));
         }
+        Err(ReadFailure::NeedsMemory(bytes)) => return ReadStep::Reserve(bytes),
         Err(ReadFailure::Unreadable(error)) => {
             let reason = error.to_string();
             let refusal = quarantined(&reason);

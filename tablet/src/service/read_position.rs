@@ -13,7 +13,7 @@ use super::read::{self, Read, ReplyMetadata};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::error::ReadFailure;
+use crate::store::error::{ReadFailure, ReadMemory};
 
 /// A request for the read position. It may refer to a dropped table.
 struct ReadPositionRequest(pb::Target);
@@ -39,7 +39,11 @@ impl Read for ReadPositionRequest {
         Ok(p.visible_position())
     }
 
-    fn read(found: ReadPosition, _: &Log) -> Result<(Self::Reply, usize), ReadFailure> {
+    fn read(
+        found: ReadPosition,
+        _: &Log,
+        _: &impl ReadMemory,
+    ) -> Result<(Self::Reply, usize), ReadFailure> {
         Ok((Ok(found), 0))
     }
 

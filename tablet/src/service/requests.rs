@@ -4,11 +4,13 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use prost::Message as _;
 use stela_common::log::Log;
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
 use stela_types::code::Refusal;
 use stela_types::ids::Offset;
+use stela_types::schema::limits;
 use stela_types::wire::Malformed;
 
 use super::read::{Read, ReplyMetadata, SessionRead, check_key, split_outcome};
@@ -16,7 +18,7 @@ use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::aggregate::{QueryRange, QueryView};
-use crate::store::error::ReadFailure;
+use crate::store::error::{ReadFailure, ReadMemory};
 use crate::store::query::{CountFilter, Get, Match, Range, ScanRemainder};
 use crate::store::traverse::{PageRequest, PageRow, PageView};
 use crate::store::view::KeyView;
@@ -24,6 +26,12 @@ use crate::workers::with_pause;
 
 /// The maximum size of a scan reply. The client fetches the rest with further requests.
 const SCAN_BYTES: usize = 4 << 20;
+/// A scan that skips more rows than this is a long read.
+const MAX_SHORT_SKIP_ROWS: u32 = 16_384;
+/// A reply is held twice: as rows, and encoded in the response.
+pub(super) const REPLY_COPIES: usize = 2;
+/// The most that a page of a traversal takes: its usual size, its keys, and a last row of the largest size.
+const MAX_TRAVERSE_BYTES: usize = limits::VALUE + (3 << 20);
 
 fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
@@ -59,12 +67,20 @@ impl Read for pb::GetRequest {
         reply.value.len()
     }
 
-    fn read((view, get): Self::Found, log: &Log) -> Result<(pb::GetReply, usize), ReadFailure> {
+    fn read(
+        (view, get): Self::Found,
+        log: &Log,
+        memory: &impl ReadMemory,
+    ) -> Result<(pb::GetReply, usize), ReadFailure> {
         let mut reply = pb::GetReply::default();
+        let mut reserved = Ok(());
         view.find(log, &get)?.visit(|ts, value| {
-            (reply.ts, reply.value) = (ts, Bytes::copy_from_slice(value));
+            reserved = memory.ensure(REPLY_COPIES * value.len());
+            if reserved.is_ok() {
+                (reply.ts, reply.value) = (ts, Bytes::copy_from_slice(value));
+            }
         })?;
-        Ok((reply, 0))
+        reserved.map(|()| (reply, 0))
     }
 
     fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: ReplyMetadata) -> pb::GetReply {
@@ -83,6 +99,10 @@ impl SessionRead for pb::GetRequest {
     fn answer(id: u64, reply: pb::GetReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
     }
+
+    fn decoded_bytes(reply: &pb::GetReply) -> usize {
+        reply.value.len()
+    }
 }
 
 /// The reply to a scan. Its rows are encoded from where they are stored.
@@ -90,10 +110,11 @@ impl SessionRead for pb::GetRequest {
 pub(super) struct EncodedScanReply {
     reply: pb::ScanReply,
     rows: pb::EncodedRows,
+    row_count: usize,
 }
 
 impl From<EncodedScanReply> for pb::ScanReply {
-    fn from(EncodedScanReply { mut reply, rows }: EncodedScanReply) -> Self {
+    fn from(EncodedScanReply { mut reply, rows, .. }: EncodedScanReply) -> Self {
         let decoded = rows.decode_into(&mut reply);
         debug_assert!(decoded.is_ok(), "the rows were encoded here");
         reply
@@ -115,7 +136,7 @@ impl Read for pb::ScanRequest {
     }
 
     fn is_long(&self) -> bool {
-        self.filter.is_some()
+        self.filter.is_some() || self.distinct || self.skip > MAX_SHORT_SKIP_ROWS
     }
 
     fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
@@ -152,46 +173,62 @@ impl Read for pb::ScanRequest {
     fn read(
         (view, range, filter): Self::Found,
         log: &Log,
+        memory: &impl ReadMemory,
     ) -> Result<(EncodedScanReply, usize), ReadFailure> {
         let found = view.find_range(log, range)?;
         let examined = found.len();
         let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
-        let (mut rows, mut passed) = (pb::EncodedRows::default(), 0);
-        let ScanRemainder { finished, left } = match filter {
-            None => {
-                rows = pb::EncodedRows::with_capacity_for(found.len(), found.prefetch());
-                found.visit(|ts, value| rows.push(ts, value))?
+        let mut rows = match filter {
+            None => pb::EncodedRows::with_capacity_for(found.len(), found.prefetch()),
+            Some(_) => pb::EncodedRows::default(),
+        };
+
+        let mut row_count = 0;
+        let mut reserved = Ok(());
+        let mut push = |ts: u64, value: &[u8]| {
+            if let Err(failure) = memory.ensure(REPLY_COPIES * (rows.bytes() + value.len())) {
+                reserved = Err(failure);
+                return None;
             }
+            rows.push(ts, value);
+            row_count += 1;
+            Some(row_count)
+        };
+        let ScanRemainder { finished, left } = match filter {
+            None => found.visit_while(|ts, value| push(ts, value).is_some())?,
             Some((filter, limit)) => found.visit_while(|ts, value| {
                 let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
                 last_examined = Some(pb::Examined { ts, same: before + 1 });
-                if filter.passes(value) {
-                    rows.push(ts, value);
-                    passed += 1;
-                }
-                limit == 0 || passed < limit
+                let wants_more = |passed: usize| limit == 0 || passed < limit as usize;
+                !filter.passes(value) || push(ts, value).is_some_and(wants_more)
             })?,
         };
+        reserved?;
+
         let left = u32::try_from(left).ok();
         let reply =
             pb::ScanReply { finished, left, oldest_first, last_examined, ..Default::default() };
-        Ok((EncodedScanReply { reply, rows }, examined))
+        Ok((EncodedScanReply { reply, rows, row_count }, examined))
     }
 
     fn reply(
         outcome: Result<EncodedScanReply, Refusal>,
         metadata: ReplyMetadata,
     ) -> EncodedScanReply {
-        let (EncodedScanReply { reply, rows }, status) = split_outcome(outcome);
+        let (EncodedScanReply { reply, rows, row_count }, status) = split_outcome(outcome);
         let (epoch, commit) = (metadata.epoch.0, metadata.commit.0);
         let reply = pb::ScanReply { status, leader: metadata.leader, epoch, commit, ..reply };
-        EncodedScanReply { reply, rows }
+        EncodedScanReply { reply, rows, row_count }
     }
 }
 
 impl SessionRead for pb::ScanRequest {
     fn answer(id: u64, reply: EncodedScanReply, to: &mut pb::SessionAnswer) {
         to.push_scan(id, &reply.reply, &reply.rows);
+    }
+
+    fn decoded_bytes(reply: &EncodedScanReply) -> usize {
+        reply.rows.bytes() + reply.row_count * size_of::<pb::ScanRow>()
     }
 }
 
@@ -207,6 +244,14 @@ impl Read for pb::CountRequest {
 
     fn follower_read_bound(&self) -> Option<(u64, Offset)> {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
+    }
+
+    fn is_long(&self) -> bool {
+        self.filter_expired && self.distinct
+    }
+
+    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((p.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
@@ -226,7 +271,11 @@ impl Read for pb::CountRequest {
         Ok((view, self.filter_expired.then_some(filter)))
     }
 
-    fn read((view, filter): Self::Found, _: &Log) -> Result<(pb::CountReply, usize), ReadFailure> {
+    fn read(
+        (view, filter): Self::Found,
+        _: &Log,
+        _: &impl ReadMemory,
+    ) -> Result<(pb::CountReply, usize), ReadFailure> {
         Ok((pb::CountReply { count: view.count(filter.as_ref())?, ..Default::default() }, 0))
     }
 
@@ -240,6 +289,10 @@ impl SessionRead for pb::CountRequest {
     fn answer(id: u64, reply: pb::CountReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
     }
+
+    fn decoded_bytes(_: &pb::CountReply) -> usize {
+        0
+    }
 }
 
 impl Read for pb::TraverseRequest {
@@ -249,6 +302,10 @@ impl Read for pb::TraverseRequest {
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
+    }
+
+    fn is_long(&self) -> bool {
+        self.distinct
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
@@ -270,7 +327,9 @@ impl Read for pb::TraverseRequest {
     fn read(
         (view, filter): Self::Found,
         log: &Log,
+        memory: &impl ReadMemory,
     ) -> Result<(pb::TraverseReply, usize), ReadFailure> {
+        memory.ensure(MAX_TRAVERSE_BYTES)?;
         let mut page = view.find(log)?.read()?;
         if let Some(filter) = filter {
             page.rows.retain(|row| filter.passes(&row.value));
@@ -303,6 +362,10 @@ impl Read for pb::TraverseRequest {
 impl SessionRead for pb::TraverseRequest {
     fn answer(id: u64, reply: pb::TraverseReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
+    }
+
+    fn decoded_bytes(reply: &pb::TraverseReply) -> usize {
+        reply.encoded_len() + REPLY_COPIES * size_of_val(&reply.rows[..])
     }
 }
 
@@ -348,8 +411,10 @@ impl Read for pb::AggregateRequest {
     fn read(
         (view, pauses): Self::Found,
         log: &Log,
+        memory: &impl ReadMemory,
     ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
-        if pauses { with_pause(|| view.aggregate(log)) } else { view.aggregate(log) }
+        let aggregate = || view.aggregate(log, memory);
+        if pauses { with_pause(aggregate) } else { aggregate() }
     }
 
     fn reply(
@@ -370,6 +435,16 @@ impl Read for pb::AggregateRequest {
 impl SessionRead for pb::AggregateRequest {
     fn answer(id: u64, reply: pb::AggregateReply, to: &mut pb::SessionAnswer) {
         to.push(&pb::Answer { id, kind: Some(answer::Kind::Aggregate(reply)) });
+    }
+
+    fn decoded_bytes(reply: &pb::AggregateReply) -> usize {
+        let part_bytes =
+            |part: &pb::Part| size_of::<pb::Part>() + 2 * size_of_val(&part.values[..]);
+        let bucket_bytes = |bucket: &pb::Bucket| {
+            size_of::<pb::Bucket>() + bucket.parts.iter().map(part_bytes).sum::<usize>()
+        };
+        // The caller decodes the message, and then the partial aggregates in it.
+        2 * (reply.encoded_len() + reply.buckets.iter().map(bucket_bytes).sum::<usize>())
     }
 }
 

@@ -4,17 +4,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
+use stela_client::metering::Pacer;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
+use stela_common::grpc_stream::IncomingMessages;
 use stela_common::guard::{self, Role, SessionAuthorizer};
 use stela_proto::tablet::{self as pb, call};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Epoch;
 use tokio::sync::{Semaphore, oneshot};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::read::{self, Read as _, ReplyMetadata, SessionRead};
 use super::{MAX_WATCHERS, watch_rows};
@@ -30,6 +33,8 @@ const TASK_BYTES: usize = 2 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 /// Less traffic than this per interval may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
+/// Clients aim at frames of 1 MiB, which are decoded without a switch of threads.
+const MAX_INLINE_FRAME_BYTES: usize = 2 << 20;
 /// The maximum number of reads per session that may wait for a read permit.
 const MAX_PARKED_SESSION_READS: usize = 1024;
 
@@ -40,7 +45,7 @@ pub(super) fn serve(
     mut rights: Option<SessionAuthorizer>,
     account: Account,
     reports_progress: bool,
-    mut frames: Streaming<pb::SessionFrame>,
+    mut frames: IncomingMessages,
 ) -> BoxStream<'static, Result<pb::SessionAnswer, Status>> {
     let queue = BatchQueue::<Answers>::default();
     queue.fill(|answers| answers.charge_to(&account));
@@ -64,14 +69,14 @@ pub(super) fn serve(
         // The bytes that had been received at the last tick, and whether a frame has ended since then.
         let (mut received, mut has_frame) = (account.received_bytes(), false);
         loop {
-            let frame = tokio::select! {
+            let message = tokio::select! {
                 () = node.stop.cancelled() => break,
                 () = &mut revoked => {
                     // The client may reconnect with other credentials.
                     let _ = end.send(Status::unauthenticated("the session has ended: log in again"));
                     break;
                 }
-                frame = frames.message() => frame,
+                message = frames.next() => message,
                 _ = progress.tick(), if reports_progress => {
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
@@ -82,9 +87,15 @@ pub(super) fn serve(
                 }
             };
             has_frame = true;
+            let frame = match message {
+                Ok(Some(bytes)) => decode_frame(bytes).await.map(Some),
+                Ok(None) => Ok(None),
+                Err(error) => Err(error),
+            };
             match frame {
                 Ok(Some(frame)) => {
                     let (started, mut counts) = (Instant::now(), [0; READ_KIND_COUNT]);
+                    let mut pacer = Pacer::default();
 
                     for call in frame.calls {
                         // A client that does not read its replies is disconnected.
@@ -104,12 +115,14 @@ pub(super) fn serve(
                                     watching: &watching,
                                     account: &account,
                                     id: call.id,
+                                    max_reply_bytes: call.max_reply_bytes,
                                 };
                                 let read = serve_call(reads, &inbox, caller.as_ref(), call);
                                 read.into_iter().for_each(|kind| counts[kind as usize] += 1);
                             }
                             Some(refusal) => reject_call(&queue, call, refusal),
                         }
+                        pacer.tick().await;
                     }
                     // These reads are too short to time individually, so record the average.
                     let all: u32 = counts.iter().sum();
@@ -129,6 +142,17 @@ pub(super) fn serve(
         queue.close();
     });
     Box::pin(answers)
+}
+
+/// Decodes a frame. A large one is decoded on another thread, because that cannot be interrupted.
+async fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {
+    let decoded = if bytes.len() <= MAX_INLINE_FRAME_BYTES {
+        pb::SessionFrame::decode(bytes)
+    } else {
+        let decoding = tokio::task::spawn_blocking(|| pb::SessionFrame::decode(bytes));
+        decoding.await.map_err(|_| Status::unavailable("the tablet stops"))?
+    };
+    decoded.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Checks that the client has the role that a call requires for its table.
@@ -219,6 +243,7 @@ struct SessionReadContext<'a> {
     watching: &'a Arc<Semaphore>,
     account: &'a Account,
     id: u64,
+    max_reply_bytes: u64,
 }
 
 impl SessionReadContext<'_> {
@@ -228,9 +253,10 @@ impl SessionReadContext<'_> {
         R: SessionRead + Message + Send + Sync + 'static,
         R::Reply: Send,
     {
-        let (id, since) = (self.id, Millis::now());
+        let Self { id, max_reply_bytes, .. } = self;
+        let since = Millis::now();
         if let Some(reply) = read::try_serve_read(self.node, &request, since, self.account) {
-            answer_read::<R>(self.queue, id, reply);
+            answer_within::<R>(self.queue, id, max_reply_bytes, reply);
             return Some(R::KIND);
         }
         let Ok(permit) = self.parked.clone().try_acquire_many_owned(request.weight()) else {
@@ -246,7 +272,7 @@ impl SessionReadContext<'_> {
                 () = queue.abandoned() => {}
                 reply = read::serve_read(&node, &request, since, charge.account()) => {
                     node.reads.add(R::KIND, started.elapsed(), 1);
-                    answer_read::<R>(&queue, id, reply);
+                    answer_within::<R>(&queue, id, max_reply_bytes, reply);
                 }
             }
             drop(permit);
@@ -256,7 +282,7 @@ impl SessionReadContext<'_> {
 
     /// Serves a request for new rows in a task of its own.
     fn wait_for_rows(self, caller: Option<guard::Caller>, request: pb::ChangesRequest) {
-        let id = self.id;
+        let Self { id, max_reply_bytes, .. } = self;
         let Ok(permit) = self.watching.clone().try_acquire_owned() else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
@@ -267,7 +293,9 @@ impl SessionReadContext<'_> {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = watch_rows(&node, caller.as_ref(), request, charge.account()) => answer_read::<pb::ChangesRequest>(&queue, id, reply),
+                reply = watch_rows(&node, caller.as_ref(), request, charge.account()) => {
+                    answer_within::<pb::ChangesRequest>(&queue, id, max_reply_bytes, reply);
+                }
             }
             drop(permit);
         });
@@ -276,4 +304,20 @@ impl SessionReadContext<'_> {
 
 fn answer_read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
     queue.fill(|answers| answers.add(|to| R::answer(id, reply, to)));
+}
+
+/// Answers with the reply, or with the memory that it needs if the caller has allowed less.
+fn answer_within<R: SessionRead>(
+    queue: &BatchQueue<Answers>,
+    id: u64,
+    max_reply_bytes: u64,
+    reply: R::Reply,
+) {
+    let needed = if max_reply_bytes == 0 { 0 } else { R::decoded_bytes(&reply) as u64 };
+    if needed <= max_reply_bytes {
+        return answer_read::<R>(queue, id, reply);
+    }
+
+    let answer = pb::Answer { id, kind: Some(pb::answer::Kind::NeededBytes(needed)) };
+    queue.fill(|answers| answers.add(|to| to.push(&answer)));
 }

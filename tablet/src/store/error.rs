@@ -99,6 +99,27 @@ pub enum ReadFailure {
     Refused(Refusal),
     /// The replica cannot read its data.
     Unreadable(ReadError),
+    /// The read can be repeated once this many bytes are reserved for it.
+    NeedsMemory(usize),
+}
+
+/// The memory of one read.
+pub trait ReadMemory {
+    /// Reserves a total of `bytes`, which the read may then allocate.
+    ///
+    /// # Errors
+    /// Returns [`ReadFailure::NeedsMemory`] if the bytes are not available without waiting.
+    fn ensure(&self, bytes: usize) -> Result<(), ReadFailure>;
+}
+
+/// The memory of a read whose reply is bounded, and is charged before its thread starts another.
+pub struct Unmetered;
+
+impl ReadMemory for Unmetered {
+    #[inline]
+    fn ensure(&self, _: usize) -> Result<(), ReadFailure> {
+        Ok(())
+    }
 }
 
 impl From<Refusal> for ReadFailure {
@@ -136,6 +157,7 @@ impl From<ReadFailure> for Refusal {
     fn from(failure: ReadFailure) -> Self {
         match failure {
             ReadFailure::Refused(refusal) => refusal,
+            ReadFailure::NeedsMemory(_) => Code::Busy.into(),
             ReadFailure::Unreadable(error) => {
                 Self::new(Code::Quarantined, format!("{}: {error}", Code::Quarantined.text()))
             }

@@ -19,7 +19,7 @@ use super::index::start_hash;
 use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
 use super::ttl::ExpiryRules;
-use super::view::{IndexView, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
+use super::view::{IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
 use super::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows in a page.
@@ -205,6 +205,7 @@ impl PageView {
     pub fn find(&self, log: &Log) -> Result<FoundPage, ReadError> {
         let mut walk = self.window.walk(&self.index.runs)?;
         let (mut keys, mut points, mut visited) = (Vec::new(), Vec::new(), 0);
+        let mut key_bytes = 0;
         let next = loop {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             if let Some((_, key)) = self.window.end_before(reached) {
@@ -214,10 +215,11 @@ impl PageView {
             if self.request.skip_key && key == self.cursor.key {
                 continue;
             }
-            if visited == MAX_KEYS_PER_PAGE {
+            if visited == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE {
                 break Some(Cursor::first(key));
             }
             visited += 1;
+            key_bytes += key.len();
             let next = self.add_rows(walk.rows(), &mut points)?;
             if points.len() > keys.len() {
                 keys.resize(points.len(), Bytes::copy_from_slice(key));

@@ -20,6 +20,8 @@ use crate::snapshot::{IndexRuns, Snapshot};
 
 /// The maximum number of keys that are examined for one page. It bounds the work when many keys have only expired rows.
 pub(super) const MAX_KEYS_PER_PAGE: usize = 16_384;
+/// The approximate limit on the total length of the keys that are copied for one page.
+pub(super) const MAX_KEY_BYTES_PER_PAGE: usize = 1 << 20;
 /// The approximate limit on the row pointers that are copied for one view.
 const MAX_COPIED_POINTS: usize = 65_536;
 
@@ -80,14 +82,18 @@ impl MemtableWindow {
         mut select: impl FnMut(&[u8], &List) -> (usize, usize),
     ) -> Self {
         let (mut keys, mut end, mut used, mut copied) = (Vec::new(), None, 0, 0);
+        let mut key_bytes = 0;
         for (key, list) in memtable.iter_from_hash(start.0, start.1) {
-            if used > budget || copied >= MAX_COPIED_POINTS || keys.len() == MAX_KEYS_PER_PAGE {
+            let has_enough_keys =
+                keys.len() == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE;
+            if used > budget || copied >= MAX_COPIED_POINTS || has_enough_keys {
                 end = Some((key_hash(key), Key::from_slice(key)));
                 break;
             }
             let (needed, cost) = select(key, list);
             let (list, points) = list.copy_newest(needed);
             (used, copied) = (used + cost, copied + points);
+            key_bytes += key.len();
             keys.push((Key::from_slice(key), list));
         }
         Self { start: (start.0, Key::from_slice(start.1)), keys, end }

@@ -332,8 +332,10 @@ impl Session {
     /// Sends the calls in one frame and returns their answers in call order.
     pub async fn call_all(&mut self, calls: Vec<pb::call::Kind>) -> Vec<pb::answer::Kind> {
         let count = calls.len();
-        let calls =
-            (0u64..).zip(calls).map(|(id, kind)| pb::Call { id, kind: Some(kind) }).collect();
+        let calls = (0u64..)
+            .zip(calls)
+            .map(|(id, kind)| pb::Call { id, kind: Some(kind), max_reply_bytes: 0 })
+            .collect();
         self.send_calls(calls).await;
         let mut answers = self.receive_answers(count).await;
         answers.sort_by_key(|a| a.id);

@@ -60,7 +60,11 @@ impl Fixture {
         let value = "x".repeat(128 << 10);
         let bulk = (1..=BULK_WRITES).map(|time| put(vec![row("k", time, &value)], (0, 0)));
         let calls = (0..).zip(bulk.chain(more));
-        let calls = calls.map(|(id, put)| pb::Call { id, kind: Some(call::Kind::Put(put)) });
+        let calls = calls.map(|(id, put)| pb::Call {
+            id,
+            kind: Some(call::Kind::Put(put)),
+            max_reply_bytes: 0,
+        });
         self.recorder.slow(true);
         session.send_calls(calls.collect()).await;
         session

@@ -387,7 +387,7 @@ async fn malformed_messages_affect_only_their_sender() {
     assert_eq!(refused.code(), tonic::Code::OutOfRange, "{refused}");
     // A call without a kind.
     let mut session = Session::open(&mut client).await;
-    session.send_calls(vec![pb::Call { id: 9, kind: None }]).await;
+    session.send_calls(vec![pb::Call { id: 9, kind: None, max_reply_bytes: 0 }]).await;
     let answer = session.receive_answers(1).await.remove(0);
     let Some(answer::Kind::Put(reply)) = answer.kind else { panic!("{answer:?}") };
     assert_eq!((answer.id, code_and_text(&reply.status).0), (9, Code::Malformed as i32));

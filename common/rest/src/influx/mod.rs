@@ -137,6 +137,7 @@ pub(super) async fn query(
     State(gateway): State<Arc<Gateway>>,
     uri: Uri,
     caller: Option<Extension<Caller>>,
+    Extension(lane): Extension<Lane>,
     request: RequestBody,
 ) -> Response {
     let created = body::read(request, async |form| {
@@ -144,7 +145,7 @@ pub(super) async fn query(
             parameter(&uri, "q").or_else(|| form_parameter(&form, "q")).unwrap_or_default();
         let name = database_to_create(&statement)
             .ok_or_else(|| Failure::invalid("only CREATE DATABASE name is supported, without spaces in the name and without a retention policy; set a TTL on each table, and query rows through /dbs/DB/tables/TABLE/rows"))?;
-        let client = gateway.regular.client().await?;
+        let client = gateway.upstream(lane).client().await?;
         let require =
             |role, db| caller.as_ref().map_or(Ok(()), |caller| caller.require_role(role, db));
         // A collector with only the role writer repeats the statement at every start.

@@ -11,5 +11,5 @@ mod plan;
 mod tests;
 
 pub use self::definition::{FeatureDefinition, LookupDefinition, WindowDefinition};
-pub use self::pass::{Fetch, WindowPass};
+pub use self::pass::{Fetch, PassStep, WindowPass};
 pub use self::plan::{FeaturePlan, Lookup, Source, Step, Window};

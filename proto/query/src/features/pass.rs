@@ -2,6 +2,7 @@
 //!
 //! **Invariant**: each row is fetched once and offered to every window, so a concurrent write is seen by all or by none.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use stela_types::code::Refusal;
@@ -11,6 +12,10 @@ use super::Source;
 use super::plan::Window;
 use crate::memory::check_memory;
 use crate::{Aggregator, QueryResult, QueryText, TimedRow, invalid_parameter};
+
+/// One step evaluates about this many aggregates and comparisons, or reads about this many bytes for them.
+const STEP_EVALUATIONS: usize = 4096;
+const STEP_BYTES: usize = 1 << 20;
 
 /// A scan that a pass needs: the rows from `newest` back to `oldest`, both inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,10 +36,19 @@ struct Frame<'a> {
     aggregator: Aggregator<'a>,
 }
 
+/// Some rows of a page, for one window. Its time and memory are bounded whatever the definition is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PassStep {
+    frame: usize,
+    rows: Range<usize>,
+}
+
 /// The windows of one key and one point in time.
 pub struct WindowPass<'a> {
     source: &'a Source,
     frames: Vec<Frame<'a>>,
+    /// The total size of the frames' aggregators.
+    bytes: usize,
     /// The entity's time in the unit of the index.
     time: u64,
     /// The newest time that no scan has covered yet.
@@ -42,35 +56,30 @@ pub struct WindowPass<'a> {
 }
 
 impl<'a> WindowPass<'a> {
-    /// Starts a pass for an entity's time since 1970. `event` is the encoded current event, if there is one.
-    ///
-    /// # Errors
-    /// The event is not a row of the table.
-    pub fn new(
-        source: &'a Source,
-        windows: &'a [Window],
-        time: Duration,
-        event: Option<&[u8]>,
-    ) -> Result<Self, Refusal> {
+    /// Starts a pass for an entity's time since 1970.
+    #[must_use]
+    pub fn new(source: &'a Source, windows: &'a [Window], time: Duration) -> Self {
         let now = source.unit.floor(time);
-        let start_frame = |window: &'a Window| {
-            let mut frame = Frame {
-                window,
-                start: source.start(time, window.range),
-                missing_rows: window.rows.map(|rows| rows as usize),
-                aggregator: Aggregator::new(&window.query, &source.table.columns),
-            };
-            event
-                .filter(|_| window.includes_event)
-                .map_or(Ok(()), |row| frame.add(&[(now, row)]))
-                .map(|()| frame)
+        let start_frame = |window: &'a Window| Frame {
+            window,
+            start: source.start(time, window.range),
+            missing_rows: window.rows.map(|rows| rows as usize),
+            aggregator: Aggregator::new(&window.query, &source.table.columns),
         };
-        Ok(Self {
-            source,
-            frames: windows.iter().map(start_frame).collect::<Result<_, _>>()?,
-            time: now,
-            unread: Some(now),
-        })
+        let frames = windows.iter().map(start_frame).collect();
+        Self { source, frames, bytes: 0, time: now, unread: Some(now) }
+    }
+
+    /// Returns the current event as a page of one row, with the steps that add it. They must precede all scans.
+    pub fn steps_for_event<'r>(&mut self, event: &'r [u8]) -> ([TimedRow<'r>; 1], Vec<PassStep>) {
+        let mut steps = Vec::new();
+        for (number, frame) in self.frames.iter_mut().enumerate() {
+            if frame.window.includes_event {
+                frame.missing_rows = frame.missing_rows.map(|missing| missing - 1);
+                steps.push(PassStep { frame: number, rows: 0..1 });
+            }
+        }
+        ([(self.time, event)], steps)
     }
 
     /// Returns the next scan, after the previous one has ended or was no longer needed. The first covers the windows
@@ -96,27 +105,54 @@ impl<'a> WindowPass<'a> {
         open.map(|frame| frame.missing_rows.unwrap_or(usize::MAX)).max().unwrap_or(0)
     }
 
-    /// Adds the next rows of the scan.
+    /// Assigns the next rows of the scan to the windows, and returns the steps that add them. They must run in order.
+    pub fn steps_for_page(&mut self, rows: &[TimedRow<'_>]) -> Vec<PassStep> {
+        let current = rows.partition_point(|(time, _)| *time >= self.time);
+        let longest_row = rows.iter().map(|(_, row)| row.len()).max().unwrap_or(0);
+
+        let mut steps = Vec::new();
+        for (number, frame) in self.frames.iter_mut().enumerate() {
+            let first = if frame.window.includes_current_time { 0 } else { current };
+            let taken = frame.take(&rows[first..]);
+            let evaluations = frame.window.query.steps_per_row();
+            let step_rows = (STEP_EVALUATIONS / evaluations)
+                .min(STEP_BYTES / (evaluations * longest_row).max(1))
+                .max(1);
+            for start in (first..first + taken).step_by(step_rows) {
+                let end = (start + step_rows).min(first + taken);
+                steps.push(PassStep { frame: number, rows: start..end });
+            }
+        }
+        steps
+    }
+
+    /// Returns the most [`bytes`](Self::bytes) that the pass has after a step over this page.
+    #[must_use]
+    pub fn max_bytes_after(&self, step: &PassStep, page: &[TimedRow<'_>]) -> usize {
+        let aggregator = &self.frames[step.frame].aggregator;
+        self.bytes - aggregator.bytes() + aggregator.max_bytes_after(&page[step.rows.clone()])
+    }
+
+    /// Runs a step over this page.
     ///
     /// # Errors
     /// A row is malformed, or the aggregates exceed the memory limit.
-    pub fn add(&mut self, rows: &[TimedRow<'_>]) -> Result<(), Refusal> {
-        let current = rows.partition_point(|(time, _)| *time >= self.time);
-        for frame in &mut self.frames {
-            let rows = if frame.window.includes_current_time { rows } else { &rows[current..] };
-            let inside = rows.partition_point(|(time, _)| *time >= frame.start);
-            frame.add(&rows[..inside.min(frame.missing_rows.unwrap_or(usize::MAX))])?;
-            if inside < rows.len() {
-                frame.missing_rows = Some(0);
-            }
-        }
-        check_memory(self.bytes())
+    pub fn run(&mut self, step: PassStep, page: &[TimedRow<'_>]) -> Result<(), Refusal> {
+        let aggregator = &mut self.frames[step.frame].aggregator;
+        let of_others = self.bytes - aggregator.bytes();
+
+        aggregator.add(&page[step.rows]).map_err(|error| {
+            invalid_parameter(format!("a row of the window is invalid: {error}"))
+        })?;
+
+        self.bytes = of_others + aggregator.bytes();
+        check_memory(self.bytes)
     }
 
     /// Returns the approximate memory usage in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.frames.iter().map(|frame| frame.aggregator.exact_bytes()).sum()
+        self.bytes
     }
 
     /// Returns each result with its position in the plan's output.
@@ -138,10 +174,14 @@ impl<'a> WindowPass<'a> {
 }
 
 impl Frame<'_> {
-    fn add(&mut self, rows: &[TimedRow<'_>]) -> Result<(), Refusal> {
-        self.missing_rows = self.missing_rows.map(|missing| missing - rows.len());
-        self.aggregator
-            .add(rows)
-            .map_err(|error| invalid_parameter(format!("a row of the window is invalid: {error}")))
+    /// Returns how many of the next rows belong to the window, and counts them as found.
+    fn take(&mut self, rows: &[TimedRow<'_>]) -> usize {
+        let inside = rows.partition_point(|(time, _)| *time >= self.start);
+        let taken = inside.min(self.missing_rows.unwrap_or(usize::MAX));
+        self.missing_rows = match inside < rows.len() {
+            true => Some(0),
+            false => self.missing_rows.map(|missing| missing - taken),
+        };
+        taken
     }
 }

@@ -107,14 +107,23 @@ proptest! {
 
         let [(source, Step::Windows(planned))] = &plan.steps[..] else { panic!("{:?}", plan.steps) };
         let event = plan.event_of(&values(50));
-        let mut pass = WindowPass::new(source, planned, Duration::from_millis(now), event.as_deref()).unwrap();
+        let mut pass = WindowPass::new(source, planned, Duration::from_millis(now));
+        if let Some(event) = &event {
+            let (page, steps) = pass.steps_for_event(event);
+            steps.into_iter().for_each(|step| pass.run(step, &page).unwrap());
+        }
         let mut read = std::collections::BTreeSet::new();
         while let Some(fetch) = pass.next_fetch() {
             let mut scan = (0..times.len()).filter(|at| (fetch.oldest..=fetch.newest).contains(&times[*at])).peekable();
             while pass.wanted_rows(fetch) > 0 && scan.peek().is_some() {
                 let page: Vec<usize> = scan.by_ref().take(page_rows.min(pass.wanted_rows(fetch))).collect();
                 prop_assert!(page.iter().all(|at| read.insert(*at)));
-                pass.add(&page.iter().map(|at| (times[*at], &stored[*at][..])).collect::<Vec<_>>()).unwrap();
+                let page: Vec<_> = page.iter().map(|at| (times[*at], &stored[*at][..])).collect();
+                for step in pass.steps_for_page(&page) {
+                    let bound = pass.max_bytes_after(&step, &page);
+                    pass.run(step, &page).unwrap();
+                    prop_assert!(pass.bytes() <= bound);
+                }
             }
         }
 

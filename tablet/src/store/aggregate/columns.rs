@@ -6,10 +6,10 @@ use stela_query::{Aggregator, BatchColumn, ColumnBatch, Query};
 use stela_runs::{DecodedColumn, DiskAccess};
 use stela_types::schema::{Column, ColumnType};
 
-use super::Added;
 use super::strings::StringCodes;
+use super::{Added, STATE_COPIES};
 use crate::snapshot::Layer;
-use crate::store::error::ReadError;
+use crate::store::error::{ReadError, ReadFailure, ReadMemory};
 use crate::store::key_rows::KeyRows;
 
 /// The block of a run that was decoded last.
@@ -55,15 +55,17 @@ impl<'a> RunFeed<'a> {
         aggregator: &mut Aggregator<'_>,
         run: usize,
         rows: Range<u64>,
-    ) -> Result<Added, ReadError> {
+        memory: &dyn ReadMemory,
+    ) -> Result<Added, ReadFailure> {
         let block = self.block_of(run, rows.start)?;
         if !block.has_columns {
             let rows: Vec<_> = self.runs.read_run_rows(run, rows)?.collect();
-            return Ok(Added::by_adding(aggregator, &rows));
+            return Added::by_adding(aggregator, &rows, memory);
         }
         let Range { start: first, end } = block.rows;
         let rows = (rows.start - first) as usize..(rows.end.min(end) - first) as usize;
         let (count, last_ts) = (rows.len(), block.batch.times[rows.end - 1]);
+        memory.ensure(STATE_COPIES * aggregator.max_bytes_after_columns(&block.batch, count))?;
         aggregator.add_columns(&mut block.batch, rows);
         Ok(Added { rows: count, bytes: std::mem::take(&mut self.bytes), last_ts, outcome: Ok(()) })
     }

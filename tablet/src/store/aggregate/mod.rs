@@ -21,7 +21,7 @@ use stela_types::schema::Table;
 use self::columns::RunFeed;
 use self::page::{LocatedPage, Stretch};
 use super::Store;
-use super::error::{ReadError, ReadFailure};
+use super::error::{ReadFailure, ReadMemory};
 use super::index::Key;
 use super::key_rows::KeyRows;
 use super::list::{List, RowPointer};
@@ -38,6 +38,8 @@ const MAX_BYTES_FACTOR: usize = 4;
 /// The approximate limits for the size of a reply and for the row bytes read to compute it.
 const REPLY_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 20;
+/// The partial aggregates are held three times: as state, as a message, and encoded.
+const STATE_COPIES: usize = 3;
 
 /// The range of rows that a query covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -156,11 +158,15 @@ impl QueryView {
     /// Computes the partial aggregates of a page. Returns the reply and the number of rows that were examined.
     ///
     /// # Errors
-    /// Fails if the query fails or data is corrupt.
-    pub fn aggregate(&self, log: &Log) -> Result<(pb::AggregateReply, usize), ReadFailure> {
+    /// Fails if the query fails, if data is corrupt, or if `memory` does not cover the state.
+    pub fn aggregate(
+        &self,
+        log: &Log,
+        memory: &dyn ReadMemory,
+    ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
         let page = self.locate()?;
         let mut aggregator = Aggregator::new(&self.query, &self.table.columns);
-        let added = self.add_page(log, &page, &mut aggregator)?;
+        let added = self.add_page(log, &page, &mut aggregator, memory)?;
         let next = if added < page.rows { self.cursor_at(&page, added)? } else { page.next };
         let buckets = Query::encode_partials(aggregator.finish()?)?;
         let cursor = next.as_ref().map(Cursor::encode).unwrap_or_default();
@@ -173,6 +179,7 @@ impl QueryView {
         log: &Log,
         page: &LocatedPage,
         aggregator: &mut Aggregator<'_>,
+        memory: &dyn ReadMemory,
     ) -> Result<usize, ReadFailure> {
         let files =
             self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.points });
@@ -182,8 +189,9 @@ impl QueryView {
         for stretch in &page.stretches {
             let mut done = 0;
             while done < stretch.rows() {
+                let state_bytes = aggregator.bytes();
                 let is_over = |factor: usize| {
-                    aggregator.bytes() > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
+                    state_bytes > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
                 };
                 let ts = match stretch {
                     Stretch::Memtable(_) => points[0].ts,
@@ -196,13 +204,14 @@ impl QueryView {
                 let limit = if is_full { 1 } else { stretch.rows() - done };
                 let added = match stretch {
                     Stretch::Memtable(_) => {
-                        let added = self.add_points(aggregator, &mut values, points, limit)?;
+                        let added =
+                            self.add_points(aggregator, &mut values, points, limit, memory)?;
                         points = &points[added.rows..];
                         added
                     }
                     Stretch::Run(run, rows) => {
                         let start = rows.start + done as u64;
-                        runs.add(aggregator, *run, start..start + limit as u64)?
+                        runs.add(aggregator, *run, start..start + limit as u64, memory)?
                     }
                 };
                 if let Err(e) = added.outcome {
@@ -223,12 +232,14 @@ impl QueryView {
         values: &mut ValueReader<'_>,
         points: &[RowPointer],
         limit: usize,
-    ) -> Result<Added, ReadError> {
+        memory: &dyn ReadMemory,
+    ) -> Result<Added, ReadFailure> {
         if self.query.needs_only_times() {
+            memory.ensure(STATE_COPIES * aggregator.bytes())?;
             aggregator.add_time(points[0].ts);
             return Ok(Added { rows: 1, bytes: 0, last_ts: points[0].ts, outcome: Ok(()) });
         }
-        Ok(values.with_batch(points, limit, |rows| Added::by_adding(aggregator, rows))?)
+        values.with_batch(points, limit, |rows| Added::by_adding(aggregator, rows, memory))?
     }
 
     /// Returns the rows of one of the query's keys.
@@ -243,12 +254,17 @@ impl QueryView {
 
 impl Added {
     /// Adds encoded rows, of which there is at least one.
-    fn by_adding(aggregator: &mut Aggregator<'_>, rows: &[(u64, &[u8])]) -> Self {
-        Self {
+    fn by_adding(
+        aggregator: &mut Aggregator<'_>,
+        rows: &[(u64, &[u8])],
+        memory: &dyn ReadMemory,
+    ) -> Result<Self, ReadFailure> {
+        memory.ensure(STATE_COPIES * aggregator.max_bytes_after(rows))?;
+        Ok(Self {
             rows: rows.len(),
             bytes: rows.iter().map(|(_, value)| value.len()).sum(),
             last_ts: rows[rows.len() - 1].0,
             outcome: aggregator.add(rows),
-        }
+        })
     }
 }

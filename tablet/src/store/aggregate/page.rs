@@ -7,7 +7,7 @@ use crate::store::error::{ReadError, ReadFailure};
 use crate::store::key_rows::{KeyRows, Span, SpanLimit};
 use crate::store::list::RowPointer;
 use crate::store::traverse::Cursor;
-use crate::store::view::MAX_KEYS_PER_PAGE;
+use crate::store::view::{MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE};
 
 /// A page has this many times as many rows from runs as from the memtable, because they are cheaper to read.
 const RUN_ROWS_FACTOR: usize = 8;
@@ -115,7 +115,9 @@ impl QueryView {
             && self.index.expiry.is_empty();
         for visited in 0.. {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
-            let is_full = visited == MAX_KEYS_PER_PAGE || page.capacity(self.max_rows).is_none();
+            let is_full = visited == MAX_KEYS_PER_PAGE
+                || page.key_bytes.len() > MAX_KEY_BYTES_PER_PAGE
+                || page.capacity(self.max_rows).is_none();
             if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
                 page.next = Some(Cursor::first(key));
             } else if let Some((_, key)) = reached {

@@ -17,7 +17,7 @@ fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, 
     loop {
         let range = QueryRange { key, cursor: &cursor, ..QueryRange::default() };
         let view = store.view_query(0, &(&query).into(), range, 0).unwrap();
-        let (reply, _) = view.aggregate(log).unwrap();
+        let (reply, _) = view.aggregate(log, &crate::store::error::Unmetered).unwrap();
         assert!(reply.buckets.len() < 50, "a reply is bounded");
         answer.merge(query.decode_partials(&reply.buckets, &columns).unwrap()).unwrap();
         requests += 1;
@@ -91,7 +91,8 @@ fn request_ends_at_a_timestamp_boundary_if_possible() {
             let range =
                 QueryRange { cursor: &cursor, concurrent_writes: true, ..QueryRange::default() };
             let view = store.view_query(0, &(&query).into(), range, 0);
-            let (reply, _) = view.unwrap().aggregate(&scene.log).unwrap();
+            let (reply, _) =
+                view.unwrap().aggregate(&scene.log, &crate::store::error::Unmetered).unwrap();
             counts.push(reply.buckets[0].parts[0].count);
             cursor = reply.cursor;
         }

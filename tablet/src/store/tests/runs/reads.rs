@@ -167,7 +167,8 @@ impl History<'_> {
             loop {
                 let range = QueryRange { cursor: &cursor, ..range };
                 let view = store.view_query(index, &query.into(), range, self.now)?;
-                let (reply, _) = view.aggregate(&self.fixture.log)?;
+                let (reply, _) =
+                    view.aggregate(&self.fixture.log, &crate::store::error::Unmetered)?;
                 result.merge(query.decode_partials(&reply.buckets, columns).unwrap())?;
                 if reply.cursor.is_empty() {
                     return result.rows().collect();
