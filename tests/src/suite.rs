@@ -65,6 +65,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         Installs => "--rounds 20",
         RandomCommands | MoveIn => "--seconds 10",
         CrashConsistency => "--rounds 1000",
+        SteadyState => "--seconds 100",
         Scale => "--rounds 200",
         Starts => "--rounds 100",
         Larger => "--longest 128",

@@ -136,6 +136,8 @@ pub enum Drill {
     NoisyNeighbor,
     /// write amplification: the bytes that a tablet writes for each byte that it stores
     Rewrites,
+    /// a constant load for ten times the TTL, under which rows, disk space, heap and memory maps must level off
+    SteadyState,
     /// an index is added to a table under load, and servers are killed during the backfill
     Index,
     /// several clients correct readings in a table with replace=time, while servers fail and an index is added
@@ -333,6 +335,7 @@ impl Drill {
             Self::SlowCopy => faults::slow_copy::run(plan).await?,
             Self::BusyMachine => faults::busy_machine::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
+            Self::SteadyState => scale::steady_state::run(plan).await?,
             Self::Unread => scale::unread::run(plan).await?,
             Self::Installs => faults::snapshot_installs::run(plan).await?,
             Self::Applications => faults::applications::run(plan).await?,

@@ -9,4 +9,5 @@ pub(super) mod openmldb_speed;
 pub(super) mod rewrites;
 pub(super) mod stall;
 pub(super) mod startup;
+pub(super) mod steady_state;
 pub(super) mod unread;
