@@ -66,6 +66,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         RandomCommands | MoveIn => "--seconds 10",
         CrashConsistency => "--rounds 1000",
         SteadyState => "--seconds 100",
+        WorstRequests => "--seconds 2",
         Scale => "--rounds 200",
         Starts => "--rounds 100",
         Larger => "--longest 128",

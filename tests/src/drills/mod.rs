@@ -183,6 +183,8 @@ pub enum Drill {
     Hostile,
     /// a reader requests large responses on 500 connections and reads none of them
     Unread,
+    /// the most expensive request of every HTTP route and gRPC method, alone and 64 at once, beside another user's gets
+    WorstRequests,
     /// every shipped alert is triggered by the problem that it reports; needs prometheus
     Alerts,
     /// the problems that the manual lists are caused, and fixed with the commands that stela doctor prints
@@ -336,6 +338,7 @@ impl Drill {
             Self::BusyMachine => faults::busy_machine::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
             Self::SteadyState => scale::steady_state::run(plan).await?,
+            Self::WorstRequests => scale::worst_requests::run(plan).await?,
             Self::Unread => scale::unread::run(plan).await?,
             Self::Installs => faults::snapshot_installs::run(plan).await?,
             Self::Applications => faults::applications::run(plan).await?,

@@ -11,3 +11,4 @@ pub(super) mod stall;
 pub(super) mod startup;
 pub(super) mod steady_state;
 pub(super) mod unread;
+pub(super) mod worst_requests;
