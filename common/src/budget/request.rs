@@ -26,8 +26,8 @@ const GRPC_PREFIX_BYTES: usize = 5;
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// A shorter message is decoded in at most a few MiB, so its memory is not estimated.
 const MIN_ESTIMATED_MESSAGE_BYTES: usize = 16 << 10;
-/// The limit on the memory of a decoded message. The largest permitted put of empty rows needs 198 MiB.
-const MAX_DECODED_BYTES: usize = 200 << 20;
+/// The limit on the memory of a decoded message. The largest permitted put of empty rows needs 205 MiB.
+const MAX_DECODED_BYTES: usize = 208 << 20;
 
 /// An error while reading a request body.
 #[derive(Debug)]
