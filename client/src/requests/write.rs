@@ -78,8 +78,12 @@ impl PutRows<'_> {
         let untimed: Vec<bool> =
             given.iter().map(|(_, own)| own.is_none() && self.time.is_none()).collect();
         let mut reserved = Reserved::default();
-        let rows =
-            encode_rows(table, given, time, &mut reserved).await.map_err(WriteError::Refused)?;
+        let encoding = encode_rows(table, given, time, &mut reserved);
+        let encoded = match &self.stop {
+            Some(stop) => stop.run_until_cancelled(encoding).await,
+            None => Some(encoding.await),
+        };
+        let rows = encoded.ok_or_else(disconnected_error)?.map_err(WriteError::Refused)?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
         let (total, mut stored, mut sent) = (rows.len(), 0, 0);
         let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
@@ -100,10 +104,7 @@ impl PutRows<'_> {
             let once = self.options.once.as_ref().map(|id| format!("{sent} {id}"));
             let how = PutOptions { once, is_continuation: stored > 0, ..self.options.clone() };
             let result = match &self.stop {
-                Some(stop) if stop.is_cancelled() => Err(WriteError::Refused(Refusal::new(
-                    Code::RpcFailed,
-                    "the caller has disconnected",
-                ))),
+                Some(stop) if stop.is_cancelled() => Err(disconnected_error()),
                 _ => table.client.put_rows(table, batch, how).await,
             };
             match result {
@@ -208,6 +209,10 @@ impl<'a> IntoFuture for DeleteRows<'a> {
             }
         })
     }
+}
+
+fn disconnected_error() -> WriteError {
+    WriteError::Refused(Refusal::new(Code::RpcFailed, "the caller has disconnected"))
 }
 
 /// Encodes and checks all rows of a put. `reserved` grows to cover them.

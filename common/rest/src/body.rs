@@ -14,6 +14,7 @@ use stela_common::budget::{self, Account, BodyError};
 use stela_common::infinite::NonFiniteQuoter;
 
 use super::reply::{Failure, Result};
+use super::threads::Disconnected;
 
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// Limits on the number of objects and arrays in a body, and on its total number of values and keys.
@@ -32,11 +33,13 @@ pub(crate) struct RequestBody {
     account: Account,
     /// The header `Content-Encoding`, in lower case, or an empty string.
     encoding: String,
+    disconnected: Disconnected,
 }
 
 impl From<Body> for RequestBody {
     fn from(body: Body) -> Self {
-        Self { body, account: Account::default(), encoding: String::new() }
+        let disconnected = Disconnected::default();
+        Self { body, account: Account::default(), encoding: String::new(), disconnected }
     }
 }
 
@@ -52,7 +55,8 @@ impl<S: Sync> FromRequest<S> for RequestBody {
             .get(CONTENT_ENCODING)
             .map(|name| String::from_utf8_lossy(name.as_bytes()));
         let encoding = encoding.unwrap_or_default().trim().to_ascii_lowercase();
-        Ok(Self { body: request.into_body(), account, encoding })
+        let disconnected = request.extensions().get().cloned().unwrap_or_default();
+        Ok(Self { body: request.into_body(), account, encoding, disconnected })
     }
 }
 
@@ -71,7 +75,7 @@ pub(crate) async fn read<T>(
 
 /// Like [`read`], for any format. `overhead` returns the memory that handling a body needs in addition to its copies.
 pub(crate) async fn read_charged<T>(
-    RequestBody { body, account, encoding }: RequestBody,
+    RequestBody { body, account, encoding, disconnected }: RequestBody,
     overhead: fn(&[u8]) -> usize,
     handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
@@ -92,9 +96,14 @@ pub(crate) async fn read_charged<T>(
         metering::add_prepaid_bytes(extra + bytes.len() * (IN_MEMORY_COPIES - 1));
         extra
     };
-    let charged = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra)
-        .await
-        .map_err(rejection)?;
+    let collecting = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra);
+    let collected = disconnected.0.run_until_cancelled(collecting).await;
+    let collected = collected.filter(|_| !disconnected.0.is_cancelled());
+    let collected = collected.ok_or_else(|| {
+        Failure::nothing_stored(Refusal::new(Code::RpcFailed, "the caller has disconnected"))
+    })?;
+
+    let charged = collected.map_err(rejection)?;
     handle(if is_gzip { expand(&charged).map_err(rejection)?.into() } else { charged.clone() })
         .await
 }

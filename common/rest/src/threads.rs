@@ -157,7 +157,7 @@ impl Drop for LazyRuntime {
 }
 
 /// Cancelled when the caller of a request has disconnected.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Disconnected(pub(crate) CancellationToken);
 
 /// Runs a request on the request threads and within the budget, until its caller disconnects or a read times out. Row
