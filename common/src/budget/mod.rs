@@ -8,6 +8,8 @@
 //!   of the budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as
 //!   half.
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
+//! * A user that holds almost nothing has capacity for small requests whatever the others hold, until such users
+//!   together hold an eighth of the budget.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
@@ -58,6 +60,8 @@ pub struct Budget {
     used: AtomicUsize,
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
+    /// The sum of what users hold up to [`SMALL_BYTES`] each.
+    first_bytes: AtomicUsize,
     /// The overdraft of each [`Stage`].
     overdrafts: [Overdraft; 3],
     /// The number of requests waiting for capacity.
@@ -77,6 +81,7 @@ impl Default for Budget {
             query_timeout: Mutex::new(DEFAULT_QUERY_TIMEOUT),
             used: AtomicUsize::new(0),
             excess: AtomicUsize::new(0),
+            first_bytes: AtomicUsize::new(0),
             overdrafts: Default::default(),
             waiting: AtomicUsize::new(0),
             released: Notify::new(),
@@ -246,7 +251,9 @@ impl Account {
         // Favor a user that holds almost nothing, because another user's large request may depend on it, as with the
         // session of the HTTP API.
         let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
-        is_first || own + all + 2 * bytes.min(limit / 4) < available
+        // Two users whose responses exceed their shares would otherwise block everybody.
+        let is_light = || own + bytes <= SMALL_BYTES && budget.first_bytes.load(SeqCst) < limit / 8;
+        is_first || own + all + 2 * bytes.min(limit / 4) < available || is_light()
     }
 
     /// Waits for capacity and charges the bytes.
@@ -402,6 +409,10 @@ impl Charge {
             .map(|held| held.saturating_sub(user.budget.limit() / 2));
         if old != new {
             user.budget.excess.fetch_add(new.wrapping_sub(old), SeqCst);
+        }
+        let [old, new] = [held, held.wrapping_add(change)].map(|held| held.min(SMALL_BYTES));
+        if old != new {
+            user.budget.first_bytes.fetch_add(new.wrapping_sub(old), SeqCst);
         }
         user.budget.used.fetch_add(change, SeqCst);
         if self.is_in_transfer {

@@ -132,6 +132,22 @@ fn a_request_larger_than_the_budget_leaves_room_for_others() {
     assert_eq!((budget.used(), budget.excess.load(SeqCst)), (0, 0));
 }
 
+#[test]
+fn users_beyond_their_shares_leave_an_eighth_to_users_that_hold_almost_nothing() {
+    let budget = budget();
+    let _oversized = ["ada", "bob"].map(|user| budget.account(user, None).charge(100 * MIB));
+    assert!(!budget.account("kim", None).has_capacity(MIB));
+
+    let reserve = |user: usize| {
+        let account = budget.account(&user.to_string(), None);
+        account.has_capacity(SMALL_BYTES).then(|| account.charge(SMALL_BYTES))
+    };
+    let held: Vec<Charge> = (0..100).map_while(reserve).collect();
+
+    assert_eq!((held.len() + 2) * SMALL_BYTES, 8 * MIB);
+    assert!(!held[0].account().has_capacity(1));
+}
+
 /// Grows a reservation in steps of 1 MiB until it would have to wait.
 fn grow_within_budget(reservation: &Reservation) {
     while reservation.try_grow_to(reservation.bytes() + MIB) {}
