@@ -4,6 +4,7 @@
 //! Dependencies point one way: `proto <- types <- {client, storage} <- common <- rest <- {meta, tablet} <- cli`.
 
 pub mod budget;
+pub mod bulk_threads;
 pub mod clock;
 pub mod discovery;
 pub mod failpoint;

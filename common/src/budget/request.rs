@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decoded_size::{DecodedSize, layout_of_request};
 use super::{Account, Charge, Reservation, SMALL_BYTES, Stage};
+use crate::bulk_threads::{self, BulkWork};
 use crate::code::{Code, Refusal};
 use crate::listen::Activity;
 
@@ -28,6 +29,10 @@ const MAX_MESSAGE_BYTES: usize = 32 << 20;
 const MIN_ESTIMATED_MESSAGE_BYTES: usize = 16 << 10;
 /// The limit on the memory of a decoded message. The largest permitted put of empty rows needs 205 MiB.
 const MAX_DECODED_BYTES: usize = 208 << 20;
+/// A message is handled on the bulk threads if it is longer than this, or if it needs more memory than this when it is
+/// decoded. Clients aim at frames of 1 MiB.
+const MAX_SMALL_MESSAGE_BYTES: usize = 2 << 20;
+const MAX_SMALL_DECODED_BYTES: usize = 16 << 20;
 
 /// An error while reading a request body.
 #[derive(Debug)]
@@ -121,6 +126,12 @@ struct Needed {
     decoded: usize,
 }
 
+impl Needed {
+    fn is_large(self) -> bool {
+        self.started > MAX_SMALL_MESSAGE_BYTES || self.decoded > MAX_SMALL_DECODED_BYTES
+    }
+}
+
 impl Framing {
     fn advance(&mut self, mut data: &[u8]) -> Needed {
         let mut needed = Needed::default();
@@ -157,6 +168,8 @@ struct ChargedMessages {
     encoded: Charge,
     /// The memory in which the last complete message is decoded.
     decoded: Option<Reservation>,
+    /// Present while the current message is large.
+    bulk_work: Option<BulkWork>,
     holder: Option<Arc<Mutex<RequestMemory>>>,
 }
 
@@ -178,16 +191,20 @@ impl ChargedMessages {
         self.decoded = None;
         if self.framing.missing == 0 {
             self.encoded.resize(0);
+            self.bulk_work = None;
         }
 
         let frame = self.body.frame().await?;
         let data = frame.as_ref().ok().and_then(Frame::data_ref);
+        self.move_if(data.is_some_and(|data| data.len() > MAX_SMALL_MESSAGE_BYTES)).await;
         let needed = data.map(|data| self.framing.advance(data)).unwrap_or_default();
+        self.move_if(needed.is_large()).await;
         if let Err(status) = self.reserve(needed).await {
             return Some(Err(axum::Error::new(status)));
         }
 
         if let Some(holder) = self.holder.as_ref().filter(|_| self.framing.missing == 0) {
+            self.bulk_work.take().into_iter().for_each(BulkWork::keep);
             let mut held = holder.lock();
             let total = held.charge.bytes() + self.encoded.bytes();
             held.charge.resize(total);
@@ -195,6 +212,12 @@ impl ChargedMessages {
             self.encoded.resize(0);
         }
         Some(frame)
+    }
+
+    async fn move_if(&mut self, is_large: bool) {
+        if is_large && self.bulk_work.is_none() {
+            self.bulk_work = Some(bulk_threads::enter().await);
+        }
     }
 
     async fn reserve(&mut self, needed: Needed) -> Result<(), tonic::Status> {
@@ -234,8 +257,8 @@ pub(crate) fn charge_messages(
     holder: Option<Arc<Mutex<RequestMemory>>>,
 ) -> Body {
     let framing = Framing { layout: layout_of_request(path), ..Framing::default() };
-    let state =
-        ChargedMessages { body, framing, encoded: account.charge(0), decoded: None, holder };
+    let encoded = account.charge(0);
+    let state = ChargedMessages { body, framing, encoded, decoded: None, bulk_work: None, holder };
     let next = |mut state: ChargedMessages| async move { Some((state.next_frame().await?, state)) };
     Body::new(StreamBody::new(futures::stream::unfold(state, next)))
 }

@@ -55,10 +55,11 @@ fn method_descriptor(path: &str) -> Option<MethodDescriptor> {
     pool.get_service_by_name(service)?.methods().find(|method| method.name() == name)
 }
 
-/// Returns all values of a length-delimited field without decoding the other fields, or `None` if the message is
-/// malformed.
-fn field_values(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
-    let mut found = Vec::new();
+/// Returns the last value of a length-delimited field and the number of its values, without decoding the other fields.
+/// Returns `None` if the message is malformed.
+fn last_field_value(mut message: Bytes, number: u32) -> Option<(Bytes, usize)> {
+    let mut last = Bytes::new();
+    let mut count = 0;
     while !message.is_empty() {
         let (tag, kind) = decode_key(&mut message).ok()?;
         if tag == number && kind == WireType::LengthDelimited {
@@ -66,12 +67,13 @@ fn field_values(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
             if len > message.len() {
                 return None;
             }
-            found.push(message.split_to(len));
+            last = message.split_to(len);
+            count += 1;
         } else {
             skip_field(kind, tag, &mut message, DecodeContext::default()).ok()?;
         }
     }
-    Some(found)
+    Some((last, count))
 }
 
 impl Message {
@@ -101,9 +103,9 @@ impl Message {
         let (outer, name) = path.rsplit_once('.').unwrap_or(("", path));
         for part in outer.split('.').filter(|part| !part.is_empty()) {
             let inner = kind.get_field_by_name(part)?;
-            let mut all = field_values(message, inner.number())?;
+            let (last, count) = last_field_value(message, inner.number())?;
             // Protobuf merges repeated occurrences of a message, so the database could come from any of them.
-            message = if all.len() > 1 { return None } else { all.pop().unwrap_or_default() };
+            message = if count > 1 { return None } else { last };
             kind = inner.kind().as_message()?.clone();
         }
         if kind.name() == "TableName" {
@@ -113,8 +115,8 @@ impl Message {
             }
         }
         // The last occurrence wins, as in protobuf decoding.
-        let db = field_values(message, kind.get_field_by_name(name)?.number())?.pop();
-        String::from_utf8(db.unwrap_or_default().to_vec()).ok()
+        let (db, _) = last_field_value(message, kind.get_field_by_name(name)?.number())?;
+        String::from_utf8(db.to_vec()).ok()
     }
 
     fn redacted_text(&self) -> String {

@@ -19,6 +19,7 @@ use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, revocable, routes};
 use crate::budget::{self, Account, BodyError, Charge, RequestMemory};
+use crate::bulk_threads;
 use crate::code::{Code, Refusal};
 use crate::http::{self, Rejected, rejected};
 use crate::listen::Activity;
@@ -209,10 +210,14 @@ async fn within_budget(
         );
     }
     head.extensions.insert(account.clone());
-    let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();
-    let body = budget::charge_frames(body, account);
-    head.extensions.remove::<Arc<Charge>>();
-    Response::from_parts(head, body)
+
+    let served = async move {
+        let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();
+        let body = budget::charge_frames(body, account);
+        head.extensions.remove::<Arc<Charge>>();
+        Response::from_parts(head, body)
+    };
+    bulk_threads::movable(served).await
 }
 
 /// Serves a health check, which needs no login. It has its own budget account, so that a greedy user cannot make it

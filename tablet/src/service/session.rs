@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use stela_client::metering::Pacer;
 use stela_common::budget::Account;
+use stela_common::bulk_threads::movable;
 use stela_common::clock::Millis;
 use stela_common::grpc_stream::IncomingMessages;
 use stela_common::guard::{self, Role, SessionAuthorizer};
@@ -33,8 +34,6 @@ const TASK_BYTES: usize = 2 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 /// Less traffic than this per interval may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
-/// Clients aim at frames of 1 MiB, which are decoded without a switch of threads.
-const MAX_INLINE_FRAME_BYTES: usize = 2 << 20;
 /// The maximum number of reads per session that may wait for a read permit.
 const MAX_PARKED_SESSION_READS: usize = 1024;
 
@@ -54,7 +53,7 @@ pub(super) fn serve(
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
     let answers = queue.stream().map(|a| Ok(a.message)).chain(last);
-    tokio::spawn(async move {
+    tokio::spawn(movable(async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
         let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
@@ -70,13 +69,14 @@ pub(super) fn serve(
         let (mut received, mut has_frame) = (account.received_bytes(), false);
         loop {
             let message = tokio::select! {
+                // On the bulk threads, the session must not poll the timer of a runtime that has stopped.
+                biased;
                 () = node.stop.cancelled() => break,
                 () = &mut revoked => {
                     // The client may reconnect with other credentials.
                     let _ = end.send(Status::unauthenticated("the session has ended: log in again"));
                     break;
                 }
-                message = frames.next() => message,
                 _ = progress.tick(), if reports_progress => {
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
@@ -85,14 +85,10 @@ pub(super) fn serve(
                     }
                     continue;
                 }
+                message = frames.next() => message,
             };
             has_frame = true;
-            let frame = match message {
-                Ok(Some(bytes)) => decode_frame(bytes).await.map(Some),
-                Ok(None) => Ok(None),
-                Err(error) => Err(error),
-            };
-            match frame {
+            match message.and_then(|bytes| bytes.map(decode_frame).transpose()) {
                 Ok(Some(frame)) => {
                     let (started, mut counts) = (Instant::now(), [0; READ_KIND_COUNT]);
                     let mut pacer = Pacer::default();
@@ -140,19 +136,12 @@ pub(super) fn serve(
             }
         }
         queue.close();
-    });
+    }));
     Box::pin(answers)
 }
 
-/// Decodes a frame. A large one is decoded on another thread, because that cannot be interrupted.
-async fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {
-    let decoded = if bytes.len() <= MAX_INLINE_FRAME_BYTES {
-        pb::SessionFrame::decode(bytes)
-    } else {
-        let decoding = tokio::task::spawn_blocking(|| pb::SessionFrame::decode(bytes));
-        decoding.await.map_err(|_| Status::unavailable("the tablet stops"))?
-    };
-    decoded.map_err(|error| Status::internal(error.to_string()))
+fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {
+    pb::SessionFrame::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Checks that the client has the role that a call requires for its table.
