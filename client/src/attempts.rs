@@ -21,6 +21,8 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long access denials are retried. New users and secrets reach every server within this time.
 pub(super) const DENIAL_RETRY_PERIOD: Duration = Duration::from_secs(1);
+/// A read that has reserved more than this for its reply uses the link for large reads.
+const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
 
 /// Returns the delay before a retry. The delay doubles from 10 ms to 200 ms, and half of it is jitter so that callers
 /// do not retry in lockstep.
@@ -192,7 +194,8 @@ impl<'a> Attempts<'a> {
         let deadline = Deadline { at, limit: self.deadline };
         let until_replaced = || Box::pin(self.wait_until_replaced(link.endpoint())) as _;
         let call = OutgoingCall { kind, size, max_reply_bytes: self.max_reply_bytes };
-        link.call(driver.handle(), call, deadline, until_replaced).await
+        let other = (self.max_reply_bytes > MAX_SMALL_REPLY_BYTES).then(|| link.large_reads());
+        other.as_ref().unwrap_or(link).call(driver.handle(), call, deadline, until_replaced).await
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.

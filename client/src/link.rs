@@ -1,7 +1,8 @@
 //! The link to one tablet: a connection with one session stream, whose frames batch the calls of all callers.
 //!
 //! Invariants:
-//! * A link has at most one connection, which its first call opens. Bulk writes use a second link to the same tablet.
+//! * A link has at most one connection, which its first call opens. Bulk writes use a second link to the same
+//!   tablet, and the large reads of a gateway a third.
 //! * Whenever the transport is ready, the stream sends all queued calls. There is no batching timer: the longer the
 //!   transport is busy, the more calls a frame holds.
 //! * Every call completes with its response, or with [`CallFailure`] when the connection closes or its deadline passes.
@@ -114,6 +115,8 @@ pub(super) struct Link {
     /// Until this time, follower reads prefer other tablets.
     avoided_until: Mutex<Option<Instant>>,
     bulk: OnceLock<Arc<Link>>,
+    large_reads: OnceLock<Arc<Link>>,
+    is_for_large_reads: bool,
     closing: Notify,
     state: Mutex<State>,
 }
@@ -187,6 +190,8 @@ impl Link {
             next_call_id: AtomicU64::new(1),
             avoided_until: Mutex::default(),
             bulk: OnceLock::new(),
+            large_reads: OnceLock::new(),
+            is_for_large_reads: false,
             closing: Notify::new(),
             state: Mutex::default(),
         }
@@ -199,17 +204,23 @@ impl Link {
     /// Returns the link for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
     /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
     pub(super) fn bulk(&self) -> Arc<Self> {
-        let create = || {
-            let (security, cluster) = (self.security.clone(), self.cluster.clone());
-            Arc::new(Self::new(self.endpoint.clone(), self.source, security, cluster))
-        };
-        self.bulk.get_or_init(create).clone()
+        self.bulk.get_or_init(|| Arc::new(self.sibling())).clone()
+    }
+
+    /// Returns the link for reads whose replies are known to be large, which would delay the replies behind them.
+    pub(super) fn large_reads(&self) -> Arc<Self> {
+        let create = || Arc::new(Self { is_for_large_reads: true, ..self.sibling() });
+        self.large_reads.get_or_init(create).clone()
+    }
+
+    fn sibling(&self) -> Self {
+        Self::new(self.endpoint.clone(), self.source, self.security.clone(), self.cluster.clone())
     }
 
     /// Closes the connections, which fails their pending calls.
     pub(super) fn close(&self) {
         self.closing.notify_waiters();
-        self.bulk.get().into_iter().for_each(|bulk| bulk.close());
+        self.bulk.get().into_iter().chain(self.large_reads.get()).for_each(|other| other.close());
     }
 
     /// Makes follower reads prefer other tablets for a while.
@@ -379,6 +390,9 @@ impl Link {
         }
         let mut frames = tonic::Request::new(Frames { link: self.clone(), generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
+        if self.is_for_large_reads {
+            frames.metadata_mut().insert(stela_proto::LARGE_READS_HEADER, 1.into());
+        }
         let answers = with_handshake_timeout("session", client.session(frames)).await?;
         Ok((client, answers.into_inner()))
     }

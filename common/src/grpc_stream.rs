@@ -14,12 +14,13 @@ use axum::routing::post;
 use futures::{Stream, StreamExt as _, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use prost::Message;
 use tonic::Status;
 use tonic::service::{Routes, RoutesBuilder};
 
 /// The length of the prefix of a message: a flag for compression, and the length of the message.
 const PREFIX_BYTES: usize = 5;
+/// A longer message is sent apart from its prefix, instead of being copied behind it.
+const MAX_COPIED_BYTES: usize = 256 << 10;
 
 /// Makes `handler` serve the method at `path`, instead of the service to which the method belongs.
 pub fn add_route<T: 'static>(routes: &mut RoutesBuilder, path: &str, handler: impl Handler<T, ()>) {
@@ -104,32 +105,33 @@ impl IncomingMessages {
     }
 }
 
-/// Returns a response that sends these messages. It ends with the first error, or else with the status OK.
-pub fn respond<M: Message>(
-    messages: impl Stream<Item = Result<M, Status>> + Send + Unpin + 'static,
+/// Returns a response that sends these encoded messages. It ends with the first error, or else with the status OK.
+pub fn respond(
+    messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
 ) -> Response {
     let frames = stream::unfold(Some(messages), async |messages| {
         let mut messages = messages?;
-        let (frame, rest) = match messages.next().await {
-            Some(Ok(message)) => (Frame::data(encode(&message)), Some(messages)),
-            Some(Err(status)) => (trailers(&status), None),
-            None => (trailers(&Status::ok("")), None),
-        };
-        Some((Ok::<_, Infallible>(frame), rest))
+        Some(match messages.next().await {
+            Some(Ok(message)) => (data_frames(message), Some(messages)),
+            Some(Err(status)) => ([Some(trailers(&status)), None], None),
+            None => ([Some(trailers(&Status::ok(""))), None], None),
+        })
     });
+    let frames = frames.flat_map(|frames| stream::iter(frames.into_iter().flatten()));
+    let frames = frames.map(Ok::<_, Infallible>);
 
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }
 
-fn encode(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.push(0);
-    bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
-    message.encode_raw(&mut bytes);
-    bytes.into()
+fn data_frames(message: Bytes) -> [Option<Frame<Bytes>>; 2] {
+    let [a, b, c, d] = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+    let prefix = [0, a, b, c, d];
+    if message.len() <= MAX_COPIED_BYTES {
+        return [Some(Frame::data([&prefix[..], &message].concat().into())), None];
+    }
+    [Bytes::copy_from_slice(&prefix), message].map(|data| Some(Frame::data(data)))
 }
 
 fn trailers(status: &Status) -> Frame<Bytes> {
@@ -158,17 +160,25 @@ mod tests {
 
     #[tokio::test]
     async fn sent_messages_are_received_however_the_stream_is_split() {
-        let sent = ["", "one", "", "a longer message"].map(String::from);
+        let sent = ["", "one", "", "a longer message"].map(Bytes::from);
         let body = respond(stream::iter(sent.clone().map(Ok))).into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
         let bytes = body.to_bytes();
 
         for chunk_bytes in 1..=bytes.len() {
             let received = read_all(&bytes, chunk_bytes).await.unwrap();
-            let decoded: Vec<_> =
-                received.into_iter().map(|it| String::decode(it).unwrap()).collect();
-            assert_eq!(decoded, sent, "chunks of {chunk_bytes}");
+            assert_eq!(received, sent, "chunks of {chunk_bytes}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_long_message_is_sent_without_a_copy() {
+        let message = Bytes::from(vec![7; MAX_COPIED_BYTES + 1]);
+        let mut body = respond(stream::iter([Ok(message.clone())])).into_body();
+        let mut next = async || body.frame().await.unwrap().unwrap().into_data().unwrap();
+
+        assert_eq!(next().await, [0, 0, 4, 0, 1][..]);
+        assert_eq!(next().await.as_ptr(), message.as_ptr());
     }
 
     #[tokio::test]
@@ -181,7 +191,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_ends_the_response_with_its_status() {
-        let messages = [Err(Status::unavailable("is busy")), Ok(String::from("never sent"))];
+        let messages = [Err(Status::unavailable("is busy")), Ok(Bytes::from("never sent"))];
         let body = respond(stream::iter(messages)).into_body().collect().await.unwrap();
 
         let status = Status::from_header_map(body.trailers().unwrap()).unwrap();

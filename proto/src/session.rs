@@ -36,6 +36,12 @@ macro_rules! frame {
             pub fn bytes(&self) -> usize {
                 self.encoded.len()
             }
+
+            /// Encodes the frame, without copying its pre-encoded items.
+            pub fn into_bytes(mut self) -> Bytes {
+                message::encode_repeated(ITEM, &self.$items, &mut self.encoded);
+                self.encoded.into()
+            }
         }
 
         impl From<Vec<$item>> for $name {
@@ -315,6 +321,7 @@ mod tests {
         expected.push(last);
         let bytes = sent.encode_to_vec();
         assert_eq!(bytes.len(), sent.encoded_len());
+        assert_eq!(bytes, sent.into_bytes());
         assert_eq!(SessionAnswer::decode(&bytes[..]).unwrap().answers, expected);
     }
 

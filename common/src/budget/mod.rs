@@ -51,6 +51,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// While requests are waiting, a connection that has held bytes this long without progress is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The end of the name of an account for large reads. User names cannot contain parentheses.
+const LARGE_READS_SUFFIX: &str = " (large reads)";
 
 /// The memory budget of a server.
 #[derive(Debug)]
@@ -140,6 +142,7 @@ impl Budget {
                 users.retain(|_, user| user.strong_count() > 0);
             }
             let new = Arc::new(User {
+                name: user.to_owned(),
                 budget: self.clone(),
                 used: AtomicUsize::new(0),
                 in_transfer: AtomicUsize::new(0),
@@ -149,7 +152,7 @@ impl Budget {
             users.insert(user.to_owned(), Arc::downgrade(&new));
             new
         });
-        Account { user, connection, lane: None }
+        Account { user, large_reads: None, connection, lane: None }
     }
 
     /// Registers a new connection.
@@ -191,6 +194,7 @@ impl Budget {
 
 #[derive(Debug)]
 struct User {
+    name: String,
     budget: Arc<Budget>,
     used: AtomicUsize,
     /// The part of `used` that waits for the user to read or send it.
@@ -221,6 +225,8 @@ impl User {
 #[derive(Clone, Debug)]
 pub struct Account {
     user: Arc<User>,
+    /// The share of the user's large reads, if they have one of their own.
+    large_reads: Option<Arc<User>>,
     connection: Option<Arc<Activity>>,
     lane: Option<Arc<str>>,
 }
@@ -238,6 +244,22 @@ impl Account {
     #[must_use]
     pub fn in_lane(self, lane: &str) -> Self {
         Self { lane: Some(lane.into()), ..self }
+    }
+
+    /// Gives large reads a share of their own. This is for the account of a gateway, whose small reads are for other
+    /// users than its large ones.
+    #[must_use]
+    pub fn with_share_for_large_reads(self) -> Self {
+        let name = self.user.name.trim_end_matches(LARGE_READS_SUFFIX);
+        let other = self.user.budget.account(&format!("{name}{LARGE_READS_SUFFIX}"), None);
+        Self { large_reads: Some(other.user), ..self }
+    }
+
+    /// Returns the account to which large reads are charged.
+    #[must_use]
+    pub fn for_large_reads(&self) -> Self {
+        let user = self.large_reads.as_ref().unwrap_or(&self.user).clone();
+        Self { user, large_reads: None, connection: self.connection.clone(), lane: None }
     }
 
     /// Returns whether the user may buffer this many more bytes. A request larger than a quarter of the budget counts

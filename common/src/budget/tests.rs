@@ -148,6 +148,21 @@ fn users_beyond_their_shares_leave_an_eighth_to_users_that_hold_almost_nothing()
     assert!(!held[0].account().has_capacity(1));
 }
 
+#[test]
+fn only_the_large_reads_of_a_gateway_have_a_share_of_their_own() {
+    let budget = budget();
+    let user = budget.account("ada", None);
+    let _users_reads = user.for_large_reads().charge(32 * MIB);
+    assert!(!user.has_capacity(0));
+
+    let gateway = budget.account("(server)", None).with_share_for_large_reads();
+    let gateways_reads = gateway.for_large_reads().charge(32 * MIB);
+    assert!(gateway.has_capacity(0));
+
+    let again = gateways_reads.account().clone().with_share_for_large_reads();
+    assert!(!again.for_large_reads().has_capacity(0));
+}
+
 /// Grows a reservation in steps of 1 MiB until it would have to wait.
 fn grow_within_budget(reservation: &Reservation) {
     while reservation.try_grow_to(reservation.bytes() + MIB) {}

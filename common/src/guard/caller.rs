@@ -84,6 +84,12 @@ impl Caller {
         matches!(self.principal, Principal::Peer(_))
     }
 
+    /// Returns whether the caller may be the HTTP gateway of a server, which cannot be verified without authentication.
+    #[must_use]
+    pub fn may_be_gateway(&self) -> bool {
+        !matches!(self.principal, Principal::User(..))
+    }
+
     /// Checks that the caller currently has `role` in `db`, or in the whole cluster if `db` is `None`.
     ///
     /// # Errors

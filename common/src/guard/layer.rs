@@ -196,7 +196,15 @@ async fn within_budget(
     next: Next,
 ) -> Response {
     let (mut head, mut body) = request.into_parts();
-    let account = account(guard, info, head.extensions.get(), head.extensions.get());
+    let caller = head.extensions.get::<Caller>();
+    let mut account = account(guard, info, caller, head.extensions.get());
+    if info.grpc
+        && head.headers.contains_key(stela_proto::LARGE_READS_HEADER)
+        && caller.is_some_and(Caller::may_be_gateway)
+    {
+        account = account.with_share_for_large_reads().for_large_reads();
+    }
+
     let held = match account.reserve(REQUEST_OVERHEAD_BYTES).await {
         Ok(charge) => Arc::new(Mutex::new(RequestMemory::from(charge))),
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),

@@ -70,6 +70,7 @@ use crate::lifecycle::Lifecycle;
 use crate::pins::Pins;
 use crate::read_latency::ReadLatencies;
 use crate::replicate::SilenceTimers;
+use crate::service::LargeKeys;
 use crate::standby::Sites;
 use crate::store::error::PendingRead;
 use crate::sync_latency::SyncLatency;
@@ -107,6 +108,8 @@ pub struct Node {
     pub reads: ReadLatencies,
     /// Tracks recent writes, so that long reads can yield to them.
     pub(crate) recent_writes: RecentWrites,
+    /// The keys whose reads must not run on the threads of requests.
+    pub(crate) large_keys: LargeKeys,
     /// Tracks whether several tables compete for the log.
     pub(crate) write_activity: Mutex<WriteActivity>,
     /// The quotas of databases. This lock may be taken while a shard is locked.
@@ -248,6 +251,7 @@ impl Node {
             delays: Mutex::default(),
             reads: ReadLatencies::default(),
             recent_writes: RecentWrites::default(),
+            large_keys: LargeKeys::default(),
             write_activity: Mutex::default(),
             quotas: Mutex::default(),
             has_quotas: AtomicBool::new(false),

@@ -2,6 +2,7 @@
 
 mod backfill;
 mod changes;
+mod large_reads;
 mod lost;
 mod read;
 mod read_position;
@@ -34,6 +35,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
+pub(crate) use self::large_reads::LargeKeys;
 use self::read::{Read, ReplyMetadata};
 pub(crate) use self::read_position::leader_read_position;
 use crate::backup;

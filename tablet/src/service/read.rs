@@ -4,12 +4,14 @@
 //! A [view](crate::store::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
 //! only the read that caused it. Reads that are likely to fault run on a separate thread, and so do reads whose work is not
 //! bounded by a page. Such a read reserves its memory before it allocates it, and starts again if it had to wait for that.
+//! [Large reads](super::large_reads) run on the bulk threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use stela_common::budget::{Account, MAX_OVERDRAFT_BYTES, Reservation, Stage};
+use stela_common::bulk_threads;
 use stela_common::clock::Millis;
 use stela_common::log::Log;
 use stela_proto::tablet as pb;
@@ -22,6 +24,7 @@ use stela_types::wire;
 use stela_types::{route, schema};
 use tokio::sync::futures::OwnedNotified;
 
+use super::large_reads::SmallRead;
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
@@ -56,6 +59,8 @@ pub(super) trait Read {
     const KIND: ReadKind;
     /// An estimate of a large reply, in bytes.
     const REPLY_BYTES: usize = 4 << 20;
+    /// Whether every read of this kind counts as [large](super::large_reads).
+    const IS_LARGE: bool = false;
 
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
@@ -70,6 +75,11 @@ pub(super) trait Read {
     /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
     /// the number of unclean elections known to the client, and an offset (0 for no minimum) (R35).
     fn follower_read_bound(&self) -> Option<(u64, Offset)> {
+        None
+    }
+
+    /// Returns the key whose values the read returns, if there is only one.
+    fn key(&self) -> Option<&[u8]> {
         None
     }
 
@@ -164,17 +174,29 @@ pub(super) async fn serve_read<R: Read>(
     account: &Account,
 ) -> R::Reply {
     let deadline = tokio::time::Instant::now() + PERMIT_WAIT_TIMEOUT;
-    let reservation = Arc::new(account.reservation(Stage::Storage));
+    let large_account = account.for_large_reads();
+    let reservation = Arc::new(large_account.reservation(Stage::Storage));
     let mut is_bulky = false;
+    let mut is_large = is_known_to_be_large(node, request, since);
     loop {
-        // A read that has waited for its memory must not wait for others while it holds that.
         let has_reserved = reservation.bytes() > 0;
-        if !has_reserved && let Err(busy) = account.admit().await {
+        if is_large || is_bulky || has_reserved {
+            bulk_threads::enter().await.keep();
+        }
+
+        // Anything but a small read leaves room for the user's small ones. A read that has waited for its memory must
+        // not wait for others while it holds that.
+        let is_long = is_bulky || has_reserved || needs_worker(node, request);
+        let account = if is_long || is_large { &large_account } else { account };
+        let room = if is_long || is_large || request.is_long() { R::REPLY_BYTES } else { 0 };
+        let has_room = || has_reserved || account.has_capacity(room);
+        if !has_room()
+            && let Err(busy) = account.reserve(room).await
+        {
             return R::reply(Err(busy), ReplyMetadata::default());
         }
-        let is_long = is_bulky || has_reserved || needs_worker(node, request);
         let mut worker = if is_long { Some(WorkerPermit::acquire().await) } else { None };
-        if worker.is_some() && !has_reserved && !account.has_capacity(0) {
+        if worker.is_some() && !has_room() {
             continue;
         }
 
@@ -197,7 +219,14 @@ pub(super) async fn serve_read<R: Read>(
             let read = match worker.take() {
                 Some(worker) => worker.run(work(found, node.clone())).await,
                 None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
-                None => Ok(R::read(found, &node.log, &Unmetered)),
+                None if is_large => Ok(R::read(found, &node.log, &Unmetered)),
+                None => {
+                    let Some(read) = read_if_small(node, request, found) else {
+                        is_large = true;
+                        continue;
+                    };
+                    Ok(read)
+                }
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
             step = confirm_read::<R>(node, request, since, read, epoch, about);
@@ -227,6 +256,25 @@ pub(super) async fn serve_read<R: Read>(
     }
 }
 
+fn is_known_to_be_large<R: Read>(node: &Node, request: &R, now: Millis) -> bool {
+    let is_large_key = |key| node.large_keys.contains(request.target(), key, now);
+    R::IS_LARGE || request.key().is_some_and(is_large_key)
+}
+
+/// Reads the rows on this thread. Returns `None` if the read has turned out to be large.
+fn read_if_small<R: Read>(
+    node: &Node,
+    request: &R,
+    found: R::Found,
+) -> Option<Result<(R::Reply, usize), ReadFailure>> {
+    let allowance = SmallRead::default();
+    let read = R::read(found, &node.log, &allowance);
+    if let Some(key) = request.key().filter(|_| allowance.has_found_large_value()) {
+        node.large_keys.insert(request.target(), key, Millis::now());
+    }
+    Some(read).filter(|read| !matches!(read, Err(ReadFailure::NeedsMemory(_))))
+}
+
 fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     let key = key_of(request.target());
     let is_short = || {
@@ -244,7 +292,7 @@ pub(super) fn try_serve_read<R: Read>(
     since: Millis,
     account: &Account,
 ) -> Option<R::Reply> {
-    if request.is_long() || !account.has_capacity(0) {
+    if request.is_long() || !account.has_capacity(0) || is_known_to_be_large(node, request, since) {
         return None;
     }
     let mut step = locate_rows(node, request, since);
@@ -252,7 +300,7 @@ pub(super) fn try_serve_read<R: Read>(
         if node.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
             return None;
         }
-        let read = R::read(found, &node.log, &Unmetered);
+        let read = read_if_small(node, request, found)?;
         step = confirm_read::<R>(node, request, since, read, epoch, about);
     }
     match step {

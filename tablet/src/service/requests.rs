@@ -51,6 +51,10 @@ impl Read for pb::GetRequest {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
+    fn key(&self) -> Option<&[u8]> {
+        Some(&self.key)
+    }
+
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
         let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
@@ -135,6 +139,10 @@ impl Read for pb::ScanRequest {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
+    fn key(&self) -> Option<&[u8]> {
+        Some(&self.key)
+    }
+
     fn is_long(&self) -> bool {
         self.filter.is_some() || self.distinct || self.skip > MAX_SHORT_SKIP_ROWS
     }
@@ -179,7 +187,11 @@ impl Read for pb::ScanRequest {
         let examined = found.len();
         let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
         let mut rows = match filter {
-            None => pb::EncodedRows::with_capacity_for(found.len(), found.prefetch()),
+            None => {
+                let estimate = found.prefetch();
+                memory.expect(REPLY_COPIES * estimate)?;
+                pb::EncodedRows::with_capacity_for(found.len(), estimate)
+            }
             Some(_) => pb::EncodedRows::default(),
         };
 
@@ -297,6 +309,7 @@ impl SessionRead for pb::CountRequest {
 
 impl Read for pb::TraverseRequest {
     const KIND: ReadKind = ReadKind::Traverse;
+    const IS_LARGE: bool = true;
     type Reply = pb::TraverseReply;
     type Found = (PageView, Option<RowFilter>);
 

@@ -45,18 +45,23 @@ pub(super) fn serve(
     account: Account,
     reports_progress: bool,
     mut frames: IncomingMessages,
-) -> BoxStream<'static, Result<pb::SessionAnswer, Status>> {
+) -> BoxStream<'static, Result<Bytes, Status>> {
     let queue = BatchQueue::<Answers>::default();
     queue.fill(|answers| answers.charge_to(&account));
     queue.fill(|answers| answers.set_reports_progress(reports_progress));
     let (end, ended) = oneshot::channel();
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
-    let answers = queue.stream().map(|a| Ok(a.message)).chain(last);
+    let answers = queue.stream().map(|a| Ok(a.message.into_bytes())).chain(last);
     tokio::spawn(movable(async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
         let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
+        // Only a gateway limits the size of replies.
+        let gateway_account = match &caller {
+            Some(caller) if caller.may_be_gateway() => account.clone().with_share_for_large_reads(),
+            _ => account.clone(),
+        };
         let mut revoked = std::pin::pin!(async {
             match &caller {
                 Some(caller) => caller.until_revoked().await,
@@ -109,7 +114,10 @@ pub(super) fn serve(
                                     queue: &queue,
                                     parked: &parked,
                                     watching: &watching,
-                                    account: &account,
+                                    account: match call.max_reply_bytes {
+                                        0 => &account,
+                                        _ => &gateway_account,
+                                    },
                                     id: call.id,
                                     max_reply_bytes: call.max_reply_bytes,
                                 };
@@ -255,7 +263,7 @@ impl SessionReadContext<'_> {
         };
         let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
         let charge = self.account.charge(TASK_BYTES + request.encoded_len());
-        tokio::spawn(async move {
+        tokio::spawn(movable(async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -265,7 +273,7 @@ impl SessionReadContext<'_> {
                 }
             }
             drop(permit);
-        });
+        }));
         None
     }
 
@@ -278,7 +286,7 @@ impl SessionReadContext<'_> {
         };
         let (node, queue) = (self.node.clone(), self.queue.clone());
         let charge = self.account.charge(TASK_BYTES + request.encoded_len());
-        tokio::spawn(async move {
+        tokio::spawn(movable(async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -287,7 +295,7 @@ impl SessionReadContext<'_> {
                 }
             }
             drop(permit);
-        });
+        }));
     }
 }
 

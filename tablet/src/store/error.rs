@@ -110,6 +110,14 @@ pub trait ReadMemory {
     /// # Errors
     /// Returns [`ReadFailure::NeedsMemory`] if the bytes are not available without waiting.
     fn ensure(&self, bytes: usize) -> Result<(), ReadFailure>;
+
+    /// Announces that the read will probably need `bytes`, so that it can end before it has done any work.
+    ///
+    /// # Errors
+    /// Returns [`ReadFailure::NeedsMemory`] if that many bytes can never be reserved.
+    fn expect(&self, _bytes: usize) -> Result<(), ReadFailure> {
+        Ok(())
+    }
 }
 
 /// The memory of a read whose reply is bounded, and is charged before its thread starts another.
