@@ -1,10 +1,12 @@
 //! Makes the C allocator return large buffers to the system while the budget is exhausted.
 //!
 //! glibc keeps freed buffers of up to 32 MiB in the arena of each thread, which is fast, but under a flood of large responses
-//! doubles the memory that the budget allows.
+//! doubles the memory that the budget allows. It also keeps the small blocks of a large request, in whichever arena they
+//! were allocated.
 #![allow(unsafe_code)]
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use crate::clock::Millis;
 
@@ -13,13 +15,36 @@ const IDLE_PERIOD_MS: u64 = 60_000;
 const SMALL_THRESHOLD_BYTES: i32 = 128 << 10;
 /// The upper limit of glibc's own dynamic threshold.
 const LARGE_THRESHOLD_BYTES: i32 = 32 << 20;
+/// The arenas are trimmed after this much memory has been released at once.
+const MIN_TRIMMED_BYTES: usize = 32 << 20;
+/// A request frees its memory at about the time at which it releases it.
+const TRIM_DELAY: Duration = Duration::from_millis(100);
 
+static IS_TRIM_SCHEDULED: AtomicBool = AtomicBool::new(false);
 /// When work last waited for the budget, or 0 while the allocator keeps buffers.
 static LAST_WAIT_MS: AtomicU64 = AtomicU64::new(0);
 
 pub(super) fn note_wait() {
     if LAST_WAIT_MS.swap(Millis::now().0.max(1), Relaxed) == 0 {
         set_threshold(SMALL_THRESHOLD_BYTES);
+    }
+}
+
+pub(super) fn note_release(bytes: usize) {
+    if bytes < MIN_TRIMMED_BYTES
+        || LAST_WAIT_MS.load(Relaxed) == 0
+        || IS_TRIM_SCHEDULED.swap(true, Relaxed)
+    {
+        return;
+    }
+
+    let spawned = std::thread::Builder::new().name("trim".into()).spawn(|| {
+        std::thread::sleep(TRIM_DELAY);
+        trim_arenas();
+        IS_TRIM_SCHEDULED.store(false, Relaxed);
+    });
+    if spawned.is_err() {
+        IS_TRIM_SCHEDULED.store(false, Relaxed);
     }
 }
 
@@ -45,3 +70,12 @@ fn set_threshold(bytes: i32) {
 
 #[cfg(not(target_env = "gnu"))]
 fn set_threshold(_: i32) {}
+
+/// Returns the free pages of all arenas to the system.
+fn trim_arenas() {
+    // SAFETY: the call takes no pointer, and releases only free memory, under the allocator's locks.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

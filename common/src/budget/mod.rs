@@ -440,6 +440,7 @@ impl Charge {
         if self.is_in_transfer {
             self.account.add_in_transfer(change);
         }
+        allocator::note_release(before.saturating_sub(bytes));
         if bytes < before && user.budget.waiting.load(SeqCst) > 0 {
             user.budget.released.notify_waiters();
         }

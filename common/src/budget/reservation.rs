@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::Seq
 
 use parking_lot::Mutex;
 
-use super::{Account, Charge, SMALL_BYTES, User};
+use super::{Account, Charge, SMALL_BYTES, User, allocator};
 use crate::code::{Code, Refusal};
 
 /// The most that one request may use beyond the budget.
@@ -163,7 +163,8 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.held.get_mut().overdrawn.is_some() {
+        if let Some(overdrawn) = self.held.get_mut().overdrawn {
+            allocator::note_release(overdrawn);
             self.overdraft().release(&self.account.user);
             self.account.user.budget.released.notify_waiters();
         }
