@@ -14,7 +14,8 @@ use stela_proto::common::Status;
 use tonic::codegen::http::{HeaderMap, Method, Request};
 
 /// The address of the user who sends the expensive requests. Without authentication, each address is a user.
-const CALLER_ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
+/// The gateways connect from 127.0.0.1.
+const CALLER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 /// The outcome of a request is within this many bytes at the start of its response.
 const OUTCOME_BYTES: usize = 300;
 /// A stream has succeeded once it has delivered this many bytes.
