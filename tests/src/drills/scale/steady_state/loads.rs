@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 
 /// Each load puts one batch per interval.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-const BATCH_ROWS: u64 = 400;
+const BATCH_ROWS: u64 = 200;
 /// The number of rows that the loads with overwrites cycle through.
 const OVERWRITTEN_ROWS: u64 = 20_000;
 const TTL: Duration = Duration::from_secs(60);
@@ -50,8 +50,8 @@ pub(super) struct Load {
 #[derive(Default)]
 struct Progress {
     batches: u64,
-    /// The number and the start of each batch that was written within the last lifetime, oldest first.
-    recent: VecDeque<(u64, Instant)>,
+    /// The start of each batch that was written within the last lifetime, oldest first.
+    recent: VecDeque<Instant>,
 }
 
 impl Load {
@@ -106,7 +106,10 @@ impl Load {
             LoadKind::LatestOne | LoadKind::Replacements => {
                 self.written_rows().min(OVERWRITTEN_ROWS)
             }
-            _ => self.progress.lock().recent.len() as u64 * BATCH_ROWS,
+            LoadKind::Deletions => self.written_rows().min(batches_in(self.lifetime) * BATCH_ROWS),
+            LoadKind::NewKeys | LoadKind::HotKey => {
+                self.progress.lock().recent.len() as u64 * BATCH_ROWS
+            }
         }
     }
 
@@ -135,40 +138,33 @@ impl Load {
         runs
     }
 
-    /// Writes batches at a constant rate until `duration` after `began`.
-    pub(super) async fn run(&self, began: Instant, duration: Duration) -> Result<()> {
+    /// Writes the batches of `duration` at a constant rate. On a slow machine, that takes longer.
+    pub(super) async fn run(&self, duration: Duration) -> Result<()> {
         let mut ticks = tokio::time::interval(BATCH_INTERVAL);
-        for batch in 0.. {
+        for batch in 0..batches_in(duration) {
             ticks.tick().await;
-            if began.elapsed() >= duration {
-                break;
-            }
 
             let started = Instant::now();
             let rows: Vec<_> =
                 (0..BATCH_ROWS).map(|row| self.row(batch, batch * BATCH_ROWS + row)).collect();
             self.table.put_all(&rows).await.with_context(|| format!("a put to {}", self.name()))?;
+            self.record_batch(started);
 
-            for old_batch in self.record_batch(batch, started) {
-                if self.kind == LoadKind::Deletions {
-                    self.table
-                        .delete(format!("batch{old_batch}").as_str())
-                        .await
-                        .context("a deletion")?;
-                }
+            if self.kind == LoadKind::Deletions
+                && let Some(old_batch) = batch.checked_sub(batches_in(self.lifetime))
+            {
+                let key = format!("batch{old_batch}");
+                self.table.delete(key.as_str()).await.context("a deletion")?;
             }
         }
         Ok(())
     }
 
-    /// Records a batch, and returns those whose lifetime has ended.
-    fn record_batch(&self, batch: u64, started: Instant) -> Vec<u64> {
+    fn record_batch(&self, started: Instant) {
         let mut progress = self.progress.lock();
         progress.batches += 1;
-        progress.recent.push_back((batch, started));
-
-        let ended = progress.recent.partition_point(|(_, at)| at.elapsed() >= self.lifetime);
-        progress.recent.drain(..ended).map(|(batch, _)| batch).collect()
+        progress.recent.push_back(started);
+        progress.recent.retain(|at| at.elapsed() < self.lifetime);
     }
 
     /// Returns the values of the row with this number.
@@ -191,4 +187,8 @@ impl Load {
         };
         (key, other, at, format!("{:032x}", rand::random::<u128>()))
     }
+}
+
+fn batches_in(duration: Duration) -> u64 {
+    (duration.as_millis() / BATCH_INTERVAL.as_millis()) as u64
 }

@@ -82,7 +82,7 @@ async fn run_scenario(cluster: &Cluster, duration: Duration) -> Result<Vec<Promi
     }
 
     let began = Instant::now();
-    let writers = try_join_all(loads.iter().map(|load| load.run(began, duration)));
+    let writers = try_join_all(loads.iter().map(|load| load.run(duration)));
     let sampler = async {
         let mut samples = Vec::new();
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
