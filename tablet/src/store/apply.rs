@@ -9,8 +9,9 @@ use std::ops::Range;
 use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_runs::DiskAccess;
 use stela_shard::replica::{Applied, ApplyError};
+use stela_types::time_unit::Retention;
 
-use super::entry::{Content, Entry, PutCondition, Row, Rows};
+use super::entry::{Bookmark, Content, Entry, PutCondition, Row, Rows};
 use super::error::{PendingRead, ReadError};
 use super::key_rows::{KeyRows, Removal, is_in_run};
 use super::list::RowPointer;
@@ -39,6 +40,12 @@ pub(super) struct EntryProgress {
     is_put_interrupted: bool,
     /// The number of finished rows of a put, or items of another entry.
     pub(super) items: usize,
+    /// The first unfinished row of a put, or item of a deletion.
+    pub(super) next_item: Option<Bookmark>,
+    /// The number of indexes that the entry refers to, once its body has been validated.
+    indexes: Option<usize>,
+    /// The TTLs that a deletion records for other indexes, once they have been read.
+    pub(super) recorded_ttls: Option<Vec<(usize, Retention)>>,
     /// The rows of a put-if-absent that existed already.
     skipped_rows: Vec<Range<u32>>,
     /// The last finished key of the current item.
@@ -89,7 +96,11 @@ impl Store {
         body: &[u8],
         access: DiskAccess,
     ) -> Result<Applied, ApplyError> {
-        let entry = Entry::parse(body).map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
+        let entry = match self.progress.as_ref().and_then(|progress| progress.indexes) {
+            Some(indexes) => Entry::parse_again(body, indexes),
+            None => Entry::parse(body),
+        };
+        let entry = entry.map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
         if self.knows_indexes_of(&entry) {
             self.apply_entry(Step { log, access }, at, &entry)
         } else {
@@ -210,6 +221,7 @@ impl Store {
             }
         }
         progress.steps += 1;
+        progress.indexes = Some(entry.indexes());
         self.progress = Some(Box::new(progress));
         Ok(Applied::Partly)
     }
@@ -234,7 +246,10 @@ impl Store {
         let needs_lookups = rows.terms().is_some() || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
         let mut values_read = 0;
-        for (done, row) in rows.skip(progress.items).enumerate() {
+        let mut remaining = rows.resume(progress.next_item);
+        for done in 0.. {
+            progress.next_item = Some(remaining.bookmark());
+            let Some(row) = remaining.next() else { break };
             if done == limit {
                 return Ok(Applied::Partly);
             }

@@ -25,6 +25,8 @@ use crate::snapshot::IndexRuns;
 /// The number of keys that are looked up in one step, without and with runs.
 const KEYS_PER_STEP: usize = 256;
 const KEYS_PER_STEP_WITH_RUNS: usize = 64;
+/// The maximum number of items whose rows are searched together.
+const MAX_HASHES_PER_SEARCH: usize = 65_536;
 
 /// Returns the range of positions that a deletion selects.
 fn positions(rows: &mut KeyRows<'_>, which: &RowSelector<'_>) -> Result<Range<usize>, ReadError> {
@@ -52,6 +54,27 @@ fn single_row_target<'a>(delete: &Delete<'a>) -> Option<(RowTarget<'a>, u64)> {
     }
 }
 
+/// Returns the TTLs that a deletion records for the indexes from which it removes twins.
+fn recorded_ttls(deletes: Deletes<'_>) -> Vec<(usize, Retention)> {
+    let records = deletes.filter(|delete| delete.which == RowSelector::Nothing);
+    records.map(|record| (record.index, record.ttl)).collect()
+}
+
+/// Consumes the next items if they select single rows of `target`, and returns the hashes of their values. A key may have
+/// many rows with the same timestamp, which are then read only once.
+fn take_hashes_of_target<'a>(remaining: &mut Deletes<'a>, target: RowTarget<'a>) -> Vec<u64> {
+    let mut hashes = Vec::new();
+    let mut ahead = *remaining;
+    while hashes.len() < MAX_HASHES_PER_SEARCH
+        && let Some((next_target, hash)) = ahead.next().as_ref().and_then(single_row_target)
+        && next_target == target
+    {
+        hashes.push(hash);
+        *remaining = ahead;
+    }
+    hashes
+}
+
 impl Store {
     /// Applies the next step of a deletion. Returns whether the deletion is complete.
     pub(super) fn delete_rows(
@@ -62,29 +85,27 @@ impl Store {
     ) -> Result<bool, ReadError> {
         // Entries of the first release do not record the TTLs of other indexes, so default to this replica's TTLs.
         let mut ttls: Vec<Retention> = self.table.indexes.iter().map(|i| i.retention()).collect();
-        for delete in deletes.filter(|d| d.which == RowSelector::Nothing) {
-            ttls[delete.index] = delete.ttl;
+        for (index, ttl) in progress.recorded_ttls.get_or_insert_with(|| recorded_ttls(deletes)) {
+            ttls[*index] = *ttl;
         }
         let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
         let twins = TwinRule { ttls: &ttls, now, by_value };
         let twins = (deletes.everywhere && self.may_have_twins()).then_some(twins);
         let last_item = progress.items + self.keys_per_step();
-        let mut remaining =
-            deletes.filter(|d| d.which != RowSelector::Nothing).skip(progress.items).peekable();
-        while let Some(delete) = remaining.next() {
+        let mut remaining = deletes.resume(progress.next_item);
+        loop {
+            progress.next_item = Some(remaining.bookmark());
+            let Some(delete) = remaining.next() else { break };
+            if delete.which == RowSelector::Nothing {
+                continue;
+            }
             if progress.items >= last_item {
                 return Ok(false);
             }
             if let Some((target, hash)) = single_row_target(&delete) {
-                // A key may have many rows with the same timestamp. Read them only once for consecutive deletions with
-                // the same target.
-                let (mut hashes, mut items) = (HashSet::from([hash]), 1);
-                let has_same_target =
-                    |next: &Delete<'_>| single_row_target(next).is_some_and(|(at, _)| at == target);
-                while let Some(next) = remaining.next_if(has_same_target) {
-                    hashes.extend(single_row_target(&next).map(|(_, hash)| hash));
-                    items += 1;
-                }
+                let further_hashes = take_hashes_of_target(&mut remaining, target);
+                let items = 1 + further_hashes.len();
+                let hashes = further_hashes.into_iter().chain([hash]).collect();
                 if !self.delete_by_value_hash(step, &delete, target, now, &hashes)? {
                     return Ok(false);
                 }

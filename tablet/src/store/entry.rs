@@ -317,6 +317,15 @@ pub fn without_request_id(body: &[u8]) -> Bytes {
     body.into()
 }
 
+const TRUNCATED: Malformed = Malformed("shorter than it says");
+
+/// The place of an item in a body, from which an iterator can continue without reading the earlier items.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Bookmark {
+    at: usize,
+    remaining: u32,
+}
+
 /// A parsed entry body whose lengths have been validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry<'a> {
@@ -504,61 +513,77 @@ impl<'a> Entry<'a> {
     /// # Errors
     /// Fails if the bytes are malformed or have a kind that this version does not know.
     pub fn parse(body: &'a [u8]) -> Result<Self, Malformed> {
+        let (entry, items) = Self::parse_header(body)?;
+        entry.validate(items)
+    }
+
+    /// Parses a body that [`parse`](Self::parse) has accepted, and for which it has found this many
+    /// [`indexes`](Self::indexes). The time does not depend on the size of the body.
+    pub(super) fn parse_again(body: &'a [u8], indexes: usize) -> Result<Self, Malformed> {
+        Self::parse_header(body).map(|(entry, _)| Self { indexes, ..entry })
+    }
+
+    /// Returns an entry whose items have not been read, and a cursor with their declared number.
+    fn parse_header(body: &'a [u8]) -> Result<(Self, Cursor<'a>), Malformed> {
         let mut cursor = Cursor { body, at: 0, remaining: 0 };
-        let truncated = Malformed("shorter than it says");
-        let [kind] = cursor.array().ok_or(truncated)?;
-        let session = cursor.u64().ok_or(truncated)?;
-        let seq = cursor.u64().ok_or(truncated)?;
-        cursor.remaining = cursor.u32().ok_or(truncated)?;
+        let [kind] = cursor.array().ok_or(TRUNCATED)?;
+        let session = cursor.u64().ok_or(TRUNCATED)?;
+        let seq = cursor.u64().ok_or(TRUNCATED)?;
+        cursor.remaining = cursor.u32().ok_or(TRUNCATED)?;
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
         let content = match kind {
             PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, PutCondition::Always)),
             PUT_AT => {
-                cursor.u64().ok_or(truncated)?;
+                cursor.u64().ok_or(TRUNCATED)?;
                 Content::Rows(Rows::new(cursor, true, PutCondition::Always))
             }
             PUT_IF_ABSENT => {
-                let now = cursor.u64().ok_or(truncated)?;
+                let now = cursor.u64().ok_or(TRUNCATED)?;
                 Content::Rows(Rows::new(cursor, true, PutCondition::Absent(now)))
             }
             PUT_IF_NEWEST => {
-                let now = cursor.u64().ok_or(truncated)?;
-                let [some] = cursor.array().ok_or(truncated)?;
-                let (ts, hash) = (cursor.u64().ok_or(truncated)?, cursor.u64().ok_or(truncated)?);
+                let now = cursor.u64().ok_or(TRUNCATED)?;
+                let [some] = cursor.array().ok_or(TRUNCATED)?;
+                let (ts, hash) = (cursor.u64().ok_or(TRUNCATED)?, cursor.u64().ok_or(TRUNCATED)?);
                 let expected = match some {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
                 Content::Rows(Rows::new(cursor, true, PutCondition::Newest(now, expected)))
             }
-            REPLACING => Content::Rows(replacing::parse(cursor).ok_or(truncated)?),
+            REPLACING => Content::Rows(replacing::parse(cursor).ok_or(TRUNCATED)?),
             DELETE | PLAIN_DELETE => {
                 let (mut now, mut scope) = (0, 0);
                 if !plain {
-                    now = cursor.u64().ok_or(truncated)?;
-                    [scope] = cursor.array().ok_or(truncated)?;
+                    now = cursor.u64().ok_or(TRUNCATED)?;
+                    [scope] = cursor.array().ok_or(TRUNCATED)?;
                 }
                 let by_value = scope == EVERYWHERE_BY_VALUE;
                 let everywhere = scope == 1 || by_value;
                 Content::Deletes(Deletes { cursor, plain, now, everywhere, by_value })
             }
             EXPIRY => {
-                let now = cursor.u64().ok_or(truncated)?;
+                let now = cursor.u64().ok_or(TRUNCATED)?;
                 Content::Expiry(Expiry { cursor, now })
             }
             EXPIRY_RULES => {
-                cursor.u64().ok_or(truncated)?;
+                cursor.u64().ok_or(TRUNCATED)?;
                 Content::ExpiryRules(LoggedRules(cursor))
             }
             MARKER => {
-                cursor.u64().ok_or(truncated)?;
-                let marker = MarkerEntry::decode(cursor.array().ok_or(truncated)?);
+                cursor.u64().ok_or(TRUNCATED)?;
+                let marker = MarkerEntry::decode(cursor.array().ok_or(TRUNCATED)?);
                 Content::Marker(marker.ok_or(Malformed("the marker is invalid"))?)
             }
             _ => return Err(Malformed("of a kind that this version does not know")),
         };
+        Ok((Self { session, seq, bytes: body.len(), indexes: 0, content }, cursor))
+    }
+
+    /// Reads all items, checks them against the header, and records the indexes that they refer to.
+    fn validate(self, cursor: Cursor<'a>) -> Result<Self, Malformed> {
         let (mut count, mut indexes) = (0, 0);
-        let rest = match content {
+        let rest = match self.content {
             Content::Rows(mut rows) => {
                 for row in rows.by_ref() {
                     count += 1;
@@ -590,15 +615,15 @@ impl<'a> Entry<'a> {
             Content::Marker(_) => cursor,
         };
         if count != cursor.remaining {
-            return Err(truncated);
+            return Err(TRUNCATED);
         }
         if indexes > limits::INDEXES {
             return Err(Malformed("of an index that no table can have"));
         }
-        if rest.at != body.len() {
+        if rest.at != self.bytes {
             return Err(Malformed("longer than it says"));
         }
-        Ok(Self { session, seq, bytes: body.len(), indexes, content })
+        Ok(Self { indexes, ..self })
     }
 
     /// Returns the session of the request, or 0 if it has none.
@@ -641,6 +666,28 @@ impl<'a> Rows<'a> {
     #[must_use]
     pub fn when(&self) -> PutCondition {
         self.when
+    }
+
+    /// Returns the place of the next row.
+    pub(super) fn bookmark(&self) -> Bookmark {
+        self.cursor.bookmark()
+    }
+
+    /// Continues at a bookmark of the same entry, if there is one.
+    pub(super) fn resume(self, bookmark: Option<Bookmark>) -> Self {
+        Self { cursor: self.cursor.resume(bookmark), ..self }
+    }
+}
+
+impl Deletes<'_> {
+    /// Returns the place of the next item.
+    pub(super) fn bookmark(&self) -> Bookmark {
+        self.cursor.bookmark()
+    }
+
+    /// Continues at a bookmark of the same entry, if there is one.
+    pub(super) fn resume(self, bookmark: Option<Bookmark>) -> Self {
+        Self { cursor: self.cursor.resume(bookmark), ..self }
     }
 }
 
@@ -733,7 +780,17 @@ struct Cursor<'a> {
 impl<'a> Cursor<'a> {
     /// Returns a copy of the cursor for reading the next item, or `None` if no items remain.
     fn item(&self) -> Option<Self> {
+        #[cfg(test)]
+        super::tests::ITEMS_READ.with(|count| count.set(count.get() + 1));
         Some(Self { remaining: self.remaining.checked_sub(1)?, ..*self })
+    }
+
+    fn bookmark(&self) -> Bookmark {
+        Bookmark { at: self.at, remaining: self.remaining }
+    }
+
+    fn resume(self, bookmark: Option<Bookmark>) -> Self {
+        bookmark.map_or(self, |Bookmark { at, remaining }| Self { at, remaining, ..self })
     }
 
     fn take(&mut self, len: usize) -> Option<&'a [u8]> {

@@ -39,6 +39,8 @@ thread_local! {
     static PAGE_FAULTS: Cell<u64> = const { Cell::new(0) };
     /// The number of stored values that entries have read on this thread.
     pub(super) static VALUES_READ: Cell<usize> = const { Cell::new(0) };
+    /// The number of items and dimensions of entries that have been decoded on this thread.
+    pub(super) static ITEMS_READ: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns whether a residency check on this thread must report that its data is not in memory.

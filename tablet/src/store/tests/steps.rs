@@ -217,3 +217,31 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     let times: Vec<u64> = old.unwrap().read().unwrap().rows.iter().map(|(ts, _)| *ts).collect();
     assert_eq!(times, [1]);
 }
+
+/// Regression test: every step validated the whole entry, and then skipped the finished items.
+#[test]
+fn the_steps_of_a_long_entry_decode_each_item_only_a_few_times() {
+    const ITEMS: usize = 30_000;
+    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut store = Store::new(Arc::new(table.clone()));
+    let rows: Vec<pb::Row> = (0..ITEMS).map(|n| row(&table, &format!("a{n}"), "b", 1)).collect();
+    let named = |row: &pb::Row| pb::DeletedRow {
+        index: 0,
+        key: row.dimensions[0].key.clone(),
+        ts: Some(1),
+        value: row.value.clone(),
+    };
+    let delete = pb::DeleteRequest { rows: rows.iter().map(named).collect(), ..Default::default() };
+    let put = pb::PutRequest { rows, ..Default::default() };
+    let put = store.put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
+
+    for (body, rows_left) in [(put, ITEMS as u64), (deletion(&store, delete), 0)] {
+        let at = scene.entry(1, 0, body.clone());
+        ITEMS_READ.set(0);
+
+        assert!(apply_in_steps(&scene, &mut store, &body, at, |_| ()) > 10);
+
+        assert!(ITEMS_READ.get() < 12 * ITEMS, "{}", ITEMS_READ.get());
+        assert_eq!(store.rows_in(0), rows_left);
+    }
+}
