@@ -50,6 +50,8 @@ pub(super) struct EntryProgress {
     skipped_rows: Vec<Range<u32>>,
     /// The last finished key of the current item.
     pub(super) key: Option<Vec<u8>>,
+    /// The number of newest rows that the current item of a deletion has yet to search for its values.
+    pub(super) unsearched_rows: Option<usize>,
     /// The index from which a put is removing the rows of a lifted rule, before it stores its own.
     pub(super) cleared_index: Option<usize>,
     /// The rows of the current key that are being removed from the other indexes.

@@ -6,7 +6,7 @@
 //! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
 //!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
 //!   beyond the row limit does not reappear when newer rows are deleted.
-//! * A large deletion is applied in steps. A key loses its rows in one step, after their twins are gone.
+//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their twins are gone.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -27,6 +27,10 @@ const KEYS_PER_STEP: usize = 256;
 const KEYS_PER_STEP_WITH_RUNS: usize = 64;
 /// The maximum number of items whose rows are searched together.
 const MAX_HASHES_PER_SEARCH: usize = 65_536;
+/// The maximum number of a key's rows that one step searches for values.
+const SEARCHED_ROWS_PER_STEP: usize = 16_384;
+/// Searching this many rows takes about as long as looking up a key.
+const SEARCHED_ROWS_PER_KEY: usize = 64;
 
 /// Returns the range of positions that a deletion selects.
 fn positions(rows: &mut KeyRows<'_>, which: &RowSelector<'_>) -> Result<Range<usize>, ReadError> {
@@ -91,7 +95,7 @@ impl Store {
         let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
         let twins = TwinRule { ttls: &ttls, now, by_value };
         let twins = (deletes.everywhere && self.may_have_twins()).then_some(twins);
-        let last_item = progress.items + self.keys_per_step();
+        let mut last_item = progress.items + self.keys_per_step();
         let mut remaining = deletes.resume(progress.next_item);
         loop {
             progress.next_item = Some(remaining.bookmark());
@@ -106,10 +110,13 @@ impl Store {
                 let further_hashes = take_hashes_of_target(&mut remaining, target);
                 let items = 1 + further_hashes.len();
                 let hashes = further_hashes.into_iter().chain([hash]).collect();
-                if !self.delete_by_value_hash(step, &delete, target, now, &hashes)? {
-                    return Ok(false);
-                }
+                let searched =
+                    self.delete_by_value_hash(step, &delete, target, now, &hashes, progress)?;
+                let Some(searched_rows) = searched else { return Ok(false) };
+
                 progress.items += items;
+                progress.unsearched_rows = None;
+                last_item = last_item.saturating_sub(searched_rows / SEARCHED_ROWS_PER_KEY);
                 continue;
             }
             if twins.is_some() {
@@ -214,8 +221,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns `false` if another step is
-    /// needed.
+    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns the number of rows that this
+    /// step has searched, or `None` if another step is needed.
     fn delete_by_value_hash(
         &mut self,
         step: Step<'_>,
@@ -223,7 +230,8 @@ impl Store {
         (index, key, ts): RowTarget<'_>,
         now: u64,
         hashes: &HashSet<u64>,
-    ) -> Result<bool, ReadError> {
+        progress: &mut EntryProgress,
+    ) -> Result<Option<usize>, ReadError> {
         self.expire_key(step, index, key, &delete.ttl, now)?;
         let mut rows = self.key_rows(step, index, key);
         let selected = positions(&mut rows, &delete.which)?;
@@ -236,19 +244,24 @@ impl Store {
             let wanted: Vec<(u64, usize)> = hashes.iter().map(|hash| (*hash, usize::MAX)).collect();
             let dimension = Dimension { index, ts, key };
             let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut 0)? else {
-                return Ok(false);
+                return Ok(None);
             };
             self.finish_same_time_lookups();
             self.remove(index, key, removal);
-            return Ok(true);
+            return Ok(Some(0));
         }
 
-        let candidates = rows.rows_at(selected)?;
+        // The search begins with the oldest rows, because their removal does not shift the positions of newer ones.
+        let unsearched = progress.unsearched_rows.unwrap_or(usize::MAX).min(selected.len());
+        let newer = unsearched.saturating_sub(SEARCHED_ROWS_PER_STEP);
+        let candidates = rows.rows_at(selected.start + newer..selected.start + unsearched)?;
         let is_named = |value: &[u8]| hashes.contains(&entry::hash(value));
         let found = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
         let removal = rows.removal_of_rows(&found)?;
         drop(rows);
         self.remove(index, key, removal);
-        Ok(true)
+
+        progress.unsearched_rows = Some(newer);
+        Ok((newer == 0).then_some(candidates.len()))
     }
 }

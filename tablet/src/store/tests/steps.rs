@@ -245,3 +245,26 @@ fn the_steps_of_a_long_entry_decode_each_item_only_a_few_times() {
         assert_eq!(store.rows_in(0), rows_left);
     }
 }
+
+/// Regression test: one step read every value of the key, under the lock of the shard.
+#[test]
+fn rows_without_a_timestamp_are_searched_step_by_step() {
+    const ROWS: u64 = 40_000;
+    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut store = Store::new(Arc::new(table.clone()));
+    let row = |n: u64| row(&table, "a", &format!("b{}", n % 4), 1 + n);
+    let put = pb::PutRequest { rows: (0..ROWS).map(row).collect(), ..Default::default() };
+    let body = store.put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let at = scene.entry(1, 0, body.clone());
+    apply_in_steps(&scene, &mut store, &body, at, |_| ());
+
+    let named = pb::DeletedRow { index: 0, key: "a".into(), ts: None, value: row(0).value };
+    let body = deletion(&store, pb::DeleteRequest { rows: vec![named], ..Default::default() });
+    let at = scene.entry(1, 0, body.clone());
+    VALUES_READ.set(0);
+    apply_in_steps(&scene, &mut store, &body, at, |_| {
+        assert!(VALUES_READ.replace(0) < ROWS as usize / 2);
+    });
+
+    assert_eq!(store.stored(0, b"a"), Ok(ROWS / 4 * 3));
+}

@@ -192,8 +192,8 @@ fn most_rows(tables: &Tables) -> Vec<Call> {
     let put =
         pb::PutRequest { target, rows: vec![row; limits::REQUEST / 17], ..Default::default() };
 
-    let deleted = pb::DeletedRow { index: 0, key: "absent".into(), ..Default::default() };
-    let rows = vec![deleted; limits::REQUEST / 23];
+    let deleted = |n| pb::DeletedRow { key: format!("{n:06}").into(), ..Default::default() };
+    let rows = (0..limits::REQUEST / 23).map(deleted).collect();
     vec![
         tablet_call("Put", &put),
         tablet_call("Delete", &pb::DeleteRequest { target, rows, ..Default::default() }),
