@@ -10,6 +10,7 @@ use axum::body::{Body, Bytes};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
+use stela_client::metering::Pacer;
 use tokio::time::{Instant, timeout_at};
 
 use super::decoded_size::{DecodedSize, layout_of_request};
@@ -33,6 +34,8 @@ const MAX_DECODED_BYTES: usize = 208 << 20;
 /// decoded. Clients aim at frames of 1 MiB.
 const MAX_SMALL_MESSAGE_BYTES: usize = 2 << 20;
 const MAX_SMALL_DECODED_BYTES: usize = 16 << 20;
+/// Messages are measured in slices of this size, each of which takes at most a millisecond.
+const MEASURED_SLICE_BYTES: usize = 32 << 10;
 
 /// An error while reading a request body.
 #[derive(Debug)]
@@ -126,12 +129,6 @@ struct Needed {
     decoded: usize,
 }
 
-impl Needed {
-    fn is_large(self) -> bool {
-        self.started > MAX_SMALL_MESSAGE_BYTES || self.decoded > MAX_SMALL_DECODED_BYTES
-    }
-}
-
 impl Framing {
     fn advance(&mut self, mut data: &[u8]) -> Needed {
         let mut needed = Needed::default();
@@ -196,9 +193,7 @@ impl ChargedMessages {
 
         let frame = self.body.frame().await?;
         let data = frame.as_ref().ok().and_then(Frame::data_ref);
-        self.move_if(data.is_some_and(|data| data.len() > MAX_SMALL_MESSAGE_BYTES)).await;
-        let needed = data.map(|data| self.framing.advance(data)).unwrap_or_default();
-        self.move_if(needed.is_large()).await;
+        let needed = self.measure(data.map_or(&[], |data| &data[..])).await;
         if let Err(status) = self.reserve(needed).await {
             return Some(Err(axum::Error::new(status)));
         }
@@ -214,10 +209,26 @@ impl ChargedMessages {
         Some(frame)
     }
 
-    async fn move_if(&mut self, is_large: bool) {
-        if is_large && self.bulk_work.is_none() {
-            self.bulk_work = Some(bulk_threads::enter().await);
+    /// Returns the memory that the next bytes of the stream need. Moves to the bulk threads as soon as that proves large.
+    async fn measure(&mut self, data: &[u8]) -> Needed {
+        let mut total = Needed::default();
+        let mut pacer = Pacer::default();
+        for (number, slice) in data.chunks(MEASURED_SLICE_BYTES).enumerate() {
+            if number > 0 {
+                pacer.tick().await;
+            }
+            let needed = self.framing.advance(slice);
+            total.started += needed.started;
+            total.decoded = total.decoded.saturating_add(needed.decoded);
+
+            let unfinished = self.framing.decoded.as_ref().map_or(0, DecodedSize::bytes);
+            let is_large = needed.started > MAX_SMALL_MESSAGE_BYTES
+                || needed.decoded.max(unfinished) > MAX_SMALL_DECODED_BYTES;
+            if is_large && self.bulk_work.is_none() {
+                self.bulk_work = Some(bulk_threads::enter().await);
+            }
         }
+        total
     }
 
     async fn reserve(&mut self, needed: Needed) -> Result<(), tonic::Status> {
