@@ -29,7 +29,7 @@ use super::requests::REPLY_COPIES;
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::entry::{Content, Entry, PutCondition, Row};
+use crate::store::entry::{self, Content, Entry, Row};
 use crate::store::error::{ReadError, ReadFailure, ReadMemory};
 use crate::store::view::KeyView;
 
@@ -109,29 +109,33 @@ enum SkippedRows {
 impl SkippedRows {
     /// If the replica no longer knows the outcome, a row that was stored and later deleted also counts as skipped.
     fn of(p: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+        if !entry::is_conditional_put(record.body()) {
+            return Ok(Self::Known(Vec::new()));
+        }
+        match p.skipped_puts.was_skipped(record.offset()) {
+            Some(true) => Ok(Self::Known(std::iter::once(0..u32::MAX).collect())),
+            Some(false) => Ok(Self::Known(p.skipped_puts.skipped_rows(record.offset()).collect())),
+            None => Self::from_stored_rows(p, record),
+        }
+    }
+
+    fn from_stored_rows(p: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
         let entry = Entry::parse(record.body());
         let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
-        let rows = match entry.content() {
-            Content::Rows(rows) if rows.when() != PutCondition::Always => rows,
-            _ => return Ok(Self::Known(Vec::new())),
-        };
+        let Content::Rows(rows) = entry.content() else { return Ok(Self::Known(Vec::new())) };
         let firsts = rows.map(|row| Some((row.dimensions.clone().next()?, row)));
-        Ok(match p.skipped_puts.was_skipped(record.offset()) {
-            Some(true) => Self::Known(std::iter::once(0..u32::MAX).collect()),
-            Some(false) => Self::Known(p.skipped_puts.skipped_rows(record.offset()).collect()),
-            None if record.offset() <= p.store.base() => Self::UnlessInSnapshot(
-                firsts.map(|first| p.store.view_snapshot_rows(&first?.0)).collect(),
-            ),
-            None => {
-                let is_missing = |first: &Option<_>| {
-                    first.as_ref().is_some_and(|(dimension, row)| {
-                        !p.store.contains_row_of_record(record.position(), dimension, row)
-                    })
-                };
-                let missing = (0..).zip(firsts).filter(|(_, first)| is_missing(first));
-                Self::Known(missing.map(|(at, _)| at..at + 1).collect())
-            }
-        })
+        if record.offset() <= p.store.base() {
+            let views = firsts.map(|first| p.store.view_snapshot_rows(&first?.0));
+            return Ok(Self::UnlessInSnapshot(views.collect()));
+        }
+
+        let is_missing = |first: &Option<_>| {
+            first.as_ref().is_some_and(|(dimension, row)| {
+                !p.store.contains_row_of_record(record.position(), dimension, row)
+            })
+        };
+        let missing = (0..).zip(firsts).filter(|(_, first)| is_missing(first));
+        Ok(Self::Known(missing.map(|(at, _)| at..at + 1).collect()))
     }
 
     fn contains(&self, log: &Log, at: u32, row: &Row<'_>) -> Result<bool, ReadError> {
@@ -210,9 +214,9 @@ impl Read for pb::ChangesRequest {
         let mut rows = Vec::new();
         let mut bytes = 0;
         for (record, refused) in &found.records {
-            let Ok(Content::Rows(stored)) = Entry::parse(record.body()).map(|e| e.content()) else {
-                continue;
-            };
+            let entry = Entry::parse(record.body());
+            let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
+            let Content::Rows(stored) = entry.content() else { continue };
             for (place, row) in (0..).zip(stored) {
                 if let Some((key, ts)) = watched_key_and_ts(&row, found.index, &found.keys)
                     && !refused.contains(log, place, &row)?

@@ -307,6 +307,13 @@ fn is_timed(kind: u8) -> bool {
     )
 }
 
+/// Returns whether an entry is a put that has a condition, without reading its rows.
+#[must_use]
+pub fn is_conditional_put(body: &[u8]) -> bool {
+    let content = Entry::parse_header(body).map(|(entry, _)| entry.content);
+    matches!(content, Ok(Content::Rows(rows)) if rows.when != PutCondition::Always)
+}
+
 /// Returns a copy of the entry without its request ID.
 #[must_use]
 pub fn without_request_id(body: &[u8]) -> Bytes {
