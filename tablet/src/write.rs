@@ -25,7 +25,7 @@ use stela_types::schema::{Ack, Table};
 use tokio::sync::oneshot;
 
 pub use crate::admission::Inbox;
-use crate::admission::QueuedWrite;
+use crate::admission::{QueuedWrite, WritePermit};
 use crate::config::Format;
 use crate::expiry;
 use crate::node::{Node, Section};
@@ -37,6 +37,9 @@ use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply
 
 /// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
+
+/// A larger request is freed on another thread.
+const MAX_SMALL_REQUEST_BYTES: usize = 2 << 20;
 
 /// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE_LEVEL: Level = Level(4);
@@ -222,6 +225,22 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 /// previous write that was added.
 fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
     let QueuedWrite { request, caller, bytes, permit } = write;
+    admit_request(section, &request, bytes, caller, permit, last_table);
+
+    // Freeing a million rows would double the time for which the shard is locked.
+    if bytes > MAX_SMALL_REQUEST_BYTES {
+        tokio::task::spawn_blocking(move || drop(request));
+    }
+}
+
+fn admit_request(
+    section: &mut Section<'_>,
+    request: &Request,
+    bytes: usize,
+    caller: Caller,
+    permit: Option<WritePermit>,
+    last_table: &mut Option<TableId>,
+) {
     let Section { node, shard, work } = &mut *section;
     let node = *node;
     let since = shard.section_start;
@@ -265,7 +284,7 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
         // The client knows a newer table version, which this tablet will receive soon.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
-    if let Request::Put(r) = &request
+    if let Request::Put(r) = request
         && r.filling
         && !r.rows.iter().all(|row| targets_only_filling_index(p.store.table(), row))
     {
@@ -275,15 +294,14 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
     if request.put().is_some_and(|put| put.once) && node.level() < SINGLE_REQUEST_LEVEL {
         return refuse(caller, &level_too_low(node.level()), epoch);
     }
-    if matches!(&request, Request::Delete(delete) if delete.once)
-        && node.level() < DELETE_ONCE_LEVEL
+    if matches!(request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE_LEVEL
     {
         // The client learned of the new format level before this tablet did.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
     p.work.add_write(bytes);
     let format = node.config.data_format;
-    let checked = request.check_keys(p.store.table()).and_then(|()| match &request {
+    let checked = request.check_keys(p.store.table()).and_then(|()| match request {
         Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),
         Request::PutIfNewest(..) if node.level() < CONDITIONAL_PUT_LEVEL => {
             Err(level_too_low(node.level()))
@@ -308,7 +326,7 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
         {
             return refuse(waiter.caller, &Code::NotServing.into(), epoch);
         }
-        RequestStatus::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
+        RequestStatus::New if matches!(request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
         }
         RequestStatus::New if known < version => {
