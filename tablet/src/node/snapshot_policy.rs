@@ -180,15 +180,19 @@ impl Node {
         let frees_space = |(index, (current, saved)): (usize, (&IndexRuns, &IndexRuns))| {
             let has_dead_bytes =
                 !p.store.expires_by_age(index) && p.store.dead_byte_share(index) >= MAX_DEAD_SHARE;
+            let is_purged = current.is_empty() && !saved.is_empty();
             let mut layers = current.layers().iter().zip(saved.layers());
-            layers.any(|(current, saved)| {
-                let has_become_garbage =
-                    current.dead_share() >= MAX_DEAD_SHARE && saved.dead_share() < MAX_DEAD_SHARE;
-                is_large(current)
-                    && (current.live_rows() == 0
-                        || has_become_garbage
-                        || (has_dead_bytes && saved.dead.is_empty() && !current.dead.is_empty()))
-            })
+            is_purged
+                || layers.any(|(current, saved)| {
+                    let has_become_garbage = current.dead_share() >= MAX_DEAD_SHARE
+                        && saved.dead_share() < MAX_DEAD_SHARE;
+                    is_large(current)
+                        && (current.live_rows() == 0
+                            || has_become_garbage
+                            || (has_dead_bytes
+                                && saved.dead.is_empty()
+                                && !current.dead.is_empty()))
+                })
         };
         !self.merges.is_merging(key)
             && p.store.runs().iter().zip(active.runs()).enumerate().any(frees_space)

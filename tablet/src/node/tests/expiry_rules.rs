@@ -48,7 +48,11 @@ impl Running {
 
     /// Changes the TTL, and waits until reads are served.
     pub(super) async fn set_ttl(&self, ttl: Ttl) {
-        let table = Table { partition_num: 0, ..table(ttl) };
+        self.redefine(table(ttl)).await;
+    }
+
+    async fn redefine(&self, table: Table) {
+        let table = Table { partition_num: 0, ..table };
         let update = NameserverUpdate { tables: vec![Arc::new(table)], ..Default::default() };
         assignments::apply(&self.node, update).unwrap();
         until("reads are served", || !self.with_replica(LocalReplica::are_reads_blocked)).await;
@@ -320,4 +324,20 @@ async fn a_hot_key_is_trimmed_without_a_sweep() {
 
     until("the key is trimmed", || running.stored_rows() == 2).await;
     assert_eq!(running.times("hot"), [200, 199]);
+}
+
+#[tokio::test]
+async fn the_runs_of_a_dropped_index_are_deleted_although_the_table_is_idle() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader(config(dir.path()), 1, minutes(0)).await;
+    running.put_keys(0..100, |_| START).await;
+    running.flush().await;
+
+    let mut dropped = table(minutes(0));
+    dropped.indexes[0].deleted = true;
+    running.redefine(dropped).await;
+    running.node.with_section(KEY, crate::write::clear_dropped_indexes);
+    running.maintain().await;
+
+    assert!(run_files(dir.path()).is_empty());
 }
