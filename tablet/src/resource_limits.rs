@@ -139,6 +139,10 @@ impl ResourceMonitor {
 
 fn enforce_disk_reserve(node: &Node, free: u64) {
     let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
+    // Flushes and merges need the reserve in order to free space. The log can do without a prepared segment.
+    if free < reserve / 2 && node.log.release_spare() {
+        tracing::info!(free, reserve, "deleted a spare segment of the log to free disk space");
+    }
     match (node.disk_low.swap(short, Ordering::Relaxed), short) {
         (false, true) => tracing::warn!(
             free,
