@@ -229,6 +229,34 @@ impl<'a> RunReader<'a> {
         to.decode(&self.block, &self.footer.types, self, wanted).map(|()| end)
     }
 
+    /// Returns the row that lies at a fraction, from 0 to 1, of the bytes of all rows. A large row is therefore chosen
+    /// more often than a small one.
+    pub fn row_at_fraction(
+        &mut self,
+        fraction: f64,
+        values: &mut RowBuffer<'a>,
+    ) -> Result<u64, RunError> {
+        let end = self.footer.sections.last().map_or(0, |section| section.fences);
+        let offset = (fraction * end as f64) as usize;
+        let is_before = |fence: &Fence| fence.offset as usize <= offset;
+        let number = self.partition_point(0..self.footer.blocks, is_before)?.saturating_sub(1);
+        let block = self.open(number)?;
+        let within_block = offset.saturating_sub(block.offset) as f64 / block.len as f64;
+        let rows = block.rows();
+
+        if values.get(rows.start).is_none() || values.get(rows.end - 1).is_none() {
+            self.read_rows(rows.clone(), values)?;
+        }
+        let weight = |row: u64| values.get(row).map_or(0, <[u8]>::len) + 1;
+        let target = (within_block * rows.clone().map(weight).sum::<usize>() as f64) as usize;
+        let mut passed = 0;
+        let found = rows.clone().find(|row| {
+            passed += weight(*row);
+            passed > target
+        });
+        Ok(found.unwrap_or(rows.end - 1))
+    }
+
     /// Decodes one column of the block that contains `row`, which must [have columns](Block::has_columns).
     pub fn read_column(
         &mut self,

@@ -35,10 +35,18 @@ impl Layer {
         self.run().rows() - self.dead.len()
     }
 
-    /// Returns the share of the rows that are dead.
+    /// Returns whether a row of the run is dead.
+    #[must_use]
+    pub fn is_dead(&self, row: u64) -> bool {
+        self.dead.count_live(row..row + 1) == 0
+    }
+
+    /// Returns the share of the rows that are dead, or their share of the bytes if a sample shows that it is far higher.
     #[must_use]
     pub fn dead_share(&self) -> f64 {
-        self.dead.len() as f64 / self.run().rows().max(1) as f64
+        let share = self.dead.len() as f64 / self.run().rows().max(1) as f64;
+        let sample = self.file.time_sample().filter(|_| !self.dead.is_empty());
+        sample.map_or(share, |sample| sample.weighted(share, |row, _| self.is_dead(row)))
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use stela_common::fs::Disk;
-use stela_runs::{DiskAccess, Run, RunBytes, RunError};
+use stela_runs::{DiskAccess, RowBuffer, Run, RunBytes, RunError};
 use stela_types::route::murmur64;
 
 use super::mapped_file::{FileKind, MappedFile};
@@ -20,13 +20,44 @@ const KIND: FileKind =
 const MAX_VERIFIED_ON_OPEN_BYTES: u64 = 1 << 20;
 /// The number of rows in a sample of a run's timestamps.
 const TIME_SAMPLE_ROWS: u64 = 64;
+/// A smaller difference between two shares may be an error of the samples.
+const MIN_SIGNIFICANT_SHARE: f64 = 0.125;
 
 /// An open run. Its content never changes, so its random ID identifies it on every tablet and in every backup.
 pub struct RunFile {
     id: u64,
     body: Body,
     run: Run,
-    time_sample: OnceLock<Vec<(u64, u64)>>,
+    time_sample: OnceLock<TimeSample>,
+}
+
+/// The numbers and timestamps of some rows of a run.
+#[derive(Debug)]
+pub struct TimeSample {
+    /// Rows that were all equally likely to be chosen.
+    by_rows: Vec<(u64, u64)>,
+    /// Rows that were chosen in proportion to their size.
+    by_bytes: Vec<(u64, u64)>,
+}
+
+impl TimeSample {
+    /// Estimates the share of the run's rows that a predicate of their number and timestamp selects.
+    pub fn share_of_rows(&self, is_selected: impl Fn(u64, u64) -> bool) -> f64 {
+        share(&self.by_rows, is_selected)
+    }
+
+    /// Returns the share of the run's bytes that the selected rows have, if it is clearly higher than `share_of_rows`,
+    /// and otherwise that more precise figure.
+    pub fn weighted(&self, share_of_rows: f64, is_selected: impl Fn(u64, u64) -> bool) -> f64 {
+        let share_of_bytes = share(&self.by_bytes, is_selected);
+        let are_larger = share_of_bytes > 1.5 * share_of_rows + MIN_SIGNIFICANT_SHARE;
+        if are_larger { share_of_bytes } else { share_of_rows }
+    }
+}
+
+fn share(sample: &[(u64, u64)], is_selected: impl Fn(u64, u64) -> bool) -> f64 {
+    let selected = sample.iter().filter(|(row, ts)| is_selected(*row, *ts)).count();
+    selected as f64 / sample.len().max(1) as f64
 }
 
 /// The part of a file that is the run.
@@ -91,14 +122,22 @@ impl RunFile {
         &self.body.file
     }
 
-    /// Returns the numbers and timestamps of some random rows, if they have been [sampled](Self::sample_times).
+    /// Returns the sample of timestamps, if it has been [taken](Self::sample_times).
     #[must_use]
-    pub fn time_sample(&self) -> Option<&[(u64, u64)]> {
-        self.time_sample.get().map(Vec::as_slice)
+    pub fn time_sample(&self) -> Option<&TimeSample> {
+        self.time_sample.get()
     }
 
     /// Samples the timestamps, unless that has been done. This may wait for the disk.
     pub fn sample_times(&self) {
+        // A sample need not be complete, and the next read of a corrupt block quarantines the replica.
+        self.time_sample.get_or_init(|| TimeSample {
+            by_rows: self.sample_by_rows(),
+            by_bytes: self.sample_by_bytes(),
+        });
+    }
+
+    fn sample_by_rows(&self) -> Vec<(u64, u64)> {
         let rows = self.run.rows();
         let count = rows.min(TIME_SAMPLE_ROWS);
         let mut reader = self.run.reader(DiskAccess::Wait);
@@ -108,10 +147,22 @@ impl RunFile {
             let first = range * rows / count;
             let len = (range + 1) * rows / count - first;
             let row = first + murmur64(&range.to_le_bytes(), self.id) % len;
-            // A sample need not be complete, and the next read of a corrupt block quarantines the replica.
             Some((row, reader.time_of(row).ok()?))
         };
-        self.time_sample.get_or_init(|| (0..count).filter_map(sample).collect());
+        (0..count).filter_map(sample).collect()
+    }
+
+    fn sample_by_bytes(&self) -> Vec<(u64, u64)> {
+        let mut reader = self.run.reader(DiskAccess::Wait);
+        let mut values = RowBuffer::default();
+
+        let sample = |range: u64| {
+            let place = murmur64(&range.to_le_bytes(), self.id) as f64 / u64::MAX as f64;
+            let fraction = (range as f64 + place) / TIME_SAMPLE_ROWS as f64;
+            let row = reader.row_at_fraction(fraction, &mut values).ok()?;
+            Some((row, reader.time_of(row).ok()?))
+        };
+        (0..TIME_SAMPLE_ROWS).filter_map(sample).collect()
     }
 
     /// Reads a range of the run into memory, and waits for the disk.

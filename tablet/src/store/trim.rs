@@ -50,19 +50,19 @@ fn overlap(layer: &Layer, ranges: &[RangeInclusive<u64>]) -> Overlap {
     }
 }
 
-/// Estimates the live rows of a run that lie in some ranges of time. A run that needs a sample and has none counts as 0.
+/// Estimates the live rows of a run that lie in some ranges of time. Rows that are far larger than the others count
+/// in proportion to their size. A run that needs a sample and has none counts as 0.
 fn estimate_rows(layer: &Layer, ranges: &[RangeInclusive<u64>]) -> u64 {
     match overlap(layer, ranges) {
         Overlap::Outside => 0,
         Overlap::Inside => layer.live_rows(),
         Overlap::Partial => {
-            let sample = layer.file.time_sample().unwrap_or_default();
-            let is_counted = |(row, ts): &&(u64, u64)| {
-                layer.dead.count_live(*row..row + 1) == 1
-                    && ranges.iter().any(|range| range.contains(ts))
+            let Some(sample) = layer.file.time_sample() else { return 0 };
+            let is_counted = |row: u64, ts: u64| {
+                !layer.is_dead(row) && ranges.iter().any(|range| range.contains(&ts))
             };
-            let counted = sample.iter().filter(is_counted).count() as u64;
-            let rows = layer.run().rows() * counted / (sample.len() as u64).max(1);
+            let share = sample.weighted(sample.share_of_rows(is_counted), is_counted);
+            let rows = (layer.run().rows() as f64 * share) as u64;
             rows.min(layer.live_rows())
         }
     }
@@ -158,8 +158,9 @@ impl Store {
             let by_age: ExpiryRules = cutoff.map(ExpiryRule::by_age).into_iter().collect();
             let ranges = self.untrimmed_times(index, &by_age);
             for layer in runs.layers() {
-                let removed = layer.dead.len() + estimate_rows(layer, &ranges);
-                let share = removed as f64 / layer.run().rows().max(1) as f64;
+                let expired = estimate_rows(layer, &ranges) as f64;
+                let share =
+                    (layer.dead_share() + expired / layer.run().rows().max(1) as f64).min(1.0);
                 bytes += layer.file.file().bytes() as f64 * share;
             }
         }

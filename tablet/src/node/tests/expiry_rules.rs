@@ -341,3 +341,25 @@ async fn the_runs_of_a_dropped_index_are_deleted_although_the_table_is_idle() {
 
     assert!(run_files(dir.path()).is_empty());
 }
+
+#[tokio::test]
+async fn a_few_expired_rows_are_freed_if_they_have_most_of_the_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader(config(dir.path()), 1, minutes(0)).await;
+    running.put_keys(0..1000, |_| START).await;
+    for n in 0..10 {
+        let noise: Vec<u8> = (0..20_000).map(|_| rand::random()).collect();
+        running.put(&format!("large{n}"), START - 100 * MINUTE_MS, &noise).await;
+    }
+    running.flush().await;
+    let run_bytes = || running.node.run_totals(KEY).bytes;
+    let before = run_bytes();
+
+    running.set_ttl(minutes(60)).await;
+    running.sweep().await;
+    assert!(running.with_replica(|replica| replica.store.reclaimable_bytes()) > before / 2);
+    running.maintain().await;
+
+    assert_eq!(running.stored_rows(), 1000);
+    assert!(run_bytes() < before / 4, "{} of {before}", run_bytes());
+}
