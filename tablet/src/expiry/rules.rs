@@ -20,6 +20,7 @@ use crate::replica::LocalReplica;
 use crate::standby;
 use crate::store::entry::{ExpiryRange, Writer};
 use crate::store::ttl::ExpiryRules;
+use crate::store::unlogged_rules::UnloggedRules;
 use crate::store::{EXPIRY_RULES_LEVEL, ExpiryCursor, Store};
 use crate::write::append_without_caller;
 
@@ -68,6 +69,7 @@ pub(crate) fn lift_before_write(
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
 ) -> Result<(), Code> {
+    log_unlogged_rules(node, replica, key, work)?;
     if node.level() >= EXPIRY_RULES_LEVEL && must_lift(node, replica)? {
         log_current_rules(node, replica, key, work)?;
     }
@@ -81,6 +83,7 @@ fn log_current_rules(
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
 ) -> Result<(), Code> {
+    log_unlogged_rules(node, replica, key, work)?;
     replica.load_appended_rules(&node.log)?;
     let now = node.time.now();
     let store = &replica.store;
@@ -110,6 +113,25 @@ fn append(
     Ok(())
 }
 
+/// Returns the rules that this leader has yet to log, unless its log has changed since.
+fn due_unlogged_rules(replica: &LocalReplica) -> Option<Vec<ExpiryRules>> {
+    let rules = replica.store.unlogged_rules()?;
+    (rules.after == (replica.core.epoch(), replica.core.last())).then(|| rules.by_index.clone())
+}
+
+fn log_unlogged_rules(
+    node: &Node,
+    replica: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+) -> Result<(), Code> {
+    if let Some(by_index) = due_unlogged_rules(replica) {
+        append(node, replica, key, work, &by_index)?;
+        replica.reads_wait_for = replica.last_own_entry;
+    }
+    Ok(())
+}
+
 /// Removes the rows that have expired until now, before a leader adopts a definition with a longer TTL. Reads wait for
 /// that entry, so no row that has been hidden becomes visible again.
 pub(crate) fn before_definition_change(
@@ -123,7 +145,8 @@ pub(crate) fn before_definition_change(
         return;
     }
     let now = node.time.now();
-    let mut by_index = replica.appended_rules().to_vec();
+    let mut by_index =
+        due_unlogged_rules(replica).unwrap_or_else(|| replica.appended_rules().to_vec());
     by_index.resize_with(replica.store.table().indexes.len(), ExpiryRules::default);
 
     let mut has_changed = false;
@@ -136,8 +159,12 @@ pub(crate) fn before_definition_change(
         }
     }
 
-    if has_changed && append(node, replica, key, work, &by_index).is_ok() {
-        replica.reads_wait_for = replica.last_own_entry;
+    if has_changed {
+        let after = (replica.core.epoch(), replica.core.last());
+        let rules = UnloggedRules { by_index, after, log_end: node.log.end() };
+        replica.store.set_unlogged_rules(Some(rules));
+        // The next write or sweep tries again.
+        let _ = log_unlogged_rules(node, replica, key, work);
     }
 }
 
@@ -206,7 +233,8 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
         };
         let is_useful =
             has_expired_rows || (0..replica.store.runs().len()).any(has_expired_in_runs);
-        if is_useful || must_lift(node, replica) == Ok(true) {
+        let has_unlogged_rules = due_unlogged_rules(replica).is_some();
+        if is_useful || has_unlogged_rules || must_lift(node, replica) == Ok(true) {
             // The next sweep tries again.
             let _ = log_current_rules(node, replica, key, &mut section.work);
         }

@@ -365,6 +365,7 @@ impl LocalReplica {
         debug_assert!(store.base() <= self.applied);
         store.set_expires(self.store.expires());
         store.inherit_sizes(&self.store);
+        store.set_unlogged_rules(self.store.unlogged_rules().cloned());
         self.entries.mark_snapshotted(replay_from);
         std::mem::replace(&mut self.store, store)
     }

@@ -180,6 +180,7 @@ impl Store {
         at: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
+        self.pass_unlogged_rules(at);
         let mut progress = self.progress.take().map(|progress| *progress).unwrap_or_default();
         if let Some(outcome) = progress.outcome {
             // The size estimates may have been inherited from a store that had not finished the entry.

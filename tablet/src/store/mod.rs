@@ -65,6 +65,7 @@ pub mod tree;
 mod trim;
 pub mod ttl;
 mod twins;
+pub mod unlogged_rules;
 pub mod values;
 pub mod view;
 
@@ -106,6 +107,7 @@ pub struct Store {
     runs: Vec<IndexRuns>,
     /// The state of expiry in each index.
     expiry: Vec<IndexExpiry>,
+    unlogged_rules: Option<Box<unlogged_rules::UnloggedRules>>,
     old_row_use: Vec<OldRowUse>,
     key_overlap: KeyOverlap,
     /// Whether rows were removed that `sizes` does not reflect yet.
@@ -151,6 +153,7 @@ impl Store {
             overfull_keys: Vec::new(),
             runs: Vec::new(),
             expiry: Vec::new(),
+            unlogged_rules: None,
             old_row_use: Vec::new(),
             key_overlap: KeyOverlap::default(),
             has_removed_rows: false,

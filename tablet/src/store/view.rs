@@ -168,7 +168,11 @@ impl Store {
     pub(super) fn view_index(&self, index: u32, now: u64) -> Result<(&Index, IndexView), Refusal> {
         self.check_index(index)?;
         let index = index as usize;
-        Ok((&self.indexes[index], self.view_with(index, self.ttl_rules(index, now))))
+        let mut rules = self.ttl_rules(index, now);
+        if let Some(unlogged) = self.unlogged_rules().and_then(|rules| rules.by_index.get(index)) {
+            rules.extend(unlogged.iter());
+        }
+        Ok((&self.indexes[index], self.view_with(index, rules)))
     }
 
     pub(super) fn view_with(&self, index: usize, mut expiry: ExpiryRules) -> IndexView {

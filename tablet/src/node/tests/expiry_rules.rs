@@ -363,3 +363,29 @@ async fn a_few_expired_rows_are_freed_if_they_have_most_of_the_bytes() {
     assert_eq!(running.stored_rows(), 1000);
     assert!(run_bytes() < before / 4, "{} of {before}", run_bytes());
 }
+
+#[tokio::test]
+async fn a_longer_ttl_brings_no_rows_back_while_the_leader_cannot_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader(config(dir.path()), 1, latest(2)).await;
+    for ts in 1..=5 {
+        running.put("k", ts, b"value").await;
+    }
+    let unwritable = |ttl: Ttl| {
+        let mut table = table(ttl);
+        table.options.min_insync = 2;
+        table
+    };
+    running.redefine(unwritable(latest(2))).await;
+    let (last, _) = running.activity();
+
+    running.redefine(unwritable(latest(10))).await;
+    assert_eq!(running.activity().0, last);
+    assert_eq!(running.times("k"), [5, 4]);
+    running.flush().await;
+    assert_eq!(running.times("k"), [5, 4]);
+
+    running.set_ttl(latest(10)).await;
+    running.put("k", 6, b"value").await;
+    assert_eq!(running.times("k"), [6, 5, 4]);
+}
