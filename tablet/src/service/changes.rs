@@ -213,6 +213,7 @@ impl Read for pb::ChangesRequest {
     ) -> Result<(pb::ChangesReply, usize), ReadFailure> {
         let mut rows = Vec::new();
         let mut bytes = 0;
+        let mut has_memory = true;
         for (record, refused) in &found.records {
             let entry = Entry::parse(record.body());
             let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
@@ -223,7 +224,11 @@ impl Read for pb::ChangesRequest {
                     && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
                     bytes += ROW_OVERHEAD_BYTES + REPLY_COPIES * (key.len() + row.value.len());
-                    memory.ensure(bytes)?;
+                    // Without memory, the rest is only measured, so that the read starts over just once.
+                    has_memory = has_memory && memory.ensure(bytes).is_ok();
+                    if !has_memory {
+                        continue;
+                    }
                     let copy = Bytes::copy_from_slice;
                     let offset = record.offset().0;
                     rows.push(pb::NewRow {
@@ -236,6 +241,10 @@ impl Read for pb::ChangesRequest {
                 }
             }
         }
+        if !has_memory {
+            return Err(ReadFailure::NeedsMemory(bytes));
+        }
+
         let (offset, uncleans) = (found.offset.0, found.uncleans);
         Ok((pb::ChangesReply { rows, offset, uncleans, ..Default::default() }, 0))
     }
