@@ -7,6 +7,7 @@
 //!   transport is busy, the more calls a frame holds.
 //! * Every call completes with its response, or with [`CallFailure`] when the connection closes or its deadline passes.
 //!   [`CallFailure::sent`] is `false` only if no byte of the call can have reached the tablet.
+//! * A gateway cancels the reads for which nobody waits any longer, because its session outlives its callers.
 //! * No call is sent to a tablet whose cluster has another name or ID.
 
 use std::collections::{HashMap, VecDeque};
@@ -128,7 +129,21 @@ struct State {
     generation: u64,
     queue: VecDeque<QueuedCall>,
     sent: HashMap<u64, Waiter>,
+    /// The IDs of the sent calls whose cancellation has yet to be sent.
+    cancelled: Vec<u64>,
     waker: Option<Waker>,
+}
+
+impl State {
+    /// Stops waiting for the response to a sent call.
+    fn forget(&mut self, id: u64) -> Option<Waiter> {
+        let waiter = self.sent.remove(&id)?;
+        if waiter.is_cancellable {
+            self.cancelled.push(id);
+            self.waker.take().into_iter().for_each(Waker::wake);
+        }
+        Some(waiter)
+    }
 }
 
 /// A call that has no ID yet.
@@ -151,6 +166,7 @@ struct Waiter {
     answer: oneshot::Sender<CallEvent>,
     /// The number of consecutive sweeps without a message from the tablet.
     silent_sweeps: u8,
+    is_cancellable: bool,
 }
 
 impl Waiter {
@@ -284,7 +300,7 @@ impl Link {
     fn abandon(&self, id: u64) {
         let text = format!("{} does not answer", self.endpoint);
         let mut state = self.state.lock();
-        if let Some(waiting) = state.sent.remove(&id) {
+        if let Some(waiting) = state.forget(id) {
             waiting.fail(true, &text);
         } else if let Some(at) = state.queue.iter().position(|queued| queued.call.id == id)
             && let Some(queued) = state.queue.remove(at)
@@ -305,7 +321,12 @@ impl Link {
         let queued = QueuedCall {
             call: Call { id, kind: Some(kind), max_reply_bytes },
             size,
-            waiting: Waiter { deadline, answer, silent_sweeps: 0 },
+            waiting: Waiter {
+                deadline,
+                answer,
+                silent_sweeps: 0,
+                is_cancellable: max_reply_bytes != 0,
+            },
         };
         let (connect, waker) = {
             let mut state = self.state.lock();
@@ -339,6 +360,7 @@ impl Link {
             let mut state = self.state.lock();
             state.generation += 1;
             state.connected = false;
+            state.cancelled.clear();
             (std::mem::take(&mut state.queue), std::mem::take(&mut state.sent), state.waker.take())
         };
         let lose = |waiting: Waiter| {
@@ -487,7 +509,9 @@ impl Link {
     fn expire_calls(&self) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        for waiting in state.sent.extract_if(|_, w| w.deadline.at <= now).map(|(_, w)| w) {
+        let expired = state.sent.iter().filter(|(_, waiter)| waiter.deadline.at <= now);
+        let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        for waiting in expired.into_iter().filter_map(|id| state.forget(id)) {
             waiting.fail(true, &format!("{} does not answer", self.endpoint));
         }
         if state.queue.iter().any(|q| q.waiting.deadline.at <= now) {
@@ -513,7 +537,7 @@ struct CancelGuard<'a>(Option<(&'a Link, u64)>);
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some((link, id)) = self.0 {
-            link.state.lock().sent.remove(&id);
+            link.state.lock().forget(id);
         }
     }
 }
@@ -533,6 +557,8 @@ impl Stream for Frames {
             return Poll::Ready(None);
         }
         let mut calls = Vec::with_capacity(state.queue.len());
+        calls.extend(state.cancelled.drain(..).map(|id| Call { id, ..Call::default() }));
+
         let mut bytes = 0;
         while bytes < TARGET_FRAME_BYTES {
             let Some(queued) = state.queue.pop_front() else { break };
@@ -612,6 +638,25 @@ pub(super) fn status_message(status: &tonic::Status) -> String {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn only_a_forgotten_read_of_a_gateway_is_cancelled() {
+        let link = Arc::new(Link::new(String::new(), None, Security::default(), Arc::default()));
+        link.state.lock().connected = true;
+        let mut frames = Frames { link: link.clone(), generation: 0 };
+        let enqueue = |max_reply_bytes| {
+            let kind = call::Kind::Get(Default::default());
+            let call = OutgoingCall { kind, size: 1, max_reply_bytes };
+            link.enqueue(&Handle::current(), call, Instant::now().into())
+        };
+        let (_unmetered, (metered_id, _metered)) = (enqueue(0), enqueue(100));
+        assert_eq!(futures::StreamExt::next(&mut frames).await.unwrap().calls.len(), 2);
+
+        link.expire_calls();
+
+        let frame = futures::StreamExt::next(&mut frames).await.unwrap();
+        assert_eq!(frame.calls, [Call { id: metered_id, ..Call::default() }]);
+    }
+
     #[test]
     fn a_queue_report_postpones_only_its_call_and_only_up_to_the_limit() {
         let link = Link::new(String::new(), None, Security::default(), Arc::default());
@@ -622,6 +667,7 @@ mod tests {
                 deadline: Deadline { at, limit },
                 answer: oneshot::channel().0,
                 silent_sweeps: 0,
+                is_cancellable: false,
             };
             link.state.lock().sent.insert(id, waiter);
         }

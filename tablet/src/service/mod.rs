@@ -1,6 +1,7 @@
 //! The gRPC services: unary calls, session streams for clients with many calls, and the streams between tablets.
 
 mod backfill;
+mod cancellation;
 mod changes;
 mod large_reads;
 mod lost;

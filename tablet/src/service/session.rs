@@ -20,6 +20,7 @@ use stela_types::ids::Epoch;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
+use super::cancellation::WaitingReads;
 use super::read::{self, Read as _, ReplyMetadata, SessionRead};
 use super::{MAX_WATCHERS, watch_rows};
 use crate::batch_queue::BatchQueue;
@@ -56,6 +57,7 @@ pub(super) fn serve(
     tokio::spawn(movable(async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
         let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
+        let waiting = WaitingReads::default();
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
         // Only a gateway limits the size of replies.
         let gateway_account = match &caller {
@@ -99,6 +101,9 @@ pub(super) fn serve(
                     let mut pacer = Pacer::default();
 
                     for call in frame.calls {
+                        if call.kind.is_none() && waiting.cancel(call.id) {
+                            continue;
+                        }
                         // A client that does not read its replies is disconnected.
                         if let Err(busy) = account.admit().await {
                             let _ = end.send(Status::unavailable(busy.text));
@@ -114,6 +119,7 @@ pub(super) fn serve(
                                     queue: &queue,
                                     parked: &parked,
                                     watching: &watching,
+                                    waiting: &waiting,
                                     account: match call.max_reply_bytes {
                                         0 => &account,
                                         _ => &gateway_account,
@@ -238,6 +244,7 @@ struct SessionReadContext<'a> {
     queue: &'a BatchQueue<Answers>,
     parked: &'a Arc<Semaphore>,
     watching: &'a Arc<Semaphore>,
+    waiting: &'a WaitingReads,
     account: &'a Account,
     id: u64,
     max_reply_bytes: u64,
@@ -263,7 +270,7 @@ impl SessionReadContext<'_> {
         };
         let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
         let charge = self.account.charge(TASK_BYTES + request.encoded_len());
-        tokio::spawn(movable(async move {
+        self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -273,7 +280,7 @@ impl SessionReadContext<'_> {
                 }
             }
             drop(permit);
-        }));
+        });
         None
     }
 
@@ -286,7 +293,7 @@ impl SessionReadContext<'_> {
         };
         let (node, queue) = (self.node.clone(), self.queue.clone());
         let charge = self.account.charge(TASK_BYTES + request.encoded_len());
-        tokio::spawn(movable(async move {
+        self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -295,7 +302,7 @@ impl SessionReadContext<'_> {
                 }
             }
             drop(permit);
-        }));
+        });
     }
 }
 
