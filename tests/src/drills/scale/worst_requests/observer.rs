@@ -26,7 +26,8 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// What has been observed during one case.
 #[derive(Default)]
 pub(super) struct Observed {
-    /// For each server, the most that its heap has exceeded its size before the first case, in bytes.
+    /// For each server, the most that its heap has exceeded its smallest size so far, in bytes. The heap still has
+    /// garbage from filling the tables when the first case begins.
     growth: [u64; 2],
     latencies: Vec<Duration>,
     errors: Vec<String>,
@@ -71,7 +72,7 @@ impl Observer {
             ensure!(ending == Ending::Succeeded, "a get has ended as {ending:?}");
         }
         let idle = |pid: &u32| Some((*pid, heap_bytes(*pid)?));
-        let idle: Vec<(u32, u64)> =
+        let mut idle: Vec<(u32, u64)> =
             pids.iter().map(idle).collect::<Option<_>>().context("a server has exited")?;
         println!(
             "the idle servers use {:?} MiB",
@@ -85,7 +86,7 @@ impl Observer {
             Arc::new(Probe { connections: call.connections(OTHER_USER_ADDRESS), call, server })
         };
         let probes = targets.map(probe);
-        std::thread::spawn(move || runtime.block_on(observe(observed, &probes, &idle)));
+        std::thread::spawn(move || runtime.block_on(observe(observed, &probes, &mut idle)));
         Ok(observer)
     }
 
@@ -97,7 +98,7 @@ impl Observer {
     }
 }
 
-async fn observe(observed: Arc<Mutex<Observed>>, probes: &[Arc<Probe>], idle: &[(u32, u64)]) {
+async fn observe(observed: Arc<Mutex<Observed>>, probes: &[Arc<Probe>], idle: &mut [(u32, u64)]) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     for probe in probes.iter().cycle() {
@@ -106,8 +107,10 @@ async fn observe(observed: Arc<Mutex<Observed>>, probes: &[Arc<Probe>], idle: &[
             return;
         }
 
-        for (server, (pid, idle_bytes)) in idle.iter().enumerate() {
-            let grown = heap_bytes(*pid).unwrap_or(0).saturating_sub(*idle_bytes);
+        for (server, (pid, idle_bytes)) in idle.iter_mut().enumerate() {
+            let bytes = heap_bytes(*pid).unwrap_or(*idle_bytes);
+            *idle_bytes = bytes.min(*idle_bytes);
+            let grown = bytes - *idle_bytes;
             let growth = &mut observed.lock().growth[server];
             *growth = grown.max(*growth);
         }
