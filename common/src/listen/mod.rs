@@ -207,6 +207,7 @@ impl Acceptor {
                             links.is_some(),
                         ),
                         auth: proven,
+                        read_since_yield: 0,
                         links,
                         opening: Some(Opening {
                             bytes_read: 0,
@@ -301,6 +302,8 @@ pub struct Connection {
     slot: Option<OwnedSemaphorePermit>,
     /// Present once the server has shut down its write side and discards what still arrives.
     linger: Option<Linger>,
+    /// The bytes that have been read since the connection last waited or yielded.
+    read_since_yield: usize,
 }
 
 impl Connected for Connection {
@@ -322,8 +325,18 @@ impl AsyncRead for Connection {
         if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+        if this.read_since_yield >= stream::READ_QUANTUM_BYTES {
+            this.read_since_yield = 0;
+            // Unlike a plain wake-up, this lets the runtime poll its sockets first.
+            ready!(std::pin::pin!(tokio::task::yield_now()).poll(cx));
+        }
+
         let before = buf.filled().len();
         let read = this.stream.poll_read(cx, buf);
+        this.read_since_yield = match read {
+            Poll::Ready(_) => this.read_since_yield + buf.filled().len() - before,
+            Poll::Pending => 0,
+        };
         this.activity.awaits_read.store(read.is_pending(), std::sync::atomic::Ordering::Relaxed);
         this.activity.add_received(buf.filled().len() - before);
         let Some(opening) = &mut this.opening else { return read };

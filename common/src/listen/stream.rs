@@ -9,10 +9,13 @@ use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
 use stela_client::secure::{Wire, is_link_request};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::guard::{ConnectionAuth, Guard};
+
+/// The most that a connection reads before it yields to the others. Storing it in new memory takes about 0.25 ms.
+pub(super) const READ_QUANTUM_BYTES: usize = 128 << 10;
 
 pub(super) enum Stream {
     Handshaking(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
@@ -70,7 +73,7 @@ impl Stream {
     ) -> Poll<io::Result<()>> {
         let (wire, read) = ready!(self.poll_open(cx))?;
         if read.is_empty() {
-            return Pin::new(wire).poll_read(cx, buf);
+            return Pin::new(&mut wire.take(READ_QUANTUM_BYTES as u64)).poll_read(cx, buf);
         }
         let count = read.len().min(buf.remaining());
         buf.put_slice(&read[..count]);
