@@ -39,6 +39,7 @@ pub mod fuzz;
 pub mod heartbeat;
 pub mod http;
 pub mod inspect;
+mod large_write;
 mod leaderless;
 pub mod level;
 mod lifecycle;

@@ -28,18 +28,16 @@ pub use crate::admission::Inbox;
 use crate::admission::{QueuedWrite, WritePermit};
 use crate::config::Format;
 use crate::expiry;
+use crate::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::standby;
 use crate::store::entry::{Content, Entry, Expected, hash};
-use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL};
+use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL, Store};
 use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 
 /// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
-
-/// A larger request is freed on another thread.
-const MAX_SMALL_REQUEST_BYTES: usize = 2 << 20;
 
 /// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE_LEVEL: Level = Level(4);
@@ -185,7 +183,11 @@ impl Request {
 }
 
 /// Queues a write in the inbox. A retry of a write that is already in the log adds nothing to it, and skips the queue.
-pub(crate) fn submit(node: &Node, inbox: &Inbox, request: Request, caller: Caller) {
+pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: Caller) {
+    let bytes = request.bytes();
+    let is_large = bytes > MAX_SMALL_WRITE_BYTES;
+    let encoded = if is_large { EncodedWrite::take_from(node, &mut request) } else { None };
+
     let (key, id) = (request.key(), request.id());
     let is_in_log = |p: &LocalReplica| {
         let status = p.dedup.lookup(id.session, id.seq, true);
@@ -194,9 +196,9 @@ pub(crate) fn submit(node: &Node, inbox: &Inbox, request: Request, caller: Calle
     let skips_queue =
         request.is_retry() && node.shard(key).partitions.get(&key).is_some_and(is_in_log);
     if !skips_queue {
-        return inbox.offer(request, caller);
+        return inbox.offer_encoded(request, encoded, bytes, caller);
     }
-    let write = QueuedWrite { bytes: request.bytes(), request, caller, permit: None };
+    let write = QueuedWrite { request, encoded, caller, bytes, permit: None };
     node.with_section(key, |section| admit(section, write, &mut None));
 }
 
@@ -224,11 +226,11 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 /// Validates a write, and either adds it to the section's batch or answers it. `last_table` is the table of the
 /// previous write that was added.
 fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
-    let QueuedWrite { request, caller, bytes, permit } = write;
-    admit_request(section, &request, bytes, caller, permit, last_table);
+    let QueuedWrite { request, encoded, caller, bytes, permit } = write;
+    admit_request(section, &request, encoded.as_deref(), bytes, caller, permit, last_table);
 
     // Freeing a million rows would double the time for which the shard is locked.
-    if bytes > MAX_SMALL_REQUEST_BYTES {
+    if bytes > MAX_SMALL_WRITE_BYTES && encoded.is_none() {
         tokio::task::spawn_blocking(move || drop(request));
     }
 }
@@ -236,6 +238,7 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
 fn admit_request(
     section: &mut Section<'_>,
     request: &Request,
+    encoded: Option<&EncodedWrite>,
     bytes: usize,
     caller: Caller,
     permit: Option<WritePermit>,
@@ -300,17 +303,10 @@ fn admit_request(
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
     p.work.add_write(bytes);
-    let format = node.config.data_format;
-    let checked = request.check_keys(p.store.table()).and_then(|()| match request {
-        Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),
-        Request::PutIfNewest(..) if node.level() < CONDITIONAL_PUT_LEVEL => {
-            Err(level_too_low(node.level()))
-        }
-        Request::PutIfNewest(r, expected) => {
-            p.store.put(r, Some(expected), format, node.time.now(), node.level())
-        }
-        Request::Delete(r) => p.store.delete(r, format, node.time.now(), node.level()),
-    });
+    let checked = match encoded {
+        Some(encoded) => encoded.body_for(&p.store, node.level()),
+        None => encode(node, &p.store, request, node.level()),
+    };
     let body = match checked {
         Ok(body) => body,
         Err(refusal) => return refuse(caller, &refusal, epoch),
@@ -386,6 +382,25 @@ fn admit_request(
                 None => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
             }
         }
+    }
+}
+
+/// Validates a write against the definition of its table, and returns the body of its entry.
+pub(crate) fn encode(
+    node: &Node,
+    store: &Store,
+    request: &Request,
+    level: Level,
+) -> Result<Bytes, Refusal> {
+    request.check_keys(store.table())?;
+
+    let format = node.config.data_format;
+    let now = node.time.now();
+    match request {
+        Request::Put(put) => store.put(put, None, format, now, level),
+        Request::PutIfNewest(..) if level < CONDITIONAL_PUT_LEVEL => Err(level_too_low(level)),
+        Request::PutIfNewest(put, expected) => store.put(put, Some(expected), format, now, level),
+        Request::Delete(delete) => store.delete(delete, format, now, level),
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::eviction::choose_victim;
 use super::queue::{Conditions, FairQueue, Flight, Size};
 use super::window::PERIOD_MS;
+use crate::large_write::EncodedWrite;
 use crate::node::{Node, shard_of};
 use crate::waiters::{Caller, rejected_write_reply};
 use crate::write::Request;
@@ -29,10 +30,13 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How often writes that a window holds back are reconsidered, because stalls are detected by the passing of time.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+/// A request, its entry if that was encoded in advance, and its caller.
+type WaitingWrite = (Request, Option<Box<EncodedWrite>>, Caller);
+
 /// The queued writes of one shard.
 #[derive(Default)]
 struct ShardQueue {
-    writes: Mutex<FairQueue<(Request, Caller)>>,
+    writes: Mutex<FairQueue<WaitingWrite>>,
     /// Notified when a write may have become ready.
     changed: Notify,
     last_report: Mutex<Option<Instant>>,
@@ -51,7 +55,7 @@ impl ShardQueue {
             .writes
             .lock()
             .advancing()
-            .filter_map(|(_, caller)| caller.session_call())
+            .filter_map(|(.., caller)| caller.session_call())
             .collect();
         for (queue, id) in calls {
             queue.fill(|answers| answers.report_queued(id));
@@ -71,6 +75,8 @@ pub struct Inbox {
 /// A write that has been taken from the inbox.
 pub(crate) struct QueuedWrite {
     pub(crate) request: Request,
+    /// The entry of a large write, whose request then has no rows.
+    pub(crate) encoded: Option<Box<EncodedWrite>>,
     pub(crate) caller: Caller,
     /// The size of the request.
     pub(crate) bytes: usize,
@@ -119,7 +125,19 @@ impl Inbox {
     /// Queues a write. If the inbox is full, the table that occupies the most of it gets `Busy`, either for this write
     /// or for its newest queued ones.
     pub fn offer(&self, request: Request, caller: Caller) {
-        let (key, bytes) = (request.key(), request.bytes());
+        let bytes = request.bytes();
+        self.offer_encoded(request, None, bytes, caller);
+    }
+
+    /// Like [`offer`](Self::offer), for a request that had this size before its rows may have been `encoded`.
+    pub(crate) fn offer_encoded(
+        &self,
+        request: Request,
+        encoded: Option<Box<EncodedWrite>>,
+        bytes: usize,
+        caller: Caller,
+    ) {
+        let key = request.key();
         // A backlog persists only while windows hold it back. Otherwise, a client's whole budget must fit.
         let is_shared = self.is_shared.load(Ordering::Relaxed);
         let memory = if is_shared { bytes + request.decoding_overhead() } else { bytes };
@@ -130,7 +148,7 @@ impl Inbox {
             }
         }
         let queue = self.queue_of(key);
-        queue.writes.lock().push(key, size, (request, caller));
+        queue.writes.lock().push(key, size, (request, encoded, caller));
         queue.changed.notify_one();
     }
 
@@ -151,7 +169,7 @@ impl Inbox {
         let Some(victim) = choose_victim(backlogs, (key, bytes)) else { return false };
         // If the victim's writes have been taken in the meantime, that has made room too.
         let evicted = self.queue_of(victim).writes.lock().evict(victim);
-        if let Some((size, (_, caller))) = evicted {
+        if let Some((size, (.., caller))) = evicted {
             self.bytes.fetch_sub(size.charge, Ordering::Relaxed);
             reject_as_busy(caller);
         }
@@ -184,9 +202,15 @@ impl Inbox {
         if batch.is_full {
             queue.changed.notify_one();
         }
-        batch.writes.into_iter().map(move |(flight, (request, caller))| {
+        batch.writes.into_iter().map(move |(flight, (request, encoded, caller))| {
             let permit = || WritePermit { queue: queue.clone(), flight, acknowledged_at: None };
-            QueuedWrite { request, caller, bytes: flight.bytes, permit: is_shared.then(permit) }
+            QueuedWrite {
+                request,
+                encoded,
+                caller,
+                bytes: flight.bytes,
+                permit: is_shared.then(permit),
+            }
         })
     }
 }

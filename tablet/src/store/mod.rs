@@ -233,6 +233,14 @@ impl Store {
         Cow::Owned(table)
     }
 
+    /// Returns an empty store that validates and encodes writes as this one does.
+    #[must_use]
+    pub fn without_rows(&self) -> Self {
+        let mut store = Self::new(self.table.clone());
+        store.set_expires(self.expires);
+        store
+    }
+
     /// Validates a put and returns its encoded entry.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use stela_types::code::Code;
 use stela_types::schema::TtlKind;
 
 use super::runs::{run_files, start_at};
@@ -388,4 +389,20 @@ async fn a_longer_ttl_brings_no_rows_back_while_the_leader_cannot_write() {
     running.set_ttl(latest(10)).await;
     running.put("k", 6, b"value").await;
     assert_eq!(running.times("k"), [6, 5, 4]);
+}
+
+#[tokio::test]
+async fn a_write_that_was_encoded_in_advance_is_not_used_for_another_ttl() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = leader(config(dir.path()), 1, latest(2)).await;
+    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+    let put = pb::PutRequest { target, rows: vec![row("k", 1, b"value")], ..Default::default() };
+    let encoded = crate::large_write::EncodedWrite::take_from(&running.node, &mut put.into());
+    let encoded = encoded.unwrap();
+    let body = || running.with_replica(|p| encoded.body_for(&p.store, EXPIRY_RULES_LEVEL));
+    assert!(body().is_ok());
+
+    running.set_ttl(latest(10)).await;
+
+    assert_eq!(body().unwrap_err().code, Code::NotServing);
 }
