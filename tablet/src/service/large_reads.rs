@@ -16,19 +16,29 @@ use stela_runs::key_hash;
 use super::requests::REPLY_COPIES;
 use crate::store::error::{ReadFailure, ReadMemory};
 
-/// The memory of a small read.
-const MAX_SMALL_READ_BYTES: usize = REPLY_COPIES << 20;
+/// The reply of a small read, and the memory that it takes.
+pub(super) const MAX_SMALL_REPLY_BYTES: usize = 1 << 20;
+const MAX_SMALL_READ_BYTES: usize = REPLY_COPIES * MAX_SMALL_REPLY_BYTES;
 /// How long the reads of a key count as large after one has found a large value.
 const RETENTION: Duration = Duration::from_secs(1);
 
 /// The allowance of a read on the threads of requests.
-#[derive(Default)]
 pub(super) struct SmallRead {
+    max_bytes: usize,
     bytes: Cell<usize>,
     has_found_large_value: Cell<bool>,
 }
 
 impl SmallRead {
+    /// Returns the allowance for a reply of at most this size, which must be small.
+    pub(super) fn new(max_reply_bytes: usize) -> Self {
+        Self {
+            max_bytes: REPLY_COPIES * max_reply_bytes,
+            bytes: Cell::new(0),
+            has_found_large_value: Cell::new(false),
+        }
+    }
+
     pub(super) fn has_found_large_value(&self) -> bool {
         self.has_found_large_value.get()
     }
@@ -45,7 +55,7 @@ impl ReadMemory for SmallRead {
 
     #[inline]
     fn expect(&self, bytes: usize) -> Result<(), ReadFailure> {
-        if bytes <= MAX_SMALL_READ_BYTES { Ok(()) } else { Err(ReadFailure::NeedsMemory(bytes)) }
+        if bytes <= self.max_bytes { Ok(()) } else { Err(ReadFailure::NeedsMemory(bytes)) }
     }
 }
 
@@ -82,12 +92,12 @@ mod tests {
 
     #[test]
     fn many_small_values_exceed_the_allowance_but_are_no_large_value() {
-        let read = SmallRead::default();
+        let read = SmallRead::new(MAX_SMALL_REPLY_BYTES);
         let last_allowed = (1..).take_while(|rows| read.ensure(rows << 10).is_ok()).last();
         assert_eq!(last_allowed, Some(MAX_SMALL_READ_BYTES >> 10));
         assert!(!read.has_found_large_value());
 
-        let read = SmallRead::default();
+        let read = SmallRead::new(MAX_SMALL_REPLY_BYTES);
         assert!(read.ensure(MAX_SMALL_READ_BYTES + 1).is_err());
         assert!(read.has_found_large_value());
     }

@@ -37,6 +37,7 @@ use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::large_reads::LargeKeys;
+use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
 pub(crate) use self::read_position::leader_read_position;
 use crate::backup;
@@ -179,9 +180,11 @@ impl Service {
         }
         let account = account(request.extensions());
         let (request, since, started) = (request.into_inner(), Millis::now(), Instant::now());
-        let reply = match read::try_serve_read(&self.node, &request, since, &account) {
-            Some(reply) => reply,
-            None => match self.parked.try_acquire_many(request.weight()) {
+        let served =
+            read::try_serve_read(&self.node, &request, since, &account, MAX_SMALL_REPLY_BYTES);
+        let reply = match served {
+            Ok(reply) => reply,
+            Err(_) => match self.parked.try_acquire_many(request.weight()) {
                 Ok(_permit) => read::serve_read(&self.node, &request, since, &account).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), ReplyMetadata::default()),
             },

@@ -24,7 +24,7 @@ use stela_types::wire;
 use stela_types::{route, schema};
 use tokio::sync::futures::OwnedNotified;
 
-use super::large_reads::SmallRead;
+use super::large_reads::{MAX_SMALL_REPLY_BYTES, SmallRead};
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
@@ -221,10 +221,11 @@ pub(super) async fn serve_read<R: Read>(
                 None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
                 None if is_large => Ok(R::read(found, &node.log, &Unmetered)),
                 None => {
-                    let Some(read) = read_if_small(node, request, found) else {
+                    let read = read_within(node, request, found, MAX_SMALL_REPLY_BYTES);
+                    if matches!(read, Err(ReadFailure::NeedsMemory(_))) {
                         is_large = true;
                         continue;
-                    };
+                    }
                     Ok(read)
                 }
             };
@@ -261,18 +262,19 @@ fn is_known_to_be_large<R: Read>(node: &Node, request: &R, now: Millis) -> bool 
     R::IS_LARGE || request.key().is_some_and(is_large_key)
 }
 
-/// Reads the rows on this thread. Returns `None` if the read has turned out to be large.
-fn read_if_small<R: Read>(
+/// Reads the rows on this thread. Fails with [`ReadFailure::NeedsMemory`] as soon as the reply exceeds the limit.
+fn read_within<R: Read>(
     node: &Node,
     request: &R,
     found: R::Found,
-) -> Option<Result<(R::Reply, usize), ReadFailure>> {
-    let allowance = SmallRead::default();
+    max_reply_bytes: usize,
+) -> Result<(R::Reply, usize), ReadFailure> {
+    let allowance = SmallRead::new(max_reply_bytes);
     let read = R::read(found, &node.log, &allowance);
     if let Some(key) = request.key().filter(|_| allowance.has_found_large_value()) {
         node.large_keys.insert(request.target(), key, Millis::now());
     }
-    Some(read).filter(|read| !matches!(read, Err(ReadFailure::NeedsMemory(_))))
+    read
 }
 
 fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
@@ -285,27 +287,39 @@ fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     request.is_long() && is_short() != Some(true)
 }
 
-/// Serves a read that arrived at `since` immediately. Returns `None` if it would have to wait.
+/// The reason why a read was not served immediately.
+pub(super) enum NotServed {
+    /// It must wait, or run on another thread.
+    Deferred,
+    /// Its reply exceeds the limit, and may need this many bytes.
+    NeedsBytes(usize),
+}
+
+/// Serves a read that arrived at `since` immediately, if its reply has at most `max_reply_bytes`, which must be small.
 pub(super) fn try_serve_read<R: Read>(
     node: &Node,
     request: &R,
     since: Millis,
     account: &Account,
-) -> Option<R::Reply> {
+    max_reply_bytes: usize,
+) -> Result<R::Reply, NotServed> {
     if request.is_long() || !account.has_capacity(0) || is_known_to_be_large(node, request, since) {
-        return None;
+        return Err(NotServed::Deferred);
     }
+
     let mut step = locate_rows(node, request, since);
     if let ReadStep::Read(found, epoch, about) = step {
         if node.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
-            return None;
+            return Err(NotServed::Deferred);
         }
-        let read = read_if_small(node, request, found)?;
+        let read = read_within(node, request, found, max_reply_bytes);
         step = confirm_read::<R>(node, request, since, read, epoch, about);
     }
+
     match step {
-        ReadStep::Answer(reply) => Some(reply),
-        ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry | ReadStep::Reserve(_) => None,
+        ReadStep::Answer(reply) => Ok(reply),
+        ReadStep::Reserve(bytes) => Err(NotServed::NeedsBytes(bytes)),
+        ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry => Err(NotServed::Deferred),
     }
 }
 

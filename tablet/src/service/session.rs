@@ -21,7 +21,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
 use super::cancellation::WaitingReads;
-use super::read::{self, Read as _, ReplyMetadata, SessionRead};
+use super::large_reads::MAX_SMALL_REPLY_BYTES;
+use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
 use super::{MAX_WATCHERS, watch_rows};
 use crate::batch_queue::BatchQueue;
 use crate::node::Node;
@@ -259,10 +260,23 @@ impl SessionReadContext<'_> {
     {
         let Self { id, max_reply_bytes, .. } = self;
         let since = Millis::now();
-        if let Some(reply) = read::try_serve_read(self.node, &request, since, self.account) {
-            answer_within::<R>(self.queue, id, max_reply_bytes, reply);
-            return Some(R::KIND);
+        let limit = match usize::try_from(max_reply_bytes) {
+            Ok(allowed @ 1..MAX_SMALL_REPLY_BYTES) => allowed,
+            _ => MAX_SMALL_REPLY_BYTES,
+        };
+        match read::try_serve_read(self.node, &request, since, self.account, limit) {
+            Ok(reply) => {
+                answer_within::<R>(self.queue, id, max_reply_bytes, reply);
+                return Some(R::KIND);
+            }
+            // Computing the exact size would delay the calls behind this one.
+            Err(NotServed::NeedsBytes(bytes)) if limit < MAX_SMALL_REPLY_BYTES => {
+                answer_needed_bytes(self.queue, id, bytes.min(MAX_SMALL_REPLY_BYTES) as u64);
+                return None;
+            }
+            Err(_) => {}
         }
+
         let Ok(permit) = self.parked.clone().try_acquire_many_owned(request.weight()) else {
             let reply = R::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             answer_read::<R>(self.queue, id, reply);
@@ -322,6 +336,10 @@ fn answer_within<R: SessionRead>(
         return answer_read::<R>(queue, id, reply);
     }
 
+    answer_needed_bytes(queue, id, needed);
+}
+
+fn answer_needed_bytes(queue: &BatchQueue<Answers>, id: u64, needed: u64) {
     let answer = pb::Answer { id, kind: Some(pb::answer::Kind::NeededBytes(needed)) };
     queue.fill(|answers| answers.add(|to| to.push(&answer)));
 }
