@@ -31,7 +31,8 @@ use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
 
 const BUDGET_MIB: u64 = 64;
-/// What `docs/reference/limits.md` allows a server beyond its budget.
+/// What a server may use beyond its budget for one kind of request. `docs/reference/limits.md` states more, because
+/// requests of different kinds can exceed the budget at the same time.
 const STATED_CONSTANT_MIB: u64 = 512;
 /// The limit on a server's data segment, which also counts stacks and capacity that is never touched.
 const MEMORY_CAP_BYTES: u64 = 3 << 30;
