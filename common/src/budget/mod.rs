@@ -10,6 +10,8 @@
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
 //! * A user that holds almost nothing has capacity for small requests whatever the others hold, until such users
 //!   together hold an eighth of the budget.
+//! * HTTP requests wait for gRPC calls, also to this server. Whatever they hold, gRPC calls therefore have a small budget
+//!   of their own.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
@@ -46,6 +48,8 @@ pub const DEFAULT_BYTES: usize = 256 << 20;
 const DEFAULT_QUERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum size of a small reservation.
 pub const SMALL_BYTES: usize = 256 << 10;
+/// The budget that gRPC calls have while HTTP requests hold the server's.
+const GRPC_MIN_BYTES: usize = 32 << 20;
 /// How long a reservation waits for capacity.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// While requests are waiting, a connection that has held bytes this long without progress is closed.
@@ -60,6 +64,8 @@ pub struct Budget {
     limit: AtomicUsize,
     query_timeout: Mutex<Duration>,
     used: AtomicUsize,
+    /// The part of `used` that HTTP requests hold.
+    used_by_http: AtomicUsize,
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
     /// The sum of what users hold up to [`SMALL_BYTES`] each.
@@ -82,6 +88,7 @@ impl Default for Budget {
             limit: AtomicUsize::new(DEFAULT_BYTES),
             query_timeout: Mutex::new(DEFAULT_QUERY_TIMEOUT),
             used: AtomicUsize::new(0),
+            used_by_http: AtomicUsize::new(0),
             excess: AtomicUsize::new(0),
             first_bytes: AtomicUsize::new(0),
             overdrafts: Default::default(),
@@ -152,7 +159,7 @@ impl Budget {
             users.insert(user.to_owned(), Arc::downgrade(&new));
             new
         });
-        Account { user, large_reads: None, connection, lane: None }
+        Account { user, large_reads: None, connection, lane: None, is_http: false }
     }
 
     /// Registers a new connection.
@@ -229,6 +236,7 @@ pub struct Account {
     large_reads: Option<Arc<User>>,
     connection: Option<Arc<Activity>>,
     lane: Option<Arc<str>>,
+    is_http: bool,
 }
 
 /// An account with a budget of its own, for work that no client has requested.
@@ -239,6 +247,12 @@ impl Default for Account {
 }
 
 impl Account {
+    /// Marks the account as that of an HTTP request.
+    #[must_use]
+    pub fn for_http(self) -> Self {
+        Self { is_http: true, ..self }
+    }
+
     /// Assigns the account's reservations to a lane, such as a table. A large reservation then waits for at most one
     /// reservation of each other lane, however many are queued there.
     #[must_use]
@@ -259,23 +273,30 @@ impl Account {
     #[must_use]
     pub fn for_large_reads(&self) -> Self {
         let user = self.large_reads.as_ref().unwrap_or(&self.user).clone();
-        Self { user, large_reads: None, connection: self.connection.clone(), lane: None }
+        Self { user, large_reads: None, connection: self.connection.clone(), lane: None, ..*self }
     }
 
     /// Returns whether the user may buffer this many more bytes. A request larger than a quarter of the budget counts
     /// as a quarter, so that it can run when the user holds little else.
     #[must_use]
     pub fn has_capacity(&self, bytes: usize) -> bool {
-        let (budget, limit) = (&self.user.budget, self.user.budget.limit());
-        let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
+        let budget = &self.user.budget;
+        let limit = budget.limit();
         let own = self.user.used.load(SeqCst);
-        let all = budget.used.load(SeqCst).saturating_sub(budget.excess.load(SeqCst));
-        // Favor a user that holds almost nothing, because another user's large request may depend on it, as with the
-        // session of the HTTP API.
-        let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
+        let used = budget.used.load(SeqCst);
+        if fits_in_share(bytes, own, used.saturating_sub(budget.excess.load(SeqCst)), limit) {
+            return true;
+        }
+
         // Two users whose responses exceed their shares would otherwise block everybody.
-        let is_light = || own + bytes <= SMALL_BYTES && budget.first_bytes.load(SeqCst) < limit / 8;
-        is_first || own + all + 2 * bytes.min(limit / 4) < available || is_light()
+        if own + bytes <= SMALL_BYTES && budget.first_bytes.load(SeqCst) < limit / 8 {
+            return true;
+        }
+
+        let used_by_grpc = used.saturating_sub(budget.used_by_http.load(SeqCst));
+        !self.is_http
+            && bytes <= GRPC_MIN_BYTES
+            && fits_in_share(bytes, own, used_by_grpc, limit.min(GRPC_MIN_BYTES))
     }
 
     /// Waits for capacity and charges the bytes.
@@ -374,6 +395,14 @@ impl Account {
     }
 }
 
+/// Returns whether a user that holds `own` bytes may hold `bytes` more, while all users hold `all` of `limit` bytes.
+fn fits_in_share(bytes: usize, own: usize, all: usize, limit: usize) -> bool {
+    let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
+    // Favor a user that holds almost nothing, because another user's large request may depend on it.
+    let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
+    is_first || own + all + 2 * bytes.min(limit / 4) < available
+}
+
 /// Counts a request as waiting until this guard is dropped.
 struct WaitGuard<'a>(&'a Account);
 
@@ -437,6 +466,9 @@ impl Charge {
             user.budget.first_bytes.fetch_add(new.wrapping_sub(old), SeqCst);
         }
         user.budget.used.fetch_add(change, SeqCst);
+        if self.account.is_http {
+            user.budget.used_by_http.fetch_add(change, SeqCst);
+        }
         if self.is_in_transfer {
             self.account.add_in_transfer(change);
         }

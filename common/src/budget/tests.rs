@@ -148,6 +148,24 @@ fn users_beyond_their_shares_leave_an_eighth_to_users_that_hold_almost_nothing()
     assert!(!held[0].account().has_capacity(1));
 }
 
+#[tokio::test]
+async fn grpc_calls_have_a_small_budget_whatever_http_requests_hold() {
+    for limit in [8 * MIB, 64 * MIB, 1024 * MIB] {
+        let budget = budget();
+        budget.set_limit(limit);
+        let http_user = |number: usize| budget.account(&format!("user{number}"), None).for_http();
+        let _held: Vec<_> = (0..64).map(|number| http_user(number).charge(limit / 64)).collect();
+        assert!(!http_user(64).has_capacity(MIB));
+
+        let gateway = budget.account("gateway", None);
+        let _session = gateway.charge(SMALL_BYTES / 2);
+        assert!(gateway.has_capacity(16 * MIB), "limit {limit}");
+
+        let _calls = exhaust(&gateway);
+        assert!(budget.used() <= limit + GRPC_MIN_BYTES / 2, "limit {limit}");
+    }
+}
+
 #[test]
 fn only_the_large_reads_of_a_gateway_have_a_share_of_their_own() {
     let budget = budget();

@@ -163,11 +163,14 @@ fn account(
     origin: Option<&Origin>,
 ) -> Account {
     let connection = origin.map(|origin| origin.activity.clone());
-    if let Some(name) = caller.map(Caller::name).filter(|name| *name != ANONYMOUS) {
-        return guard.budget.account(name, connection);
-    }
-    let address = origin.and_then(|origin| origin.tcp.remote_addr()).map(|from| from.ip());
-    guard.budget.account(&format!("({address:?} {})", info.grpc), connection)
+    let account = match caller.map(Caller::name).filter(|name| *name != ANONYMOUS) {
+        Some(name) => guard.budget.account(name, connection),
+        None => {
+            let address = origin.and_then(|origin| origin.tcp.remote_addr()).map(|from| from.ip());
+            guard.budget.account(&format!("({address:?} {})", info.grpc), connection)
+        }
+    };
+    if info.grpc { account } else { account.for_http() }
 }
 
 /// Runs the service for an authorized request.
