@@ -55,7 +55,8 @@ pub(super) fn serve(
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
     let answers = queue.stream().map(|a| Ok(a.message.into_bytes())).chain(last);
-    tokio::spawn(movable(async move {
+    let replies = queue.clone();
+    let serve_calls = async move {
         let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
         let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
         let waiting = WaitingReads::default();
@@ -151,6 +152,15 @@ pub(super) fn serve(
             }
         }
         queue.close();
+    };
+
+    // The calls that have been received can be minutes of work, which ends when the client leaves.
+    tokio::spawn(movable(async move {
+        tokio::select! {
+            biased;
+            () = replies.abandoned() => {}
+            () = serve_calls => {}
+        }
     }));
     Box::pin(answers)
 }

@@ -179,8 +179,15 @@ fn most_calls(tables: &Tables) -> Vec<Call> {
     };
     let get =
         pb::GetRequest { target: tables.target("many"), key: "a".into(), ..Default::default() };
+    let poll = pb::ChangesRequest {
+        target: tables.target("probe"),
+        after: Some(1),
+        wait_ms: 10_000,
+        ..Default::default()
+    };
     vec![
         frame(pb::call::Kind::Get(get), 250_000),
+        frame(pb::call::Kind::Changes(poll), 100_000),
         frame(pb::call::Kind::Scan(scan(tables, "large", "huge")), 20),
     ]
 }

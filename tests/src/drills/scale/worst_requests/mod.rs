@@ -42,7 +42,7 @@ const DEFAULT_CROWD_SECONDS: u64 = 10;
 const ALONE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_P99: Duration = Duration::from_millis(250);
 /// How long after its callers have left a server may still hold memory for them. A write finishes its batch first.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The other user's requests hold less than this.
 const MAX_IDLE_BUDGET_BYTES: f64 = (1 << 20) as f64;
 
