@@ -51,6 +51,11 @@ impl RequestMemory {
         self.reservation.is_overdrawn()
     }
 
+    /// Waits until the request must give way to another user's, and returns its error.
+    pub(crate) async fn preempted(&self) -> Refusal {
+        self.reservation.preempted().await
+    }
+
     /// Keeps a response charged until the server's middleware has charged its frames.
     pub(crate) fn charge_response(&self, mut response: Response) -> Response {
         let bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(0);

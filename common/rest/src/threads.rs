@@ -160,9 +160,9 @@ impl Drop for LazyRuntime {
 #[derive(Clone, Default)]
 pub(crate) struct Disconnected(pub(crate) CancellationToken);
 
-/// Runs a request on the request threads and within the budget, until its caller disconnects or a read times out. Row
-/// changes are not aborted, because that could leave a row in only some indexes: a put stops before its next batch, and
-/// a deletion completes its key.
+/// Runs a request on the request threads and within the budget, until its caller disconnects, or a read times out or
+/// is preempted. Row changes are not aborted, because that could leave a row in only some indexes: a put stops before
+/// its next batch, and a deletion completes its key.
 pub(crate) async fn run_on_request_threads(
     State(gateway): State<Arc<Gateway>>,
     mut request: Request,
@@ -181,7 +181,12 @@ pub(crate) async fn run_on_request_threads(
     let memory = RequestMemory::new(account);
     let own_gateway = gateway.clone();
     let run = async move {
-        let response = own_gateway.run_metered(lane, memory.clone(), next.run(request)).await?;
+        let served = own_gateway.run_metered(lane, memory.clone(), next.run(request));
+        let response = tokio::select! {
+            biased;
+            response = served => response?,
+            refusal = memory.preempted(), if matches!(effect, Effect::Reads) => return Err(refusal),
+        };
         Ok(memory.charge_response(response))
     };
     let task = match gateway.threads.runtime(lane) {
@@ -245,7 +250,7 @@ mod tests {
     use axum::body::{Body, to_bytes};
     use axum::middleware::from_fn_with_state;
     use stela_client::metering::{Pacer, Reserved};
-    use stela_common::budget::Budget;
+    use stela_common::budget::{Budget, Stage};
     use tower::ServiceExt as _;
 
     use super::*;
@@ -290,6 +295,30 @@ mod tests {
         assert!(is_small(reserve(100 << 10)).await);
         assert!(!is_small(reserve(8 << 20)).await);
         assert!(!is_small(Box::pin(compute)).await);
+    }
+
+    #[tokio::test]
+    async fn a_read_that_is_long_beyond_its_share_is_aborted_for_another_user() {
+        let budget = Arc::new(Budget::default());
+        let _held = budget.account("kim", None).charge(budget.limit() / 2);
+        let _more = budget.account("lee", None).charge(budget.limit() / 4);
+        let (overdrawn, mut is_overdrawn) = tokio::sync::mpsc::unbounded_channel();
+        let endless = move || async move {
+            Reserved::default().resize(200 << 20).await.unwrap();
+            overdrawn.send(()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
+        let router = axum::Router::new().fallback(endless).layer(layer);
+        let request = Request::get("/tables/t/rows").extension(budget.account("ada", None));
+        let response = tokio::spawn(router.oneshot(request.body(Body::empty()).unwrap()));
+        is_overdrawn.recv().await.unwrap();
+
+        let moderate = budget.account("bob", None).for_http().reservation(Stage::Gateway);
+        moderate.grow_to(40 << 20).await.unwrap();
+
+        let body = to_bytes(response.await.unwrap().unwrap().into_body(), 1000).await.unwrap();
+        assert!(String::from_utf8_lossy(&body).contains("aborted for another user"));
     }
 
     #[tokio::test]

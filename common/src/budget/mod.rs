@@ -336,12 +336,19 @@ impl Account {
             let _waiting = WaitGuard::begin(self);
             timeout(WAIT_TIMEOUT, granted).await.map_err(|_| {
                 self.user.budget.rejected.fetch_add(1, Relaxed);
-                Refusal::new(
-                    Code::Busy,
-                    "this user's share of the server's buffers is in use: read the pending responses or send fewer requests concurrently, or raise --max_buffer_mb",
-                )
+                self.busy_error()
             })
         })
+    }
+
+    fn busy_error(&self) -> Refusal {
+        let holds_little = self.user.used.load(SeqCst) < self.user.budget.used() / 4;
+        let text = if holds_little {
+            "the requests of other users are using the server's buffers: retry later, or raise --max_buffer_mb"
+        } else {
+            "this user's share of the server's buffers is in use: read the pending responses or send fewer requests concurrently, or raise --max_buffer_mb"
+        };
+        Refusal::new(Code::Busy, text)
     }
 
     /// Repeats `attempt` whenever bytes are released.

@@ -7,17 +7,24 @@
 //! * Each [`Stage`] has at most one overdraft, of at most [`MAX_OVERDRAFT_BYTES`]. It does not reduce the capacity of
 //!   other requests.
 //! * Users take turns at the overdraft. A user gets none while many of its responses are unread.
+//! * A request that has had the overdraft for a long time is [preempted](Reservation::preempted) by a waiting one of
+//!   another user that needs a moderate amount. That one gets the overdraft next.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::{Account, Charge, SMALL_BYTES, User, allocator};
 use crate::code::{Code, Refusal};
 
 /// The most that one request may use beyond the budget.
 pub const MAX_OVERDRAFT_BYTES: usize = 256 << 20;
+/// How long a request keeps the overdraft before another one can preempt it.
+const PREEMPTION_DELAY: Duration = Duration::from_secs(5);
 
 /// The part of a server that a reservation is for. A request in one part may wait for the next, so each has an
 /// overdraft of its own.
@@ -40,21 +47,48 @@ pub(super) struct Overdraft {
 
 #[derive(Debug, Default)]
 struct OverdraftQueue {
-    /// The ID of the reservation that has the overdraft.
-    owner: Option<u64>,
+    owner: Option<Owner>,
     /// One entry for each wait, oldest first, with the ID of its reservation.
     waiters: Vec<(u64, Arc<User>)>,
 }
 
+/// The reservation that has an overdraft.
+#[derive(Debug)]
+struct Owner {
+    id: u64,
+    user: Arc<User>,
+    since: Instant,
+    preempted: CancellationToken,
+}
+
 impl Overdraft {
     /// Returns whether a waiting reservation has the overdraft now.
-    fn try_acquire(&self, id: u64) -> bool {
+    fn try_acquire(&self, reservation: &Reservation) -> bool {
         let mut queue = self.queue.lock();
         let next = queue.waiters.iter().find(|(_, user)| user.has_few_unread_bytes());
-        if queue.owner.is_none() && next.is_some_and(|(next, _)| *next == id) {
-            queue.owner = Some(id);
+        if queue.owner.is_none() && next.is_some_and(|(next, _)| *next == reservation.id) {
+            queue.owner = Some(Owner {
+                id: reservation.id,
+                user: reservation.account.user.clone(),
+                since: Instant::now(),
+                preempted: reservation.preempted.clone(),
+            });
         }
-        queue.owner == Some(id)
+        queue.owner.as_ref().is_some_and(|owner| owner.id == reservation.id)
+    }
+
+    /// Preempts an owner of another user whose time is up, and puts the waiting reservation first.
+    fn preempt_for(&self, reservation: &Reservation) {
+        let mut queue = self.queue.lock();
+        let is_due = |owner: &&Owner| {
+            owner.since.elapsed() >= PREEMPTION_DELAY
+                && !owner.preempted.is_cancelled()
+                && !Arc::ptr_eq(&owner.user, &reservation.account.user)
+        };
+        let Some(owner) = queue.owner.as_ref().filter(is_due) else { return };
+
+        owner.preempted.cancel();
+        queue.waiters.sort_by_key(|(id, _)| *id != reservation.id);
     }
 
     /// Ends the overdraft of one of a user's reservations, and moves that user's waiters after all others.
@@ -73,6 +107,7 @@ pub struct Reservation {
     stage: Stage,
     account: Account,
     held: Mutex<Held>,
+    preempted: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -88,7 +123,13 @@ impl Account {
     pub fn reservation(&self, stage: Stage) -> Reservation {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let held = Mutex::new(Held { charge: self.charge(0), overdrawn: None });
-        Reservation { id: NEXT_ID.fetch_add(1, Relaxed), stage, account: self.clone(), held }
+        Reservation {
+            id: NEXT_ID.fetch_add(1, Relaxed),
+            stage,
+            account: self.clone(),
+            held,
+            preempted: CancellationToken::new(),
+        }
     }
 
     /// Returns whether a reservation may grow by `step` to `total` bytes within the budget.
@@ -115,6 +156,16 @@ impl Reservation {
     #[must_use]
     pub fn is_overdrawn(&self) -> bool {
         self.held.lock().overdrawn.is_some()
+    }
+
+    /// Waits until another user needs the overdraft of this reservation, and returns the error for its request. A request
+    /// that cannot be aborted need not call this.
+    pub async fn preempted(&self) -> Refusal {
+        self.preempted.cancelled().await;
+        Refusal::new(
+            Code::Busy,
+            "the request exceeded its user's share of the server's buffers, and was aborted for another user's: retry later, send it in parts, or raise --max_buffer_mb",
+        )
     }
 
     /// Grows the reservation to at least `total` bytes, if that needs no wait.
@@ -149,11 +200,16 @@ impl Reservation {
             if self.try_grow_to(total) {
                 return Some(Ok(()));
             }
-            if total.saturating_sub(self.held.lock().charge.bytes()) > MAX_OVERDRAFT_BYTES {
+            let missing = total.saturating_sub(self.held.lock().charge.bytes());
+            if missing > MAX_OVERDRAFT_BYTES {
                 return Some(Err(too_large_error()));
             }
-            if self.overdraft().try_acquire(self.id) {
+
+            let user = &self.account.user;
+            if self.overdraft().try_acquire(self) {
                 self.held.lock().overdrawn.get_or_insert(0);
+            } else if user.used.load(SeqCst) + missing <= user.budget.limit() / 4 {
+                self.overdraft().preempt_for(self);
             }
             self.try_grow_to(total).then_some(Ok(()))
         };

@@ -253,3 +253,28 @@ async fn a_user_with_unread_responses_gets_no_overdraft_and_blocks_no_other() {
     drop(unread);
     growing.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_moderate_request_of_another_user_preempts_a_long_overdraft() {
+    let budget = budget();
+    let reservation = |user| budget.account(user, None).reservation(Stage::Gateway);
+    let _others = ["kim", "lee"].map(|user| budget.account(user, None).charge(26 * MIB));
+    let long = reservation("ada");
+    long.grow_to(100 * MIB).await.unwrap();
+
+    assert!(reservation("ada").grow_to(8 * MIB).await.is_err());
+    let error = reservation("bob").grow_to(100 * MIB).await.unwrap_err();
+    assert!(error.text.contains("other users"), "{error}");
+    assert!(long.preempted().now_or_never().is_none());
+
+    let large = reservation("bob");
+    let mut earlier = std::pin::pin!(large.grow_to(100 * MIB));
+    assert!(futures::poll!(&mut earlier).is_pending());
+    let moderate = reservation("eve");
+    let abort = async move { long.preempted().await };
+    let (grown, error) = tokio::join!(moderate.grow_to(8 * MIB), abort);
+
+    grown.unwrap();
+    assert_eq!(error.code, Code::Busy);
+    assert!(futures::poll!(&mut earlier).is_pending());
+}
