@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures::{Stream, StreamExt, TryStreamExt as _};
+use prost::Message as _;
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
 use stela_query::RowFilter;
@@ -25,7 +26,8 @@ use stela_types::code::{Code, Refusal};
 use super::attempts::{RetryAction, retry_action};
 use super::fields;
 use super::key::ExactKeyMatcher;
-use super::read::{ReadFrom, ReadTarget, with_epoch};
+use super::metering::Reserved;
+use super::read::{ReadFrom, ReadTarget};
 use super::requests::Sending;
 use super::token::Position;
 pub use super::token::WatchToken;
@@ -33,6 +35,13 @@ use super::{GivenKey, Key, TableHandle};
 
 /// How long a tablet waits for new rows before it returns an empty reply.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// If the copies of a filter for all partitions are longer than this, the client applies it instead of the tablets,
+/// because every long poll would carry it.
+const MAX_SENT_FILTER_BYTES: usize = 256 << 10;
+/// The memory of a partition's long poll.
+const PARTITION_BYTES: usize = 4 << 10;
+/// The memory of a filter or a key, as a multiple of its encoded length.
+const DECODED_SIZE_FACTOR: usize = 16;
 
 /// For each ambiguous encoded key, the matchers that select the watched rows.
 type KeyMatchers = HashMap<Bytes, Vec<Option<ExactKeyMatcher>>>;
@@ -108,8 +117,23 @@ impl<'a, T> WatchRows<'a, T> {
             keys = (0..table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
         }
         let filter = table.row_filter(&self.conditions, None).await?.map(Arc::new);
-        let partition =
-            |(pid, keys)| WatchedPartition { table, pid, index, keys, filter: filter.clone() };
+        let filter_bytes = filter.as_ref().map_or(0, |filter| filter.to_wire().encoded_len());
+        let sends_filter = filter_bytes * keys.len() <= MAX_SENT_FILTER_BYTES;
+
+        let filter_copies = if sends_filter { keys.len() + 1 } else { 1 };
+        let key_bytes: usize = keys.values().flatten().map(|key| key.len() + 2).sum();
+        let encoded_bytes = filter_copies * filter_bytes + key_bytes;
+        let mut reserved = Reserved::default();
+        reserved.resize(keys.len() * PARTITION_BYTES + DECODED_SIZE_FACTOR * encoded_bytes).await?;
+
+        let partition = |(pid, keys)| WatchedPartition {
+            table,
+            pid,
+            index,
+            keys,
+            filter: filter.clone(),
+            sends_filter,
+        };
         let watched = keys.into_iter().map(partition);
         let watched: Vec<WatchedPartition<'a>> = watched.collect();
         let token = match self.after {
@@ -145,6 +169,7 @@ impl<'a, T> WatchRows<'a, T> {
             ready: VecDeque::new(),
             buffered_bytes: 0,
             token: Arc::new(token),
+            _reserved: reserved,
             row_type: PhantomData,
         })
     }
@@ -165,6 +190,8 @@ struct WatchedPartition<'a> {
     index: u32,
     keys: Vec<Bytes>,
     filter: Option<Arc<RowFilter>>,
+    /// Whether the tablet applies the filter.
+    sends_filter: bool,
 }
 
 /// New rows of one partition.
@@ -181,16 +208,18 @@ impl<'a> WatchedPartition<'a> {
         let q =
             ReadTarget { table: self.table, pid: self.pid, index: self.index, key: &[], size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
-        let request = pb::ChangesRequest {
-            target: Some(q.target()),
-            index: self.index,
-            after: after.map(|_| offset),
-            uncleans,
-            keys: self.keys.clone(),
-            filter: self.filter.as_deref().map(RowFilter::to_wire),
-            wait_ms: u32::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(0),
+        let sent_filter = self.filter.as_deref().filter(|_| self.sends_filter);
+        let call = |epoch| {
+            pb::call::Kind::Changes(pb::ChangesRequest {
+                target: Some(pb::Target { epoch, ..q.target() }),
+                index: self.index,
+                after: after.map(|_| offset),
+                uncleans,
+                keys: self.keys.clone(),
+                filter: sent_filter.map(RowFilter::to_wire),
+                wait_ms: u32::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(0),
+            })
         };
-        let call = |epoch| pb::call::Kind::Changes(with_epoch(&request, epoch, |r| &mut r.target));
         let reply = self
             .table
             .client
@@ -218,7 +247,10 @@ impl<'a> WatchedPartition<'a> {
             let (this, from) = state?;
             loop {
                 match this.fetch_changes(Some(from)).await {
-                    Ok(reply) => {
+                    Ok(mut reply) => {
+                        if let Some(filter) = this.filter.as_ref().filter(|_| !this.sends_filter) {
+                            reply.rows.retain(|row| filter.passes(&row.value));
+                        }
                         this.table.refresh_if_wider(reply.rows.iter().map(|row| &row.value)).await;
                         let batch = Batch::new(this.pid, from, reply);
                         if batch.end != from {
@@ -280,6 +312,7 @@ pub struct Watch<'a, T> {
     ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
     buffered_bytes: usize,
     token: Arc<WatchToken>,
+    _reserved: Reserved,
     row_type: PhantomData<fn() -> T>,
 }
 

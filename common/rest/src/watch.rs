@@ -34,6 +34,8 @@ const QUEUED_EVENTS: usize = 64;
 /// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a quiet
 /// watch would fall out of the log, and could not resume.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A watch gives up the overdraft after this many intervals without a row. Fetching the largest entry takes fewer.
+const MAX_IDLE_OVERDRAWN_INTERVALS: u32 = 10;
 /// A watch continues only while its user could buffer this many more bytes.
 const MIN_CAPACITY_BYTES: usize = 512 << 10;
 /// The watch counts as stalled if the event queue stays full for this long.
@@ -99,8 +101,12 @@ impl Feed {
         after: Option<WatchToken>,
         opened_tx: oneshot::Sender<std::result::Result<(), Refusal>>,
     ) -> Option<()> {
-        let mut token = match self.open(after).await {
-            Ok(watch) => watch.token().clone(),
+        let feed = self.clone();
+        let first_token = async move { Ok(feed.open(after).await?.token().clone()) };
+        let memory = RequestMemory::new(self.account.clone());
+        let opened = gateway.run_metered(Lane::Regular, memory, first_token).await;
+        let mut token = match opened.and_then(|opened| opened) {
+            Ok(token) => token,
             Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
         };
         opened_tx.send(Ok(())).ok()?;
@@ -160,6 +166,7 @@ impl Feed {
     ) -> Option<WatchToken> {
         let mut sent = Arc::new(watch.token().clone());
         let mut has_sent = false;
+        let mut overdrawn_intervals = 0;
         let mut pacer = Pacer::default();
         loop {
             // Every reopening sends at least one event, so that the watch makes progress.
@@ -182,11 +189,16 @@ impl Feed {
                 }
                 Ok(Some(Err(refusal))) => (self.error(&refusal), Arc::new(watch.token().clone())),
                 Ok(None) => return None,
-                // A watch that has become idle gives back the memory of its largest replies.
-                Err(_) if *watch.token() == *sent && has_sent && memory.is_large() => {
-                    return Some(Arc::unwrap_or_clone(sent));
+                // A watch that has become idle gives back the memory of its largest replies, and the overdraft.
+                Err(_) if *watch.token() == *sent => {
+                    overdrawn_intervals += u32::from(memory.is_overdrawn());
+                    if (has_sent && memory.is_large())
+                        || overdrawn_intervals > MAX_IDLE_OVERDRAWN_INTERVALS
+                    {
+                        return Some(Arc::unwrap_or_clone(sent));
+                    }
+                    continue;
                 }
-                Err(_) if *watch.token() == *sent => continue,
                 Err(_) => (self.position(watch.token()), Arc::new(watch.token().clone())),
             };
             match timeout(SEND_TIMEOUT, self.events.send(event)).await {

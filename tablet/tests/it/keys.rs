@@ -13,11 +13,11 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// A row of the test table: site, sensor, note and timestamp.
-type Reading = (Option<String>, Option<String>, String, u64);
+pub type Reading = (Option<String>, Option<String>, String, u64);
 
 const INDEXES: [&str; 2] = ["old", "new"];
 
-fn definition(partitions: u32, first: &str) -> Table {
+pub fn definition(partitions: u32, first: &str) -> Table {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let index = |name: &str, columns: &[&str], escaped| Index {
         ts: Some("at".into()),
@@ -41,8 +41,8 @@ fn definition(partitions: u32, first: &str) -> Table {
     Table { columns, indexes, ..plain_table(partitions, 1) }
 }
 
-struct Fixture {
-    table: std::sync::Arc<TableHandle>,
+pub struct Fixture {
+    pub table: std::sync::Arc<TableHandle>,
     client: PublicClient,
     tablet: Client,
     /// The servers, which keep running for the lifetime of the fixture.
@@ -50,7 +50,7 @@ struct Fixture {
 }
 
 /// Starts a tablet that leads all partitions of the table, and connects a client to it.
-async fn start_fixture(definition: &Table) -> Fixture {
+pub async fn start_fixture(definition: &Table) -> Fixture {
     let tablets = FakeNameserver::start().await;
     tablets.change(|state| state.level = 3);
     let home = TabletHome::new(&tablets);
@@ -69,7 +69,7 @@ async fn start_fixture(definition: &Table) -> Fixture {
     Fixture { table, client, tablet, running: (tablets, home, running, clients) }
 }
 
-fn reading(site: Option<&str>, sensor: Option<&str>, note: &str, at: u64) -> Reading {
+pub fn reading(site: Option<&str>, sensor: Option<&str>, note: &str, at: u64) -> Reading {
     (site.map(Into::into), sensor.map(Into::into), note.into(), at)
 }
 

@@ -7,6 +7,7 @@ use stela_proto::tablet::{answer, call};
 use stela_types::code::Code;
 
 use crate::cluster::*;
+use crate::keys::{Reading, definition, reading, start_fixture};
 use crate::nameserver::FakeNameserver;
 use crate::single_tablet::{restart_leader, start_leader};
 
@@ -194,4 +195,26 @@ async fn traverse_pages_through_newest_row_of_each_key() {
         cursor = page.cursor;
     }
     assert_eq!(found.len(), 25);
+}
+
+#[tokio::test]
+async fn a_filter_too_long_to_send_to_every_partition_selects_the_same_rows() {
+    let fixture = start_fixture(&definition(8, "new")).await;
+    let table = &fixture.table;
+    let row = |note, at| reading(Some("a"), Some("b"), note, at);
+
+    for padding in [1, 100_000] {
+        let filter = format!("note in ('one', 'two', '{}')", "x".repeat(padding));
+        let watch = || table.watch::<Reading>().filter(&filter);
+        let mut watched = watch().await.unwrap();
+        let rows = [row("other", 1), row("one", 2), row("other", 3), row("two", 4)];
+        table.put_all(&rows).await.unwrap();
+
+        let first = watched.next().await.unwrap().unwrap();
+        let mut resumed = watch().after((*first.token).clone()).await.unwrap();
+
+        assert_eq!(first.row, rows[1]);
+        assert_eq!(watched.next().await.unwrap().unwrap().row, rows[3]);
+        assert_eq!(resumed.next().await.unwrap().unwrap().row, rows[3]);
+    }
 }

@@ -18,7 +18,7 @@ use tonic::codegen::http::{HeaderMap, Method, Request};
 const CALLER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 /// The outcome of a request is within this many bytes at the start of its response.
 const OUTCOME_BYTES: usize = 300;
-/// A stream has succeeded once it has delivered this many bytes.
+/// By default, a stream has succeeded once it has delivered this many bytes.
 const STREAM_BYTES: usize = 12 << 20;
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -76,19 +76,34 @@ pub(super) struct Call {
     path: String,
     body: Bytes,
     encoding: Option<&'static str>,
+    stream_bytes: usize,
 }
 
 impl Call {
     pub(super) fn http(route: Route, path: impl Into<String>, body: impl Into<Bytes>) -> Self {
         let (path, body) = (path.into(), body.into());
-        Self { entry: Entry::Http(route), expected: Expected::Success, path, body, encoding: None }
+        Self {
+            entry: Entry::Http(route),
+            expected: Expected::Success,
+            path,
+            body,
+            encoding: None,
+            stream_bytes: STREAM_BYTES,
+        }
     }
 
     /// Creates a call with an encoded message.
     pub(super) fn grpc(path: &str, message: &[u8]) -> Self {
         let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into();
         let entry = Entry::Grpc(path.to_owned());
-        Self { entry, expected: Expected::Success, path: path.to_owned(), body, encoding: None }
+        Self {
+            entry,
+            expected: Expected::Success,
+            path: path.to_owned(),
+            body,
+            encoding: None,
+            stream_bytes: STREAM_BYTES,
+        }
     }
 
     pub(super) fn expecting(self, expected: Expected) -> Self {
@@ -97,6 +112,11 @@ impl Call {
 
     pub(super) fn with_encoding(self, encoding: &'static str) -> Self {
         Self { encoding: Some(encoding), ..self }
+    }
+
+    /// Makes a stream succeed with its first event.
+    pub(super) fn until_first_event(self) -> Self {
+        Self { stream_bytes: 0, ..self }
     }
 
     pub(super) fn name(&self) -> String {
@@ -172,7 +192,9 @@ impl Call {
                 }
                 Err(frame) => headers.extend(frame.into_trailers().unwrap_or_default()),
             }
-            if self.entry == Entry::Http(Route::WatchRows) && number == 0 && received > STREAM_BYTES
+            if self.entry == Entry::Http(Route::WatchRows)
+                && number == 0
+                && received > self.stream_bytes
             {
                 break;
             }

@@ -34,6 +34,10 @@ pub(super) const CASES: &[Case] = &[
         name: "http watch of large entries",
         build: |tables| ["large", "tiny"].map(|name| watch(name, tables.tid(name))).into(),
     },
+    Case {
+        name: "http watch of many partitions",
+        build: |_| [100, 3000].map(filtered_watch).into(),
+    },
     Case { name: "http features with most state", build: |_| vec![features_with_most_state()] },
     Case { name: "http features with most work", build: |_| vec![features_with_most_work()] },
     Case { name: "http features with most fields", build: |_| vec![features_with_most_fields()] },
@@ -77,6 +81,13 @@ fn filtered_count() -> Call {
 }
 
 /// Watches a table from its first row on.
+/// Watches all partitions, with a filter that lists this many values.
+fn filtered_watch(values: usize) -> Call {
+    let list: Vec<String> = (0..values).map(|n| n.to_string()).collect();
+    let path = format!("/tables/spread/watch?where=v0+in+({})", list.join(","));
+    Call::http(Route::WatchRows, path, "").until_first_event()
+}
+
 fn watch(table: &str, tid: u32) -> Call {
     Call::http(Route::WatchRows, format!("/tables/{table}/watch?after={tid}_0.0.0.0"), "")
 }

@@ -51,7 +51,7 @@ fn with_numbers(name: &str) -> NewTable {
     (0..NUMBER_COLUMNS).fold(table, |table, n| table.column(&format!("v{n}"), ColumnType::Int))
 }
 
-fn definitions() -> [NewTable; 8] {
+fn definitions() -> [NewTable; 9] {
     let long_name = |n: usize| format!("{n:_>200}");
     let wide = (0..WIDE_COLUMNS)
         .fold(keyed("wide"), |table, n| table.column(&long_name(n), ColumnType::Int));
@@ -65,6 +65,7 @@ fn definitions() -> [NewTable; 8] {
         with_numbers("many"),
         wide,
         indexed,
+        with_numbers("spread").partitions(512),
         plain("tiny"),
         plain("probe"),
         with_numbers("sink").ttl(Ttl::either(0, 1)),
