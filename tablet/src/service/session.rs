@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
 use stela_client::metering::Pacer;
-use stela_common::budget::Account;
+use stela_common::budget::{Account, Charge};
 use stela_common::bulk_threads::movable;
 use stela_common::clock::Millis;
 use stela_common::grpc_stream::IncomingMessages;
@@ -32,6 +32,8 @@ use crate::write::{Inbox, Request, submit};
 
 /// The memory that a waiting read takes besides its request.
 const TASK_BYTES: usize = 2 << 10;
+/// The memory of a valid request, as a multiple of its encoded length.
+const DECODED_SIZE_FACTOR: usize = 16;
 /// While a large frame is arriving, progress is reported at this interval, so that the client's calls do not time out.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 /// Less traffic than this per interval may be just pings.
@@ -265,7 +267,7 @@ impl SessionReadContext<'_> {
     /// Serves a read immediately and returns its kind, or spawns a task for it if it has to wait.
     fn serve<R>(self, request: R) -> Option<ReadKind>
     where
-        R: SessionRead + Message + Send + Sync + 'static,
+        R: SessionRead + Message + Default + Send + Sync + 'static,
         R::Reply: Send,
     {
         let Self { id, max_reply_bytes, .. } = self;
@@ -293,7 +295,7 @@ impl SessionReadContext<'_> {
             return None;
         };
         let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
-        let charge = self.account.charge(TASK_BYTES + request.encoded_len());
+        let (request, charge) = detach_from_frame(request, self.account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
@@ -316,7 +318,7 @@ impl SessionReadContext<'_> {
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
         let (node, queue) = (self.node.clone(), self.queue.clone());
-        let charge = self.account.charge(TASK_BYTES + request.encoded_len());
+        let (request, charge) = detach_from_frame(request, self.account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
@@ -328,6 +330,13 @@ impl SessionReadContext<'_> {
             drop(permit);
         });
     }
+}
+
+/// Copies a request that must wait, and charges it. The keys of the original would keep their entire frame allocated.
+fn detach_from_frame<R: Message + Default>(request: R, account: &Account) -> (R, Charge) {
+    let encoded = Bytes::from(request.encode_to_vec());
+    let charge = account.charge(TASK_BYTES + DECODED_SIZE_FACTOR * encoded.len());
+    (R::decode(encoded).unwrap_or(request), charge)
 }
 
 fn answer_read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
@@ -352,4 +361,21 @@ fn answer_within<R: SessionRead>(
 fn answer_needed_bytes(queue: &BatchQueue<Answers>, id: u64, needed: u64) {
     let answer = pb::Answer { id, kind: Some(pb::answer::Kind::NeededBytes(needed)) };
     queue.fill(|answers| answers.add(|to| to.push(&answer)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiting_request_does_not_keep_its_frame() {
+        let frame = Bytes::from(vec![b'k'; 1 << 20]);
+        let request = pb::ChangesRequest { keys: vec![frame.slice(..3)], ..Default::default() };
+
+        let (request, charge) = detach_from_frame(request, &Account::default());
+
+        assert_eq!(request.keys, ["kkk"]);
+        assert!(frame.is_unique());
+        assert!(charge.bytes() > TASK_BYTES + size_of::<Bytes>());
+    }
 }
