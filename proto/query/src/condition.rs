@@ -14,6 +14,13 @@ use super::invalid_parameter;
 const MAX_COMPARISONS: usize = 100;
 const MAX_LIST_VALUES: usize = 10_000;
 
+/// Returns the error of a predicate that exceeds these limits.
+pub(crate) fn size_error() -> Refusal {
+    invalid_parameter(format!(
+        "a condition must have at most {MAX_COMPARISONS} comparisons, and {MAX_LIST_VALUES} values in lists"
+    ))
+}
+
 /// A predicate on a row.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Condition {
@@ -208,9 +215,7 @@ impl Condition {
     pub(crate) fn checked_columns(&self) -> Result<Vec<usize>, Refusal> {
         let FilterSize { comparisons, list_values: values } = self.size();
         if comparisons > MAX_COMPARISONS || values > MAX_LIST_VALUES {
-            return Err(invalid_parameter(format!(
-                "a condition must have at most {MAX_COMPARISONS} comparisons, and {MAX_LIST_VALUES} values in lists"
-            )));
+            return Err(size_error());
         }
         Ok(self.columns())
     }

@@ -6,11 +6,13 @@ use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType};
 use stela_types::time_unit;
 
-use super::condition::{ColumnPredicate, Comparison, Condition};
+use super::condition::{ColumnPredicate, Comparison, Condition, size_error};
 use super::invalid_parameter;
 
 /// The maximum nesting depth of parentheses.
 const MAX_DEPTH: usize = 32;
+/// A predicate within the other limits has fewer tokens. Tokens take many times the memory of their text.
+const MAX_TOKENS: usize = 40_000;
 
 #[derive(Clone, PartialEq, Debug)]
 enum Token {
@@ -35,6 +37,10 @@ pub(crate) fn ends_word(character: char) -> bool {
 fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
+        if tokens.len() == MAX_TOKENS {
+            return Err(size_error());
+        }
+
         if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
             tokens.push(Token::Symbol(symbol));
             rest = &rest[symbol.len()..];
@@ -460,5 +466,18 @@ mod tests {
             assert!(refusal.text.contains(expected), "{text}: {}", refusal.text);
         }
         assert!(Condition::parse("x = 1", &[]).unwrap_err().text.contains("has no schema"));
+    }
+
+    #[test]
+    fn a_long_condition_is_rejected_before_it_is_parsed() {
+        let refusal = Condition::parse(&"(".repeat(MAX_TOKENS + 1), &columns()).unwrap_err();
+        assert_eq!(refusal, size_error());
+
+        let list = vec!["1"; 100].join(", ");
+        let nested =
+            format!("{}x not in ({list}){}", "not (".repeat(MAX_DEPTH), ")".repeat(MAX_DEPTH));
+        let longest = vec![nested; 100].join(" or ");
+        let columns = [Column { name: "x".into(), kind: ColumnType::Int, not_null: false }];
+        Condition::parse(&longest, &columns).unwrap().checked_columns().unwrap();
     }
 }

@@ -12,7 +12,7 @@ use super::time_buckets::BucketLength;
 use super::{Aggregate, Condition, Function, TimeBuckets, invalid_parameter};
 
 /// Limits on the number of aggregates and of group-by columns in a query.
-const MAX_AGGREGATES: usize = 64;
+pub(crate) const MAX_AGGREGATES: usize = 64;
 const MAX_GROUP_COLUMNS: usize = 8;
 
 /// A query that computes aggregates over the rows that match a predicate, for each group and time bucket.

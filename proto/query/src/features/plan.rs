@@ -10,6 +10,7 @@ use stela_types::schema::{Column, ColumnType, Index, Table, TimeUnit};
 
 use super::{FeatureDefinition, LookupDefinition, WindowDefinition};
 use crate::parse::column_number;
+use crate::query::MAX_AGGREGATES;
 use crate::time_buckets::{BucketLength, parse_length};
 use crate::{Condition, Function, Query, QueryText, invalid_parameter};
 
@@ -306,8 +307,9 @@ impl FeaturePlan {
             )));
         }
         let source = self.source(table, window.index.as_deref(), window.key.as_deref())?;
-        let aggregates =
-            window.aggregates.iter().map(|text| parse_aggregate(text)).collect::<Result<_, _>>()?;
+        // One aggregate too many is enough for the query to be rejected.
+        let aggregates = window.aggregates.iter().take(MAX_AGGREGATES + 1);
+        let aggregates = aggregates.map(|text| parse_aggregate(text)).collect::<Result<_, _>>()?;
         let text = QueryText {
             aggregates,
             conditions: window.filter.iter().cloned().collect(),
