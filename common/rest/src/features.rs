@@ -6,6 +6,7 @@ use axum::extract::{Extension, Path, Query, State};
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::Value;
+use stela_client::metering::Reserved;
 use stela_client::{FeatureDefinition, Features, TableHandle};
 
 use super::body::{self, RequestBody};
@@ -16,6 +17,12 @@ use super::reply::{Failure, Result};
 use super::row_writer::write_result;
 use super::threads::Lane;
 use super::{Gateway, TablePath};
+
+/// A parsed list of short values takes this many times the memory of its text, up to the size of the longest list.
+const LIST_SIZE_FACTOR: usize = 32;
+const MAX_LIST_BYTES: usize = 1 << 20;
+/// The copies of a filter's strings. Each concurrent scan of a lookup has three.
+const FILTER_COPIES: usize = 12;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -80,12 +87,25 @@ pub(super) async fn compute(
     .map_err(without_stored)
 }
 
+/// Returns the most memory that the filters of a definition take once they are parsed.
+fn max_filter_bytes(definition: &FeatureDefinition) -> usize {
+    let of_windows = definition.windows.iter().map(|window| &window.filter);
+    let of_lookups = definition.lookups.iter().map(|lookup| &lookup.filter);
+    let parsed_bytes = |text: &String| {
+        FILTER_COPIES * text.len() + MAX_LIST_BYTES.min(LIST_SIZE_FACTOR * text.len())
+    };
+    of_windows.chain(of_lookups).flatten().map(parsed_bytes).sum()
+}
+
 async fn respond(
     definition: &FeatureDefinition,
     tables: &[Arc<TableHandle>],
     entities: &[Value],
     output: Output,
 ) -> Result {
+    let mut reserved = Reserved::default();
+    reserved.resize(max_filter_bytes(definition)).await?;
+
     let features = Features::new(definition, tables)?;
     let entities: Vec<InputRow<'_>> =
         entities.iter().map(|entity| InputRow::new(entity, features.input())).collect();

@@ -37,6 +37,8 @@ const MAX_ADMIN_BODY_BYTES: usize = 4 << 20;
 const MAX_HEALTH_CHECK_BYTES: usize = 1024;
 /// The memory overhead of a request in progress, in addition to its body.
 const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
+/// The parameters of a URL, such as a list in a filter, take up to this many times their length once they are parsed.
+const PARAMETER_SIZE_FACTOR: usize = 32;
 
 /// The connection that a request arrived on.
 #[derive(Clone, Debug)]
@@ -208,7 +210,9 @@ async fn within_budget(
         account = account.with_share_for_large_reads().for_large_reads();
     }
 
-    let held = match account.reserve(REQUEST_OVERHEAD_BYTES).await {
+    let overhead =
+        REQUEST_OVERHEAD_BYTES + PARAMETER_SIZE_FACTOR * head.uri.query().map_or(0, str::len);
+    let held = match account.reserve(overhead).await {
         Ok(charge) => Arc::new(Mutex::new(RequestMemory::from(charge))),
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };

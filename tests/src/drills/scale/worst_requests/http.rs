@@ -41,6 +41,7 @@ pub(super) const CASES: &[Case] = &[
     Case { name: "http features with most state", build: |_| vec![features_with_most_state()] },
     Case { name: "http features with most work", build: |_| vec![features_with_most_work()] },
     Case { name: "http features with most fields", build: |_| vec![features_with_most_fields()] },
+    Case { name: "http features with most filters", build: |_| features_with_longest_filters() },
     Case { name: "http most values", build: |_| writes_of_most_values() },
     Case {
         name: "http rows that expand",
@@ -81,6 +82,22 @@ fn filtered_count() -> Call {
 }
 
 /// Watches a table from its first row on.
+/// Returns the most windows that each have the longest permitted list, and a window with a far longer one.
+fn features_with_longest_filters() -> Vec<Call> {
+    let request = |windows: usize, values: usize| {
+        let filter = format!("v0 in ({}1)", "1,".repeat(values - 1));
+        let window = |n| json!({"name": format!("w{n}"), "rows": 5, "aggregates": ["sum(v0)"], "where": filter});
+        let windows: Vec<_> = (0..windows).map(window).collect();
+        let definition = json!({"table": "many", "windows": windows});
+        let body = json!({"definition": definition, "entities": vec![json!({"k": "a"}); 1000]});
+        Call::http(Route::ComputeFeatures, "/features", body.to_string())
+    };
+    vec![
+        request(64, 10_000),
+        request(1, 8_000_000).expecting(Expected::Rejection("values in lists")),
+    ]
+}
+
 /// Watches all partitions, with a filter that lists this many values.
 fn filtered_watch(values: usize) -> Call {
     let list: Vec<String> = (0..values).map(|n| n.to_string()).collect();
