@@ -216,6 +216,9 @@ async fn within_budget(
         Ok(charge) => Arc::new(Mutex::new(RequestMemory::from(charge))),
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
+    if let Some(origin) = head.extensions.get::<Origin>() {
+        body = crate::listen::track_read_lag(body, &origin.activity);
+    }
     if info.grpc {
         body = budget::charge_messages(
             body,

@@ -25,6 +25,8 @@ pub struct Activity {
     /// Whether the last read and the last write had to wait for the client. Otherwise a delay is the server's own.
     pub(super) awaits_read: AtomicBool,
     pub(crate) awaits_write: AtomicBool,
+    /// The number of request bodies whose data [waits for the server](super::read_lag).
+    pub(super) lagging_bodies: AtomicUsize,
     is_admitted: AtomicBool,
     lingers: AtomicBool,
     closed: AtomicBool,
@@ -48,8 +50,9 @@ impl Activity {
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         let transferred = self.received_bytes() + self.sent.load(Ordering::Relaxed);
         let mut last = self.last_progress.lock();
-        let awaits_client =
-            self.awaits_read.load(Ordering::Relaxed) || self.awaits_write.load(Ordering::Relaxed);
+        let awaits_data = self.awaits_read.load(Ordering::Relaxed)
+            && self.lagging_bodies.load(Ordering::Relaxed) == 0;
+        let awaits_client = awaits_data || self.awaits_write.load(Ordering::Relaxed);
         if !awaits_client
             || self.in_transfer.load(Ordering::Relaxed) == 0
             || self.closed.load(Ordering::Relaxed)

@@ -10,6 +10,7 @@
 
 mod activity;
 mod linger;
+mod read_lag;
 mod server;
 mod stream;
 
@@ -31,6 +32,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 pub use self::activity::Activity;
 use self::linger::Linger;
+pub(crate) use self::read_lag::track_read_lag;
 pub use self::server::{DEFAULT_IDLE_TIMEOUT, ServerOptions, serve};
 use self::stream::Stream;
 use crate::guard::{ConnectionAuth, Guard, Origin};
