@@ -35,6 +35,8 @@ const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
 /// A small request may use this much CPU time, plus a share of its duration, which a watch needs.
 const MAX_SMALL_CPU_TIME: Duration = Duration::from_millis(3);
 const MAX_SMALL_CPU_SHARE: f64 = 0.02;
+/// The most CPU time that a request can save up while it is idle.
+const MAX_SAVED_CPU_TIME: Duration = Duration::from_millis(5);
 const REGULAR_THREADS: usize = 2;
 /// Bulk requests and queries each use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
 /// still have to wait until a running one has used its time slice.
@@ -100,17 +102,21 @@ async fn run_while_small<T>(
     memory: &RequestMemory,
     may_move: impl Fn() -> bool,
 ) -> Option<T> {
-    let began = Instant::now();
-    let mut cpu_time = Duration::ZERO;
+    let mut allowance = MAX_SMALL_CPU_TIME;
+    let mut counted_until = Instant::now();
     std::future::poll_fn(|context| {
         let before = thread_cpu_time();
         if let Poll::Ready(done) = work.as_mut().poll(context) {
             return Poll::Ready(Some(done));
         }
 
-        cpu_time += thread_cpu_time().saturating_sub(before);
-        let allowed = MAX_SMALL_CPU_TIME + began.elapsed().mul_f64(MAX_SMALL_CPU_SHARE);
-        let is_expensive = cpu_time > allowed || memory.is_large();
+        let cpu_time = thread_cpu_time().saturating_sub(before);
+        let now = Instant::now();
+        let earned = (now - counted_until).mul_f64(MAX_SMALL_CPU_SHARE);
+        counted_until = now;
+        allowance = (allowance + earned).min(MAX_SAVED_CPU_TIME).saturating_sub(cpu_time);
+
+        let is_expensive = allowance.is_zero() || memory.is_large();
         if is_expensive && may_move() { Poll::Ready(None) } else { Poll::Pending }
     })
     .await
