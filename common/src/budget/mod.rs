@@ -269,6 +269,13 @@ impl Account {
         Self { large_reads: Some(other.user), ..self }
     }
 
+    /// Returns a separate account for the waiting long polls of a gateway, which would otherwise fill the share of its
+    /// small reads.
+    #[must_use]
+    pub fn for_long_polls(&self) -> Self {
+        self.user.budget.account(&format!("{} (long polls)", self.user.name), None)
+    }
+
     /// Returns the account to which large reads are charged.
     #[must_use]
     pub fn for_large_reads(&self) -> Self {

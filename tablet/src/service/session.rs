@@ -64,9 +64,11 @@ pub(super) fn serve(
         let waiting = WaitingReads::default();
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
         // Only a gateway limits the size of replies.
-        let gateway_account = match &caller {
-            Some(caller) if caller.may_be_gateway() => account.clone().with_share_for_large_reads(),
-            _ => account.clone(),
+        let (gateway_account, gateway_polls) = match &caller {
+            Some(caller) if caller.may_be_gateway() => {
+                (account.clone().with_share_for_large_reads(), account.for_long_polls())
+            }
+            _ => (account.clone(), account.clone()),
         };
         let mut revoked = std::pin::pin!(async {
             match &caller {
@@ -118,16 +120,18 @@ pub(super) fn serve(
                             .and_then(|r| authorize_call(&node, r, started, &call).err());
                         match refused {
                             None => {
+                                let (account, polls) = match call.max_reply_bytes {
+                                    0 => (&account, &account),
+                                    _ => (&gateway_account, &gateway_polls),
+                                };
                                 let reads = SessionReadContext {
                                     node: &node,
                                     queue: &queue,
                                     parked: &parked,
                                     watching: &watching,
                                     waiting: &waiting,
-                                    account: match call.max_reply_bytes {
-                                        0 => &account,
-                                        _ => &gateway_account,
-                                    },
+                                    account,
+                                    polls,
                                     id: call.id,
                                     max_reply_bytes: call.max_reply_bytes,
                                 };
@@ -259,6 +263,8 @@ struct SessionReadContext<'a> {
     watching: &'a Arc<Semaphore>,
     waiting: &'a WaitingReads,
     account: &'a Account,
+    /// The account that holds the long polls while they wait.
+    polls: &'a Account,
     id: u64,
     max_reply_bytes: u64,
 }
@@ -313,21 +319,22 @@ impl SessionReadContext<'_> {
     /// Serves a request for new rows in a task of its own.
     fn wait_for_rows(self, caller: Option<guard::Caller>, request: pb::ChangesRequest) {
         let Self { id, max_reply_bytes, .. } = self;
-        let Ok(permit) = self.watching.clone().try_acquire_owned() else {
+        let permit = self.watching.clone().try_acquire_owned().ok();
+        let Some(permit) = permit.filter(|_| self.polls.has_capacity(0)) else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
-        let (node, queue) = (self.node.clone(), self.queue.clone());
-        let (request, charge) = detach_from_frame(request, self.account);
+        let (node, queue, account) = (self.node.clone(), self.queue.clone(), self.account.clone());
+        let (request, charge) = detach_from_frame(request, self.polls);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = watch_rows(&node, caller.as_ref(), request, charge.account()) => {
+                reply = watch_rows(&node, caller.as_ref(), request, &account) => {
                     answer_within::<pb::ChangesRequest>(&queue, id, max_reply_bytes, reply);
                 }
             }
-            drop(permit);
+            drop((permit, charge));
         });
     }
 }
