@@ -12,6 +12,8 @@
 //!   together hold an eighth of the budget.
 //! * HTTP requests wait for gRPC calls, also to this server. Whatever they hold, gRPC calls therefore have a small budget
 //!   of their own.
+//! * Calls that wait while they hold memory, such as long polls, have a limit of their own, so that they leave room for
+//!   their replies.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
@@ -64,8 +66,8 @@ pub struct Budget {
     limit: AtomicUsize,
     query_timeout: Mutex<Duration>,
     used: AtomicUsize,
-    /// The part of `used` that HTTP requests hold.
-    used_by_http: AtomicUsize,
+    /// The part of `used` that each [`Class`] holds.
+    used_by_class: [AtomicUsize; 3],
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
     /// The sum of what users hold up to [`SMALL_BYTES`] each.
@@ -88,7 +90,7 @@ impl Default for Budget {
             limit: AtomicUsize::new(DEFAULT_BYTES),
             query_timeout: Mutex::new(DEFAULT_QUERY_TIMEOUT),
             used: AtomicUsize::new(0),
-            used_by_http: AtomicUsize::new(0),
+            used_by_class: Default::default(),
             excess: AtomicUsize::new(0),
             first_bytes: AtomicUsize::new(0),
             overdrafts: Default::default(),
@@ -159,7 +161,7 @@ impl Budget {
             users.insert(user.to_owned(), Arc::downgrade(&new));
             new
         });
-        Account { user, large_reads: None, connection, lane: None, is_http: false }
+        Account { user, large_reads: None, connection, lane: None, class: Class::Grpc }
     }
 
     /// Registers a new connection.
@@ -236,7 +238,15 @@ pub struct Account {
     large_reads: Option<Arc<User>>,
     connection: Option<Arc<Activity>>,
     lane: Option<Arc<str>>,
-    is_http: bool,
+    class: Class,
+}
+
+/// The kind of work to which an account belongs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Class {
+    Grpc,
+    Http,
+    WaitingCalls,
 }
 
 /// An account with a budget of its own, for work that no client has requested.
@@ -250,7 +260,7 @@ impl Account {
     /// Marks the account as that of an HTTP request.
     #[must_use]
     pub fn for_http(self) -> Self {
-        Self { is_http: true, ..self }
+        Self { class: Class::Http, ..self }
     }
 
     /// Assigns the account's reservations to a lane, such as a table. A large reservation then waits for at most one
@@ -269,11 +279,12 @@ impl Account {
         Self { large_reads: Some(other.user), ..self }
     }
 
-    /// Returns a separate account for the waiting long polls of a gateway, which would otherwise fill the share of its
-    /// small reads.
+    /// Returns the user's separate account for calls of a session that have to wait. They would otherwise fill the share
+    /// that their replies, and the user's other calls, need.
     #[must_use]
-    pub fn for_long_polls(&self) -> Self {
-        self.user.budget.account(&format!("{} (long polls)", self.user.name), None)
+    pub fn for_waiting_calls(&self) -> Self {
+        let name = format!("{} (waiting calls)", self.user.name);
+        Self { class: Class::WaitingCalls, ..self.user.budget.account(&name, None) }
     }
 
     /// Returns the account to which large reads are charged.
@@ -290,6 +301,12 @@ impl Account {
         let budget = &self.user.budget;
         let limit = budget.limit();
         let own = self.user.used.load(SeqCst);
+        let of_class = budget.used_by_class[self.class as usize].load(SeqCst);
+        if self.class == Class::WaitingCalls && !fits_in_share(bytes, own, of_class, limit / 8 * 3)
+        {
+            return false;
+        }
+
         let used = budget.used.load(SeqCst);
         if fits_in_share(bytes, own, used.saturating_sub(budget.excess.load(SeqCst)), limit) {
             return true;
@@ -300,10 +317,9 @@ impl Account {
             return true;
         }
 
-        let used_by_grpc = used.saturating_sub(budget.used_by_http.load(SeqCst));
-        !self.is_http
+        self.class != Class::Http
             && bytes <= GRPC_MIN_BYTES
-            && fits_in_share(bytes, own, used_by_grpc, limit.min(GRPC_MIN_BYTES))
+            && fits_in_share(bytes, own, of_class, limit.min(GRPC_MIN_BYTES))
     }
 
     /// Waits for capacity and charges the bytes.
@@ -480,9 +496,7 @@ impl Charge {
             user.budget.first_bytes.fetch_add(new.wrapping_sub(old), SeqCst);
         }
         user.budget.used.fetch_add(change, SeqCst);
-        if self.account.is_http {
-            user.budget.used_by_http.fetch_add(change, SeqCst);
-        }
+        user.budget.used_by_class[self.account.class as usize].fetch_add(change, SeqCst);
         if self.is_in_transfer {
             self.account.add_in_transfer(change);
         }

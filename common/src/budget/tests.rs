@@ -167,6 +167,22 @@ async fn grpc_calls_have_a_small_budget_whatever_http_requests_hold() {
 }
 
 #[test]
+fn waiting_calls_leave_room_for_their_replies() {
+    let budget = budget();
+    let accounts: Vec<_> =
+        (0..64).map(|user| budget.account(&format!("user{user}"), None)).collect();
+    let fill = |account: &Account| {
+        let waiting = account.for_waiting_calls();
+        std::iter::from_fn(|| waiting.has_capacity(0).then(|| waiting.charge(2048))).collect()
+    };
+
+    let held: Vec<Vec<Charge>> = accounts.iter().map(fill).collect();
+
+    assert_eq!([held[0].len(), held[1].len()], [6144, 3072]);
+    assert!(accounts.iter().all(|account| account.has_capacity(4 * MIB)));
+}
+
+#[test]
 fn only_the_large_reads_of_a_gateway_have_a_share_of_their_own() {
     let budget = budget();
     let user = budget.account("ada", None);

@@ -64,12 +64,11 @@ pub(super) fn serve(
         let waiting = WaitingReads::default();
         let caller = rights.as_ref().map(SessionAuthorizer::caller);
         // Only a gateway limits the size of replies.
-        let (gateway_account, gateway_polls) = match &caller {
-            Some(caller) if caller.may_be_gateway() => {
-                (account.clone().with_share_for_large_reads(), account.for_long_polls())
-            }
-            _ => (account.clone(), account.clone()),
+        let gateway_account = match &caller {
+            Some(caller) if caller.may_be_gateway() => account.clone().with_share_for_large_reads(),
+            _ => account.clone(),
         };
+        let waiting_account = account.for_waiting_calls();
         let mut revoked = std::pin::pin!(async {
             match &caller {
                 Some(caller) => caller.until_revoked().await,
@@ -120,18 +119,17 @@ pub(super) fn serve(
                             .and_then(|r| authorize_call(&node, r, started, &call).err());
                         match refused {
                             None => {
-                                let (account, polls) = match call.max_reply_bytes {
-                                    0 => (&account, &account),
-                                    _ => (&gateway_account, &gateway_polls),
-                                };
                                 let reads = SessionReadContext {
                                     node: &node,
                                     queue: &queue,
                                     parked: &parked,
                                     watching: &watching,
                                     waiting: &waiting,
-                                    account,
-                                    polls,
+                                    account: match call.max_reply_bytes {
+                                        0 => &account,
+                                        _ => &gateway_account,
+                                    },
+                                    waiting_account: &waiting_account,
                                     id: call.id,
                                     max_reply_bytes: call.max_reply_bytes,
                                 };
@@ -263,8 +261,8 @@ struct SessionReadContext<'a> {
     watching: &'a Arc<Semaphore>,
     waiting: &'a WaitingReads,
     account: &'a Account,
-    /// The account that holds the long polls while they wait.
-    polls: &'a Account,
+    /// The account that holds the requests of waiting reads.
+    waiting_account: &'a Account,
     id: u64,
     max_reply_bytes: u64,
 }
@@ -295,23 +293,25 @@ impl SessionReadContext<'_> {
             Err(_) => {}
         }
 
-        let Ok(permit) = self.parked.clone().try_acquire_many_owned(request.weight()) else {
+        let permit = self.parked.clone().try_acquire_many_owned(request.weight()).ok();
+        let Some(permit) = permit.filter(|_| self.waiting_account.has_capacity(0)) else {
             let reply = R::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             answer_read::<R>(self.queue, id, reply);
             return None;
         };
         let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
-        let (request, charge) = detach_from_frame(request, self.account);
+        let account = self.account.clone();
+        let (request, charge) = detach_from_frame(request, self.waiting_account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = read::serve_read(&node, &request, since, charge.account()) => {
+                reply = read::serve_read(&node, &request, since, &account) => {
                     node.reads.add(R::KIND, started.elapsed(), 1);
                     answer_within::<R>(&queue, id, max_reply_bytes, reply);
                 }
             }
-            drop(permit);
+            drop((permit, charge));
         });
         None
     }
@@ -320,12 +320,12 @@ impl SessionReadContext<'_> {
     fn wait_for_rows(self, caller: Option<guard::Caller>, request: pb::ChangesRequest) {
         let Self { id, max_reply_bytes, .. } = self;
         let permit = self.watching.clone().try_acquire_owned().ok();
-        let Some(permit) = permit.filter(|_| self.polls.has_capacity(0)) else {
+        let Some(permit) = permit.filter(|_| self.waiting_account.has_capacity(0)) else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
         let (node, queue, account) = (self.node.clone(), self.queue.clone(), self.account.clone());
-        let (request, charge) = detach_from_frame(request, self.polls);
+        let (request, charge) = detach_from_frame(request, self.waiting_account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
