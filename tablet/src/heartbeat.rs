@@ -513,6 +513,8 @@ async fn send_proposal(
         in_sync: proposal.in_sync.iter().map(Into::into).collect(),
         tablet: node.tablet().0,
         incarnation: node.incarnation.0,
+        revoked: proposal.eligibility.revoked.iter().map(|tablet| tablet.0).collect(),
+        commit_limit: proposal.eligibility.commit_limit.map(Into::into),
     });
     request.set_timeout(SILENCE_TIMEOUT);
     let reply = leader.change_in_sync(request).await.ok()?;

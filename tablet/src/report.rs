@@ -101,6 +101,7 @@ impl Shard {
                 waits_for_others: p.core.waits_for_others() && !p.health.is_suspended(),
                 surrendered: p.core.surrendered().unwrap_or_default().0,
                 data_bytes: p.store.data_bytes(),
+                eligible_version: p.core.eligible_version().unwrap_or_default().0,
             };
             if p.reported.last.as_ref() != Some(&report) {
                 p.reported.last = Some(report);

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::TabletLiveness;
+use stela_meta_state::plan::{LeaseHolders, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
@@ -72,6 +72,8 @@ pub struct StreamId(pub u64);
 struct Contact {
     incarnation: Incarnation,
     last_heartbeat: Millis,
+    /// The last heartbeat that this controller has received from an earlier incarnation.
+    predecessor_heartbeat: Millis,
     /// The open stream.
     stream: Option<StreamId>,
     /// Whether the tablet had a stream that has ended.
@@ -303,6 +305,21 @@ impl FailureDetector {
             silent: now.since(received) > self.timing.lease_with_margin(),
             refused: contact.is_some_and(|c| c.refused),
             suspected: false,
+            lease_holders: contact
+                .map_or(LeaseHolders::Any, |contact| self.lease_holders(contact, now)),
+        }
+    }
+
+    fn lease_holders(&self, contact: &Contact, now: Millis) -> LeaseHolders {
+        let has_expired = |heartbeat: Millis| {
+            now.since(heartbeat.max(self.observing_since)) > self.timing.lease_with_margin()
+        };
+        if !has_expired(contact.predecessor_heartbeat) {
+            LeaseHolders::Any
+        } else if has_expired(contact.last_heartbeat) {
+            LeaseHolders::Nobody
+        } else {
+            LeaseHolders::OnlyRegistered
         }
     }
 
@@ -320,6 +337,7 @@ impl FailureDetector {
         let fresh = Contact {
             incarnation,
             last_heartbeat: now,
+            predecessor_heartbeat: Millis(0),
             stream: None,
             ended: false,
             refused: false,
@@ -328,7 +346,7 @@ impl FailureDetector {
         };
         let contact = self.contacts.entry(tablet).or_insert(fresh);
         if contact.incarnation != incarnation {
-            *contact = fresh;
+            *contact = Contact { predecessor_heartbeat: contact.last_heartbeat, ..fresh };
         }
         contact
     }

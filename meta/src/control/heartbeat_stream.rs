@@ -171,6 +171,7 @@ impl VolatileState {
             locality.is_some_and(|locality| self.record_locality(tablet, run, locality));
         let is_impaired = self.record_usage(up, now);
         let has_new_phase = self.record_phase(up);
+        self.record_links(up);
         Ok(self.logs.pending_command(state, now).is_some()
             || decisive
             || informed
@@ -521,6 +522,7 @@ fn report(run: Incarnation, r: &pb::ReplicaReport) -> (PartitionKey, Report) {
         commit_epoch: Epoch(r.commit_epoch),
         unproven: r.unproven,
         start: (r.leading && r.serving).then_some(r.epoch_start).flatten().map(Offset),
+        eligible_version: Version(r.eligible_version),
         records: r.record_cnt,
         keys: r.key_cnt,
         memory: r.memory,

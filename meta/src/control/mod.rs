@@ -18,6 +18,7 @@
 //!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
 //!   the time as an input.
+//! * `isolation`: leaders that do not reach the minimums of their tables (R49).
 //! * `tablet_usage` and `recent_operations`: the inputs of the placement policy. [`quotas`]: the usage of databases.
 //!
 //! **Invariants**
@@ -34,6 +35,7 @@ mod execute;
 pub(crate) mod failpoints;
 pub mod failure_detector;
 pub mod heartbeat_stream;
+mod isolation;
 pub mod leader_timeout;
 pub mod level;
 pub mod manual_election;

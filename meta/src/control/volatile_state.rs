@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_common::clock::{Millis, ms};
 use stela_meta_state::command::Command;
 use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
@@ -31,6 +31,7 @@ use stela_types::schema::Table;
 
 use super::clocks::Clocks;
 use super::failure_detector::{FailureDetector, Timing};
+use super::isolation::IsolationTimeouts;
 use super::leader_timeout::LeaderTimeouts;
 use super::manual_election::ManualElections;
 use super::mass_failure::MassFailure;
@@ -78,6 +79,7 @@ pub struct VolatileState {
     /// The usage of the databases that have a quota.
     pub quotas: Quotas,
     timeouts: LeaderTimeouts,
+    isolation: IsolationTimeouts,
     /// The planner's view of the tablets, also used for display. [`VolatileState::plan`] refreshes the liveness in it.
     observed: Observed,
     /// The highest supported format level and the software version of each tablet incarnation.
@@ -148,6 +150,7 @@ impl VolatileState {
             clocks: Clocks::default(),
             logs: SyncedLogs::default(),
             timeouts: LeaderTimeouts::default(),
+            isolation: IsolationTimeouts::default(),
             observed: Observed::default(),
             versions: BTreeMap::new(),
             revision: 0,
@@ -242,6 +245,17 @@ impl VolatileState {
             self.revision += 1;
         }
         before != phase
+    }
+
+    /// Records the peers from which a tablet has received messages within half a lease.
+    pub(super) fn record_links(&mut self, heartbeat: &HeartbeatUp) {
+        let max_silence = self.timing.lease / 2;
+        let peers = heartbeat.peers.iter().filter(|peer| ms(peer.silence_ms.into()) < max_silence);
+        let peers: BTreeSet<TabletId> = peers.map(|peer| TabletId(peer.tablet)).collect();
+
+        let known = self.observed.links.entry(TabletId(heartbeat.tablet)).or_default();
+        self.revision += u64::from(*known != peers);
+        *known = peers;
     }
 
     /// Returns the number of partitions that a tablet in this phase waits for, once the planner has counted them.
@@ -400,10 +414,11 @@ impl VolatileState {
         let usage = self.watch_usage(state, now);
         let ops = self.watch_ops(state, now);
         let timeouts = self.timeouts.watch(state, &mut self.observed, now);
+        let isolation = self.isolation.watch(state, &mut self.observed, now);
         let jobs = self.watch_jobs(state, now);
         let health = self.watch_health(state, now);
         self.next_deadline =
-            ops.into_iter().chain(timeouts).chain(jobs).chain(health).chain(usage).min();
+            [ops, timeouts, isolation, jobs, health, usage].into_iter().flatten().min();
         let (mut commands, obstacles) = plan::plan_and_explain::<R>(state, &self.observed);
         commands.retain(|command| match command {
             Command::Elect(elect) => !self.manual_elections.is_in_progress(elect.key),
@@ -651,11 +666,13 @@ impl VolatileState {
 }
 
 /// Returns the fields of a report that can change a decision.
-fn decision_fields(report: Report) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>) {
+fn decision_fields(
+    report: Report,
+) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>, Version) {
     let Report { incarnation, epoch, leading, serving, surrendered, start, .. } = report;
     let Report { waits_for_others, quarantined, set_aside, unproven, .. } = report;
     let flags = [leading, serving, waits_for_others, quarantined, set_aside, unproven];
-    (incarnation, epoch, flags, surrendered, start)
+    (incarnation, epoch, flags, surrendered, start, report.eligible_version)
 }
 
 #[cfg(test)]

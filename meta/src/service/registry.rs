@@ -13,6 +13,7 @@ use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::Registry;
 use stela_types::code::{Code, Refusal};
+use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::locality::Locality;
@@ -172,6 +173,12 @@ impl Registry for RegistryService {
         if let Err(refusal) = self.control.check_cluster_name(&request.cluster) {
             return Ok(Response::new(unknown(&refusal)));
         }
+        // Tablets report whom they would revoke at any level.
+        let mut eligibility = EligibilityChange::default();
+        if self.group.store().read(|state| state.level) >= ELIGIBILITY_LEVEL {
+            eligibility.revoked = request.revoked.iter().copied().map(TabletId).collect();
+            eligibility.commit_limit = request.commit_limit.map(Into::into);
+        }
         let change = ChangeInSync {
             key: PartitionKey::new(request.tid, request.pid),
             epoch: Epoch(request.epoch),
@@ -179,6 +186,7 @@ impl Registry for RegistryService {
             in_sync: request.in_sync.iter().map(Into::into).collect(),
             by: TabletId(request.tablet),
             by_incarnation: Incarnation(request.incarnation),
+            eligibility,
         };
         let removed = self.removed_members(&change);
         if !removed.is_empty() {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use stela_types::eligibility::ELIGIBILITY_LEVEL;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
@@ -55,6 +56,7 @@ pub fn state(state: &State) -> Result<(), InvariantViolation> {
         shape(*key, partition)?;
         queue(state, *key, partition)?;
         members(state, *key, partition)?;
+        eligible_replicas(state, *key, partition)?;
         holds!(
             partition.version.0 <= state.applied,
             "{key} has version {} of the future",
@@ -226,6 +228,36 @@ fn members(
             member.tablet,
             member.incarnation
         );
+    }
+    Ok(())
+}
+
+/// Checks that eligible replicas exist and are not members, and that a commit limit and confirmations need them (R46).
+fn eligible_replicas(
+    state: &State,
+    key: PartitionKey,
+    partition: &Partition,
+) -> Result<(), InvariantViolation> {
+    let eligibility = &partition.eligibility;
+    holds!(
+        state.level >= ELIGIBILITY_LEVEL || eligibility.is_empty(),
+        "{key} has {eligibility:?} at level {}",
+        state.level
+    );
+    holds!(
+        eligibility.commit_limit.is_none() || !eligibility.replicas.is_empty(),
+        "{key} has a commit limit, but no eligible replica"
+    );
+
+    for (position, tablet) in eligibility.replicas.iter().enumerate() {
+        let is_outside =
+            partition.replica(*tablet).is_some() && partition.member(*tablet).is_none();
+        let is_unique = !eligibility.replicas[..position].contains(tablet);
+        holds!(is_outside && is_unique, "{tablet} cannot be eligible in {key}: {partition:?}");
+    }
+    for tablet in &partition.confirmed_eligible {
+        let is_needed = partition.is_eligible(*tablet) && eligibility.commit_limit.is_some();
+        holds!(is_needed, "{tablet} of {key} has an obsolete confirmation");
     }
     Ok(())
 }
@@ -419,7 +451,9 @@ fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), Inva
         was.version,
         is.version
     );
-    let decided = |p: &Partition| (p.epoch, p.leader, p.leader_incarnation, p.in_sync.clone());
+    let decided = |p: &Partition| {
+        (p.epoch, p.leader, p.leader_incarnation, p.in_sync.clone(), p.eligibility.clone())
+    };
     holds!(
         is.version > was.version || decided(is) == decided(was),
         "{key} changed within version {}",
@@ -474,7 +508,7 @@ fn same_epoch(
 }
 
 /// Checks a transition to the next epoch: unless the election is unclean, the leader is a trusted member of the old set
-/// and the set gains no member (R13).
+/// or an eligible replica, and the set gains no other member (R13).
 fn elected(
     (before, after): (Option<&Tablet>, Option<&Tablet>),
     key: PartitionKey,
@@ -495,8 +529,10 @@ fn elected(
         is.in_sync
     );
     let member = was.member(is.leader);
+    let is_from_outside =
+        was.is_eligible(is.leader) && is.in_sync.len() == 1 && is.eligibility.awaits_fencing;
     holds!(
-        unclean || member.is_some_and(|m| !m.untrusted),
+        unclean || is_from_outside || member.is_some_and(|m| !m.untrusted),
         "{key} elected {} out of {:?}",
         is.leader,
         was.in_sync
@@ -507,7 +543,7 @@ fn elected(
     holds!(registered, "{key} elected run {} of {}", is.leader_incarnation, is.leader);
     let subset = is.in_sync.iter().all(|m| was.member(m.tablet).is_some());
     holds!(
-        unclean || subset,
+        unclean || is_from_outside || subset,
         "an election brought a member into {key}: {:?} to {:?}",
         was.in_sync,
         is.in_sync

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stela_types::access::{Role, Token, User};
 use stela_types::code::{Code, Refusal};
+use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
@@ -257,7 +258,7 @@ pub enum Command {
         logs: Vec<SyncedLog>,
     },
     /// Marks a member as untrusted because it lacks entries that another replica knows to be committed (R14). The
-    /// member can then neither lead nor count as in sync.
+    /// member can then neither lead nor count as in sync. An eligible replica loses its eligibility instead.
     Distrust {
         /// The partition.
         key: PartitionKey,
@@ -286,6 +287,22 @@ pub enum Command {
     },
     /// Changes the replication between clusters.
     Replication(ReplicationChange),
+    /// Records that an eligible replica has the entry at the commit limit, so that it can be elected (R48).
+    ConfirmEligible {
+        /// The partition.
+        key: PartitionKey,
+        /// The partition version for which the replica has reported the entry.
+        expected: Version,
+        /// The eligible replica.
+        tablet: TabletId,
+    },
+    /// Records that no former leader can serve reads any longer, so that the current one may start serving (R50).
+    ConfirmFenced {
+        /// The partition.
+        key: PartitionKey,
+        /// The partition version on which the decision was based.
+        expected: Version,
+    },
 }
 
 impl Command {
@@ -313,6 +330,8 @@ impl Command {
             }
             Self::SetTable { changes, .. } => changes.level(),
             Self::SetLocality { .. } | Self::SetQuota { .. } | Self::Replication(_) => Level(4),
+            Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
+            Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // `SetLevel` is proposed only when every process supports the new level, and any such version understands
             // the command.
@@ -488,6 +507,9 @@ pub struct ChangeInSync {
     pub by: TabletId,
     /// The incarnation of the proposing tablet.
     pub by_incarnation: Incarnation,
+    /// The change to the eligible replicas (R47, R48). Set from level 5 on.
+    #[serde(default, skip_serializing_if = "EligibilityChange::is_empty")]
+    pub eligibility: EligibilityChange,
 }
 
 /// The reply to a command.

@@ -10,6 +10,7 @@
 pub mod apply;
 pub mod check;
 pub mod command;
+mod eligibility;
 pub mod job;
 pub mod mirror;
 pub mod mutations;

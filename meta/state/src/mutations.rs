@@ -13,6 +13,10 @@ pub trait Mutations {
     const TRUST_ALL: bool = false;
     /// B14: treats a tablet with a stale disk snapshot as complete (violates R13 and R14b).
     const TRUST_OLD_DISK: bool = false;
+    /// B22: a replica stays eligible although it cannot prove itself intact after a restart (violates R46).
+    const KEEP_ELIGIBILITY: bool = false;
+    /// B23: confirms an eligible replica without proof that it has the entry at the commit limit (violates R48).
+    const CONFIRM_WITHOUT_PROOF: bool = false;
 }
 
 /// The correct behavior, which every real nameserver uses.

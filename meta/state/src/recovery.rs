@@ -65,6 +65,7 @@ impl State {
             partition.copies_unknown = true;
             partition.began_again = doubts.then_some(Version(index));
             partition.queue.clear();
+            partition.revoke_all_eligibility();
             let doubted = |tablet: TabletId| Member {
                 tablet,
                 incarnation: UNKNOWN_INCARNATION,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use stela_types::eligibility::Eligibility;
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionId, PartitionKey, TableId, TabletId,
     Version,
@@ -105,8 +106,8 @@ pub struct Partition {
     pub in_sync: Vec<Member>,
     /// The Raft index of the last change to this partition. Every decision about the partition names the version on
     /// which it was based. The version also changes when a replica outside the in-sync set registers or comes back
-    /// online, so that a rejected proposal cannot take effect later (R7). Fields that are only for display, and those
-    /// that record a rejected shrink (R20b), do not change it.
+    /// online, so that a rejected proposal cannot take effect later (R7). Fields that are only for display, those that
+    /// record a rejected shrink (R20b), and `confirmed_eligible` do not change it.
     pub version: Version,
     /// The last [`MAX_HISTORY_EPOCHS`] epochs and how each began.
     pub history: Vec<Leadership>,
@@ -152,6 +153,13 @@ pub struct Partition {
     /// from level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_again: Option<Version>,
+    /// The replicas outside the in-sync set that may still lead (R46). Set from level 5 on.
+    #[serde(default, skip_serializing_if = "Eligibility::is_empty")]
+    pub eligibility: Eligibility,
+    /// The eligible replicas that have proven, in this epoch and incarnation, that they have the entry at the commit limit
+    /// (R48). Set from level 5 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub confirmed_eligible: Vec<TabletId>,
 }
 
 /// A planned switch in progress (R12).
@@ -468,6 +476,21 @@ impl State {
         self.tablets.get(&tablet).is_some_and(|t| t.healthy)
     }
 
+    /// Returns whether replicas on these tablets are as many, and in as many zones, as the table requires for writes (R36).
+    #[must_use]
+    pub fn meets_minimums(
+        &self,
+        tid: TableId,
+        tablets: impl Iterator<Item = TabletId> + Clone,
+    ) -> bool {
+        self.tables.get(&tid).is_none_or(|table| {
+            let options = &table.options;
+            tablets.clone().count() >= options.min_insync as usize
+                && (options.min_insync_zones <= 1
+                    || self.zone_count(tablets) >= options.min_insync_zones as usize)
+        })
+    }
+
     /// Returns the view of a partition that is sent to tablets and clients.
     #[must_use]
     pub fn view(&self, key: PartitionKey) -> Option<View> {
@@ -520,9 +543,11 @@ impl Partition {
         Some(self.replica(tablet).and_then(|r| r.doubt).unwrap_or(Doubt::Disk))
     }
 
-    /// Replaces the in-sync set, and clears the doubts about members that leave it.
-    pub(crate) fn set_in_sync(&mut self, in_sync: Vec<Member>) {
-        self.in_sync = in_sync;
+    /// Replaces the in-sync set, and clears the doubts about members that leave it. From level 5 on, trusted members that
+    /// leave stay eligible.
+    pub(crate) fn set_in_sync(&mut self, in_sync: Vec<Member>, level: Level) {
+        let former = std::mem::replace(&mut self.in_sync, in_sync);
+        self.update_eligibility(&former, level);
         for replica in &mut self.replicas {
             let doubted = self.in_sync.iter().any(|m| m.tablet == replica.tablet && m.untrusted);
             replica.doubt = replica.doubt.filter(|_| doubted);
@@ -573,6 +598,7 @@ impl Partition {
             surrendered: began.and_then(|l| l.surrendered),
             held: self.replicas.iter().filter(|r| r.held).map(|r| r.tablet).collect(),
             zones: Vec::new(),
+            eligibility: self.eligibility.clone(),
         }
     }
 }

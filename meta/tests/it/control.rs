@@ -218,6 +218,9 @@ impl Cluster {
             in_sync: view.in_sync.iter().filter(|m| m.tablet == tablet.id()).copied().collect(),
             tablet: tablet.id(),
             incarnation: tablet.incarnation,
+            // The leader has a write to acknowledge, so the other replicas do not stay eligible.
+            revoked: view.replicas.iter().copied().filter(|id| *id != tablet.id()).collect(),
+            ..Default::default()
         };
         self.block_on(async {
             let mut client = connect(&self.nameservers[0].endpoint).await.unwrap();

@@ -7,6 +7,7 @@ use stela_proto::common as pb;
 use stela_proto::nameserver as ns;
 
 use crate::code::{Code, Refusal};
+use crate::eligibility::Eligibility;
 use crate::history::{Before, IndexBefore};
 use crate::ids::{
     Epoch, Incarnation, PartitionId, PartitionKey, StreamId, TableId, TabletId, Version,
@@ -139,6 +140,8 @@ pub struct View {
     /// A number for the zone of each replica, in the order of `replicas`. It is 0 for a replica without a zone, and the
     /// list is empty if no replica has one.
     pub zones: Vec<u32>,
+    /// The replicas outside the in-sync set that may still lead (R46).
+    pub eligibility: Eligibility,
 }
 
 impl View {
@@ -184,6 +187,9 @@ impl From<&View> for pb::Partition {
             surrendered: v.surrendered.map_or(0, |t| t.0),
             held: v.held.iter().map(|t| t.0).collect(),
             zones: v.zones.clone(),
+            eligible: v.eligibility.replicas.iter().map(|tablet| tablet.0).collect(),
+            commit_limit: v.eligibility.commit_limit.map(Into::into),
+            awaits_fencing: v.eligibility.awaits_fencing,
         }
     }
 }
@@ -211,6 +217,11 @@ impl TryFrom<&pb::Partition> for View {
             surrendered: (p.surrendered != 0).then_some(TabletId(p.surrendered)),
             held: p.held.iter().map(|t| TabletId(*t)).collect(),
             zones: p.zones.clone(),
+            eligibility: Eligibility {
+                replicas: p.eligible.iter().copied().map(TabletId).collect(),
+                commit_limit: p.commit_limit.map(Into::into),
+                awaits_fencing: p.awaits_fencing,
+            },
         })
     }
 }

@@ -16,13 +16,15 @@ pub(crate) enum ProposedSet {
     Addition(Vec<Member>),
     /// A replica is removed, or marked as untrusted because it lost entries that it had acknowledged.
     Removal(Vec<Member>),
+    /// The members stay the same, and only the eligibility of other replicas changes.
+    Unchanged(Vec<Member>),
 }
 
 impl ProposedSet {
     /// The proposed set.
     pub(crate) fn in_sync(&self) -> &[Member] {
         match self {
-            Self::Addition(set) | Self::Removal(set) => set,
+            Self::Addition(set) | Self::Removal(set) | Self::Unchanged(set) => set,
         }
     }
 }

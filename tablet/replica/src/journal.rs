@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use stela_types::eligibility::EntryId;
 use stela_types::ids::{Epoch, Offset};
 use stela_types::schema::Sync;
 
@@ -63,6 +64,16 @@ impl Journal {
     /// The offset of the last entry.
     pub(crate) fn last(&self) -> Offset {
         self.last
+    }
+
+    /// Returns the ID of the entry at `offset`, which must not be after the end of the log.
+    pub(crate) fn entry_at(&self, offset: Offset) -> EntryId {
+        EntryId { epoch: self.epochs.epoch_at(offset), offset }
+    }
+
+    /// Returns whether the log contains the entry.
+    pub(crate) fn contains(&self, entry: EntryId) -> bool {
+        entry.offset <= self.last && self.entry_at(entry.offset) == entry
     }
 
     /// Returns the last offset that is as durable as the table's `sync` option requires: synced, or merely written.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use stela_types::clock::{Millis, ms};
+use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::schema::Options;
 use stela_types::wire::{Member, View};
@@ -323,6 +324,8 @@ pub enum Output {
         expected: Version,
         /// The new set.
         in_sync: Vec<Member>,
+        /// The change to the eligible replicas (R47, R48).
+        eligibility: EligibilityChange,
     },
     /// Apply the entries up to this offset, which are now committed.
     Committed(Offset),

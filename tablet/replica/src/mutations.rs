@@ -1,7 +1,7 @@
 //! Deliberate bugs that the simulation enables one at a time, to prove that its checks detect them.
 //!
 //! Tablets always use [`NoMutations`]. Each switch is a constant, so the compiler removes the mutated code. The
-//! mutations from `B1` to `B18` that are missing here are in the meta group's code.
+//! mutations from `B1` to `B23` that are missing here are in the meta group's code.
 
 /// Selects the active mutations. Each constant violates one rule.
 pub trait Mutations {
@@ -39,6 +39,13 @@ pub trait Mutations {
     const LEADER_ACK_IGNORES_ZONES: bool = false;
     /// B18: a leader checks `min_insync` on admission, but not on acknowledgement (violates R36).
     const REPLICAS_ONLY_AT_ADMISSION: bool = false;
+    /// B19: a leader commits entries that an eligible replica lacks, and only withholds their acknowledgements (violates
+    /// R47).
+    const COMMIT_WITHOUT_ELIGIBLE: bool = false;
+    /// B20: a leader from outside the in-sync set serves before its predecessors are fenced (violates R50).
+    const SKIP_FENCING: bool = false;
+    /// B21: a leader reads without a lease although an eligible replica may have replaced it (violates R50).
+    const READ_WITHOUT_LEASE: bool = false;
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     const KEEP_JOINED: bool = false;
 }

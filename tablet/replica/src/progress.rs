@@ -50,6 +50,8 @@ pub(crate) struct FollowerProgress {
     pub(crate) highest_acked: Offset,
     /// Whether the follower rejoined without entries that it had acknowledged (R6).
     pub(crate) untrusted: bool,
+    /// Whether the follower's last handshake outside the commit set showed that it must not stay eligible (R46).
+    pub(crate) is_incomplete: bool,
     /// The time of the follower's last removal from the in-sync set.
     pub(crate) removed_at: Option<Millis>,
     /// An offset that the follower lacks, and the time since which it has lacked it.
@@ -65,6 +67,7 @@ impl FollowerProgress {
             disconnected_at: None,
             highest_acked: Offset(0),
             untrusted: false,
+            is_incomplete: false,
             removed_at: None,
             behind: Some((last, now)),
         }

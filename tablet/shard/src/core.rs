@@ -6,7 +6,7 @@ use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
 use stela_replica::slow_followers::FollowerLatencies;
 use stela_types::clock::Millis;
-use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId, Version};
 use stela_types::schema::Ack;
 use stela_types::wire::View;
 
@@ -50,6 +50,7 @@ core! {
         fn epoch() -> Epoch;
         fn commit() -> Offset;
         fn last() -> Offset;
+        fn eligible_version() -> Option<Version>;
         fn view() -> Option<&View>;
         fn leader() -> Option<(TabletId, Incarnation)>;
     }

@@ -82,8 +82,8 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
                 o.ships.remove(&key);
             }
         }
-        Output::Propose { epoch, expected, in_sync } => {
-            shard.proposals.insert(key, Proposal { epoch, expected, in_sync });
+        Output::Propose { epoch, expected, in_sync, eligibility } => {
+            shard.proposals.insert(key, Proposal { epoch, expected, in_sync, eligibility });
         }
         Output::Committed(to) => commit(host, key, to),
         Output::Acknowledged(to) => {

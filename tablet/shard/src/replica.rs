@@ -236,7 +236,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
     /// Returns whether a leader has applied everything that earlier leaders may have acknowledged.
     #[must_use]
     pub fn has_applied_inherited_entries(&self) -> bool {
-        self.served.is_none_or(|(_, start)| self.applied >= start)
+        self.served.is_none_or(|(_, start)| self.applied >= start.min(self.core.commit()))
     }
 
     /// Returns the position up to which entries are both committed and visible. With `ack=leader`, later entries may be

@@ -87,6 +87,10 @@ pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     step(host, key, Input::View(view), &[]);
     if let Some(p) = host.shard().partitions.get_mut(&key) {
         p.count_uncleans();
+        // The nameserver may be waiting for this proof, which names the view (R48).
+        if p.core.eligible_version().is_some() {
+            host.changed(key);
+        }
     }
     let (leads, followers) = leadership(host, key);
     if !leads {

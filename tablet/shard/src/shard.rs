@@ -8,6 +8,7 @@ use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
 use stela_replica::slow_followers::FollowerLatencies;
 use stela_types::clock::Millis;
+use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::position::Position;
 use stela_types::wire::Member;
@@ -25,6 +26,8 @@ pub struct Proposal {
     pub expected: Version,
     /// The new in-sync set.
     pub in_sync: Vec<Member>,
+    /// The change to the eligible replicas.
+    pub eligibility: EligibilityChange,
 }
 
 /// A stream to a follower.

@@ -69,8 +69,9 @@ impl<'a> Leader<'a> {
     ) -> Option<Self> {
         let (stream, epoch) = (replica.store.table().stream?, replica.core.epoch());
         // `served` is set at the end of the critical section in which the core starts serving.
-        let is_serving =
-            replica.core.serving() && replica.served.is_some_and(|(served, _)| served == epoch);
+        // A leader that serves up to a commit limit has not seen the markers in its remaining entries yet (R48).
+        let has_committed = |(served, start)| served == epoch && replica.core.commit() >= start;
+        let is_serving = replica.core.serving() && replica.served.is_some_and(has_committed);
         if !is_serving || replica.health.is_suspended() || !replica.has_applied_inherited_entries()
         {
             return None;

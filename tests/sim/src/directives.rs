@@ -86,7 +86,8 @@ impl CriticalSection<'_> {
         }
         self.set_options(key, options);
         let in_sync = view.in_sync.iter().any(|m| m.tablet == self.process.tablet);
-        if !in_sync && self.disk.is_corrupt(key) {
+        let is_eligible = view.eligibility.replicas.contains(&self.process.tablet);
+        if !in_sync && !is_eligible && self.disk.is_corrupt(key) {
             self.replace_corrupt_replica(key);
         }
         trace!(

@@ -173,6 +173,11 @@ impl World {
                 last_epoch: log.epoch_at(log.last()).0,
                 offset: log.last().0,
                 commit: replica.visible_position().offset.0,
+                eligible_version: replica.core.eligible_version().unwrap_or_default().0,
+                epoch_start: replica
+                    .served
+                    .filter(|(epoch, _)| *epoch == replica.core.epoch())
+                    .map(|(_, start)| start.0),
                 ..Default::default()
             }
         });
@@ -300,6 +305,7 @@ impl World {
                 in_sync: proposal.in_sync,
                 by: tablet_id_of(node),
                 by_incarnation: incarnation,
+                eligibility: proposal.eligibility,
             };
             let duplicated = self.context.hits_message(Fault::Repeat, node, key);
             for _ in 0..=u32::from(duplicated) {

@@ -463,6 +463,7 @@ impl FakeTabletState {
                 in_sync,
                 tablet: self.id,
                 incarnation,
+                ..Default::default()
             })
         };
         led.filter_map(change).collect()

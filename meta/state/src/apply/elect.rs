@@ -29,7 +29,9 @@ impl Step<'_> {
             partition.in_sync.iter().partition(|m| !m.untrusted && self.state.is_healthy(m.tablet));
         let elected =
             Member { tablet: elect.leader, incarnation: elect.incarnation, untrusted: false };
-        if elect.unclean.is_some() {
+        // A leader from outside the set may be unable to reach the members, so they must rejoin.
+        let is_from_outside = elect.unclean.is_none() && partition.is_eligible(elect.leader);
+        if elect.unclean.is_some() || is_from_outside {
             in_sync = vec![elected];
         } else if R::ELECT_OUTSIDE && in_sync.iter().all(|m| m.tablet != elect.leader) {
             in_sync.push(elected);
@@ -53,7 +55,10 @@ impl Step<'_> {
             partition.epoch = partition.epoch.next();
             partition.leader = elect.leader;
             partition.leader_incarnation = elect.incarnation;
-            partition.set_in_sync(in_sync);
+            partition.set_in_sync(in_sync, self.state.level);
+            partition.eligibility.awaits_fencing |= is_from_outside;
+            // The new leader may truncate an uncommitted entry at the commit limit.
+            partition.confirmed_eligible.clear();
             partition.version = version;
             partition.switch = None;
             partition.copies_unknown = false;
@@ -61,6 +66,7 @@ impl Step<'_> {
             if unclean {
                 partition.last_unclean = partition.epoch;
                 partition.uncleans += 1;
+                partition.revoke_all_eligibility();
                 release(partition, elect.leader);
             }
             note_former_leader(partition, before);
@@ -126,12 +132,14 @@ impl Step<'_> {
         }
         let refused = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
         match partition.member(elect.leader) {
-            None => refused("candidate is not in sync"),
+            None if !partition.is_confirmed_eligible(elect.leader) => {
+                refused("candidate is not in sync")
+            }
             Some(member) if member.untrusted => {
                 refused("candidate cannot prove that its copy is whole")
             }
-            Some(_) if partition.is_held(elect.leader) => refused("candidate is held"),
-            Some(_) => Ok(()),
+            _ if partition.is_held(elect.leader) => refused("candidate is held"),
+            _ => Ok(()),
         }
     }
 

@@ -38,18 +38,17 @@ impl Step<'_> {
         if partition.leader == tablet && self.state.is_leader_running(partition) {
             return Err(Code::TableIsLeader.into());
         }
-        if partition.member(tablet).is_none_or(|m| m.untrusted) {
+        if partition.member(tablet).is_none_or(|m| m.untrusted) && !partition.is_eligible(tablet) {
             return Err(Refusal::new(Code::InvalidParameter, "it is not a trusted member"));
         }
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&key) {
-            partition
-                .in_sync
-                .iter_mut()
-                .filter(|m| m.tablet == tablet)
-                .for_each(|m| m.untrusted = true);
-            let replica = partition.replicas.iter_mut().filter(|r| r.tablet == tablet);
-            replica.for_each(|r| r.doubt = Some(Doubt::Lost));
+            if let Some(member) = partition.in_sync.iter_mut().find(|m| m.tablet == tablet) {
+                member.untrusted = true;
+                let replica = partition.replicas.iter_mut().filter(|r| r.tablet == tablet);
+                replica.for_each(|r| r.doubt = Some(Doubt::Lost));
+            }
+            partition.revoke_eligibility(&[tablet]);
             partition.version = version;
             self.changed.insert(Key::Partition(key));
         }

@@ -164,7 +164,7 @@ impl Step<'_> {
             partition.leader = leader.tablet;
             partition.leader_incarnation = leader.incarnation;
             partition.copies_unknown = false;
-            partition.set_in_sync(in_sync);
+            partition.set_in_sync(in_sync, self.state.level);
             partition.replicas.iter_mut().for_each(|r| r.held = false);
             partition.version = version;
             partition.history.push(Leadership {

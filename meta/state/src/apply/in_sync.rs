@@ -1,9 +1,9 @@
 //! Applies proposals for a new in-sync set (R7, R8, R20b).
 //!
-//! Invariants: a proposal is valid for one epoch and one version. Only the leading incarnation adds members or marks
-//! them as untrusted. The leader is never removed or marked, so the set is never empty. A new member must be the
-//! registered incarnation. If a proposal is rejected and not stale, the rejection also holds for every retry, because
-//! any change that could make it acceptable also changes the version.
+//! Invariants: a proposal is valid for one epoch and one version. Only the leading incarnation adds members, marks
+//! them as untrusted, or changes the eligible replicas (R47). The leader is never removed or marked, so the set is never
+//! empty. A new member must be the registered incarnation. If a proposal is rejected and not stale, the rejection also
+//! holds for every retry, because any change that could make it acceptable also changes the version.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +52,8 @@ impl Step<'_> {
             {
                 replica.doubt = Some(Doubt::Lost);
             }
-            partition.set_in_sync(in_sync);
+            partition.set_in_sync(in_sync, self.state.level);
+            partition.change_eligibility(&change.eligibility);
             partition.version = version;
             if !(diff.added.is_empty() && diff.removed.is_empty()) {
                 partition.refused_shrink_epoch = Epoch(0);
@@ -101,10 +102,15 @@ impl Step<'_> {
             ));
         }
         let diff = diff_members(partition, &change.in_sync)?;
+        let only_removes =
+            diff.added.is_empty() && diff.marked.is_empty() && change.eligibility.is_empty();
+        if only_removes && diff.removed.is_empty() {
+            return Err(Refusal::new(Code::InvalidParameter, "nothing would change"));
+        }
         if diff.removed.contains(&partition.leader) || diff.marked.contains(&partition.leader) {
             return Err(Refusal::new(Code::TableIsLeader, "can not del leader"));
         }
-        if !(diff.added.is_empty() && diff.marked.is_empty())
+        if !only_removes
             && (change.by, change.by_incarnation)
                 != (partition.leader, partition.leader_incarnation)
         {
@@ -237,8 +243,5 @@ fn diff_members(partition: &Partition, proposed: &[Member]) -> Result<InSyncDiff
     }
     let removed: Vec<TabletId> =
         partition.in_sync.iter().map(|m| m.tablet).filter(|t| !tablets.contains(t)).collect();
-    if added.is_empty() && removed.is_empty() && marked.is_empty() {
-        return invalid("nothing would change");
-    }
     Ok(InSyncDiff { added, removed, marked })
 }

@@ -13,6 +13,7 @@ mod backup;
 mod catalog;
 mod config;
 mod elect;
+mod eligibility;
 mod evidence;
 mod hidden;
 mod in_sync;
@@ -161,6 +162,10 @@ impl Step<'_> {
             Command::ChangeAccess(change) => self.change_access(change),
             Command::NoteSynced { logs } => self.record_synced(logs),
             Command::Distrust { key, expected, tablet } => self.distrust(*key, *expected, *tablet),
+            Command::ConfirmEligible { key, expected, tablet } => {
+                self.confirm_eligible(*key, *expected, *tablet)
+            }
+            Command::ConfirmFenced { key, expected } => self.confirm_fenced(*key, *expected),
             Command::SetLocality { tablet, incarnation, locality } => {
                 self.set_locality(*tablet, *incarnation, locality)
             }

@@ -205,20 +205,19 @@ impl Step<'_> {
         {
             return Err(Code::LeaderIsAlive.into());
         }
-        let is_eligible = |id: TabletId| {
-            self.state.is_electable(partition, id) && (!runs || id != partition.leader)
-        };
+        let is_candidate =
+            |id: TabletId| self.state.may_lead(partition, id) && (!runs || id != partition.leader);
         let to = match candidate {
             Candidate::Endpoint(endpoint) => {
                 let to = self.state.tablet(endpoint).map(|(id, _)| id);
                 // A replica that is not in sync catches up first, if the partition has a leader (R22).
                 let fit = |id: &TabletId| {
                     let led = runs && *id != partition.leader;
-                    is_eligible(*id) || (led && self.check_switch_target(partition, *id).is_ok())
+                    is_candidate(*id) || (led && self.check_switch_target(partition, *id).is_ok())
                 };
                 Some(to.filter(fit).ok_or(Code::CreateOpFailed)?)
             }
-            _ if partition.replicas.iter().any(|r| is_eligible(r.tablet)) => None,
+            _ if partition.replicas.iter().any(|r| is_candidate(r.tablet)) => None,
             _ => {
                 let text = Code::NoAliveFollower.text();
                 return Err(Refusal::new(Code::NoAliveFollower, text));
@@ -239,7 +238,7 @@ impl Step<'_> {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
             let led = self.state.is_leader_running(partition);
             let others = partition.replicas.iter().map(|r| r.tablet).filter(|id| *id != tablet);
-            let mut others = others.filter(|id| self.state.is_electable(partition, *id));
+            let mut others = others.filter(|id| self.state.may_lead(partition, *id));
             let kind = if partition.replicas.len() == 1 {
                 OpKind::UpdatePartitionStatus
             } else if led && partition.leader != tablet {
@@ -354,11 +353,18 @@ impl Step<'_> {
         }
         let member = partition.member(tablet);
         let registered = self.state.tablets.get(&tablet).map(|t| t.incarnation);
-        if member.is_some_and(|m| !m.untrusted && Some(m.incarnation) == registered) {
+        let is_trusted = member.is_some_and(|m| !m.untrusted && Some(m.incarnation) == registered);
+        if is_trusted || partition.is_confirmed_eligible(tablet) {
             return None;
         }
         let able = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
-        let able: Vec<String> = able.map(|t| self.state.endpoint(t)).collect();
+        let eligible = partition
+            .eligibility
+            .replicas
+            .iter()
+            .copied()
+            .filter(|id| partition.is_confirmed_eligible(*id));
+        let able: Vec<String> = able.chain(eligible).map(|t| self.state.endpoint(t)).collect();
         Some(if able.is_empty() {
             format!(
                 "{endpoint} may lack acknowledged writes, and so may all others; stela ops elect --unclean decides"
@@ -374,8 +380,15 @@ impl Step<'_> {
         if self.state.level < Level(3) || !self.state.is_healthy(tablet) {
             return None;
         }
-        let mut others = partition.replicas.iter().map(|r| r.tablet);
-        others.find(|id| self.state.is_electable(partition, *id))
+        let others = || {
+            partition
+                .replicas
+                .iter()
+                .map(|r| r.tablet)
+                .filter(|id| self.state.may_lead(partition, *id))
+        };
+        let member = others().find(|id| partition.member(*id).is_some());
+        member.or_else(|| others().find(|id| partition.is_confirmed_eligible(*id)))
     }
 
     fn elect_manually(&mut self, key: PartitionKey, leader: TabletId) -> Outcome {

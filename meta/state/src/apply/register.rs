@@ -164,7 +164,7 @@ impl Step<'_> {
         }
     }
 
-    /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted. With `auto_failover`
+    /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted and ends its eligibility. With `auto_failover`
     /// off, its replicas are held until an operator recovers them (R21). Every partition with a replica on the tablet
     /// gets a new version, because proposals about the old incarnation are stale.
     fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &DiskEvidence<'_>) {
@@ -185,6 +185,11 @@ impl Step<'_> {
                     member.untrusted = true;
                     replica.doubt = doubt;
                 }
+            }
+            // Before it learns of the current epoch, the new incarnation may obey a former leader and truncate its log.
+            partition.confirmed_eligible.retain(|tablet| *tablet != id);
+            if proof.doubt(*key, partition.may_lose_tail).is_some() && !R::KEEP_ELIGIBILITY {
+                partition.revoke_eligibility(&[id]);
             }
             partition.version = version;
             self.changed.insert(Key::Partition(*key));

@@ -75,7 +75,7 @@ impl Step<'_> {
         if let Some(partition) = self.state.partitions.get_mut(&key) {
             let stay = partition.in_sync.iter().filter(|m| m.tablet != from).copied().collect();
             partition.replicas.retain(|r| r.tablet != from);
-            partition.set_in_sync(stay);
+            partition.set_in_sync(stay, self.state.level);
             partition.version = version;
             self.changed.insert(Key::Partition(key));
         }
@@ -109,7 +109,7 @@ impl Step<'_> {
         replica.held = true;
         if led && partition.leader != tablet {
             let stay = partition.in_sync.iter().filter(|m| m.tablet != tablet).copied().collect();
-            partition.set_in_sync(stay);
+            partition.set_in_sync(stay, self.state.level);
         }
         partition.version = version;
         self.changed.insert(Key::Partition(key));

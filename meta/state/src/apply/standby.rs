@@ -119,7 +119,9 @@ impl Step<'_> {
         }
         let Some(partition) = self.state.partitions.get_mut(&key) else { return Ok(()) };
         partition.epoch = epoch.next().next();
-        partition.set_in_sync(partition.member(leader).copied().into_iter().collect());
+        partition
+            .set_in_sync(partition.member(leader).copied().into_iter().collect(), self.state.level);
+        partition.revoke_all_eligibility();
         (partition.version, partition.last_unclean) = (version, partition.epoch);
         partition.resets += 1;
         partition.history.push(Leadership {

@@ -1,8 +1,7 @@
 //! Finds the partitions that need a new leader, and selects one (R13).
 //!
 //! Invariant: the state machine validates the selected replica, so the choice affects recovery time but not safety.
-//! There are two exceptions: choosing the longest log after all members lost their tails (R15, module `longest`), and
-//! excluding replicas whose stale disk shows only in their reports (R14, module `older`).
+//! The exceptions are in the modules `longest_log` (R15), `stale_replicas` (R14) and `eligibility` (R48).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +61,7 @@ impl Pass<'_> {
             {
                 continue;
             }
+            self.confirm_eligible::<R>(key, partition);
             let Some(elect) = self.election::<R>(key, partition, &load) else {
                 self.distrust::<R>(key, partition);
                 continue;
@@ -133,9 +133,16 @@ impl Pass<'_> {
     }
 
     /// Returns whether another replica should take over if possible, because the leader's proposal to remove all other
-    /// members was rejected (R20b) or the leader has not started serving (R23).
+    /// members was rejected (R20b), the leader has not started serving (R23), or it is isolated (R49).
     fn needs_replacement(&self, key: PartitionKey, partition: &Partition) -> bool {
-        partition.refused_shrink_epoch == partition.epoch || self.is_stalled(key, partition)
+        partition.refused_shrink_epoch == partition.epoch
+            || self.is_stalled(key, partition)
+            || self.is_isolated(key, partition)
+    }
+
+    /// Returns whether the leader has failed to reach the table's minimums in time (R49).
+    fn is_isolated(&self, key: PartitionKey, partition: &Partition) -> bool {
+        self.observed.isolated.contains(&(key, partition.epoch))
     }
 
     /// Returns whether the leader has failed to start serving in time (R23).
@@ -212,9 +219,12 @@ impl Pass<'_> {
     }
 
     /// Selects the best candidate. Any candidate is safe (R13). The criteria, in order: it does not need to be
-    /// replaced; an operator wants it; it is not stopping; it was passed over least recently (R23); the placement policy
-    /// finds it suitable; it has the longest known log; it balances the leaders; it comes first in placement order. With
-    /// `ack=leader` the longest log precedes suitability, because it has the most acknowledged writes.
+    /// replaced; an operator wants it; it is not stopping; it was passed over least recently (R23) or, to replace an
+    /// isolated leader, has led least recently (R49); the placement policy finds it suitable; it has the longest known
+    /// log; it balances the leaders; it comes first in placement order. With `ack=leader` the longest log precedes
+    /// suitability, because it has the most acknowledged writes.
+    ///
+    /// Eligible replicas are considered only if no member is a candidate, or the leader is isolated.
     fn choose<R: Mutations>(
         &self,
         key: PartitionKey,
@@ -223,6 +233,7 @@ impl Pass<'_> {
     ) -> Option<(TabletId, Incarnation)> {
         let acks_early =
             self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader);
+        let is_isolated = self.is_isolated(key, partition);
         let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
             let log =
                 self.report(key, *tablet).map(|r| (r.last_epoch, r.offset)).unwrap_or_default();
@@ -237,11 +248,15 @@ impl Pass<'_> {
             let balance = self.conditions.balance_rank(load.get(key.tid, *tablet));
             let suitability = self.conditions.suitability(key.tid, *tablet);
             let replaced = *tablet == partition.leader && self.needs_replacement(key, partition);
+            let last_led = partition
+                .history
+                .iter()
+                .rposition(|leadership| is_isolated && leadership.leader == *tablet);
             (
                 replaced,
                 !wanted,
                 self.is_stopping(*tablet),
-                turn,
+                (turn, last_led),
                 acks_early.then_some(Reverse(log)),
                 suitability,
                 Reverse(log),
@@ -249,15 +264,28 @@ impl Pass<'_> {
                 *at,
             )
         };
-        let candidates = partition.replicas.iter().enumerate().filter_map(|(at, replica)| {
-            let incarnation = self.candidate::<R>(key, partition, replica.tablet)?;
-            (!self.should_defer_to_leader(key, partition, replica.tablet)).then_some((
+
+        let replicas = partition.replicas.iter().map(|replica| replica.tablet).enumerate();
+        let members = replicas.clone().filter_map(|(at, tablet)| {
+            let incarnation = self.candidate::<R>(key, partition, tablet)?;
+            (!self.should_defer_to_leader(key, partition, tablet)).then_some((
                 at,
-                replica.tablet,
+                tablet,
                 incarnation,
             ))
         });
-        candidates.min_by_key(rank).map(|(_, tablet, incarnation)| (tablet, incarnation))
+        let mut candidates: Vec<(usize, TabletId, Incarnation)> = members.collect();
+
+        if is_isolated || (candidates.is_empty() && self.needs_eligible_leader(key, partition)) {
+            candidates.extend(replicas.filter_map(|(at, tablet)| {
+                Some((at, tablet, self.eligible_candidate::<R>(key, partition, tablet)?))
+            }));
+        }
+
+        candidates
+            .into_iter()
+            .min_by_key(rank)
+            .map(|(_, tablet, incarnation)| (tablet, incarnation))
     }
 
     /// Returns whether a follower must not depose a working leader that tried to remove it from the in-sync set (R20b).
@@ -302,6 +330,22 @@ impl Pass<'_> {
             .member(id)
             .is_some_and(|m| !m.untrusted && m.incarnation == tablet.incarnation);
         ((trusted && !partition.is_held(id)) || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
+    }
+
+    /// Like `candidate`, for a replica that is eligible instead of being in the in-sync set (R49).
+    pub(super) fn eligible_candidate<R: Mutations>(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        id: TabletId,
+    ) -> Option<Incarnation> {
+        let is_candidate = self.has_proven_eligibility::<R>(key, partition, id)
+            && self.is_alive(id)
+            && !partition.is_held(id)
+            && !self.is_quarantined(key, id)
+            && !self.is_behind::<R>(key, partition, id);
+        let tablet = self.state.tablets.get(&id)?;
+        is_candidate.then_some(tablet.incarnation)
     }
 }
 

@@ -78,7 +78,7 @@ impl Pass<'_> {
 
     /// Returns whether a healthy tablet has no heartbeat stream, although nothing shows that it has failed. That is the
     /// state of every tablet just after the nameservers have changed their leader.
-    fn is_reconnecting(&self, id: TabletId) -> bool {
+    pub(super) fn is_reconnecting(&self, id: TabletId) -> bool {
         let Some(tablet) = self.state.tablets.get(&id).filter(|tablet| tablet.healthy) else {
             return false;
         };

@@ -3,14 +3,16 @@
 //! **Invariants**
 //! * The planner is level-triggered: nothing depends on having seen an event. As long as a step is needed and possible,
 //!   each call returns it again. If there is nothing to do, the plan is empty.
-//! * Suspecting a leader is enough to start an election (R18). Elections are safe because only a trusted member of the
-//!   in-sync set is elected (R13), and no leader reads or acknowledges without the permits of the other members (R11).
+//! * Suspecting a leader is enough to start an election (R18). Elections are safe because only a replica with every
+//!   committed entry is elected (R13), and no leader reads without the permits of the other members (R11) or, if other
+//!   replicas are eligible, without its lease (R50).
 //! * A command carries the version or incarnation on which it was based, and is rejected if that has changed.
 //! * A leader that does not start serving is passed over (R23). This too only chooses among safe candidates.
 //! * With `auto_failover` off, no role changes automatically (R21). Tablets are still recorded as offline or online.
 
 mod abort;
 mod elect;
+mod eligibility;
 mod jobs;
 mod lifecycle;
 mod longest_log;
@@ -29,9 +31,10 @@ use std::collections::BTreeSet;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 
+pub use self::eligibility::isolated_partitions;
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::lifecycle::{Phase, pending_partitions};
-pub use self::observed::{Observed, PassedOver, Report, TabletLiveness};
+pub use self::observed::{LeaseHolders, Observed, PassedOver, Report, TabletLiveness};
 pub use self::purge::expired;
 pub use self::replica_safety::{may_remove_replicas, removal_blocker};
 pub use self::scaling::{DryRun, SurvivalChange, dry_run};
@@ -64,6 +67,7 @@ pub fn plan_and_explain<R: Mutations>(
     let mut pass = Pass::new(state, observed);
     pass.update_tablet_health();
     pass.elect::<R>();
+    pass.confirm_fenced();
     pass.end_switches();
     pass.advance_ops();
     pass.advance_jobs();
@@ -102,7 +106,7 @@ struct Pass<'a> {
     conditions: Conditions<'a>,
     /// The tablets that come back online with this batch.
     back_online: BTreeSet<TabletId>,
-    /// The partitions that have no leader, or whose leader must be replaced.
+    /// The partitions that have no leader, or whose leader must be replaced or awaits fencing.
     open: Vec<PartitionKey>,
     commands: Vec<Command>,
 }

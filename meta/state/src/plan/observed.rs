@@ -1,11 +1,14 @@
 //! The inputs of the planner that are not part of the state.
 //!
-//! Invariant: these inputs are not replicated, and cannot make an election unsafe. They only choose among electable
-//! replicas, rule some of them out, or make the planner wait.
+//! Invariant: these inputs are not replicated. They only choose among electable replicas, rule some of them out, or make
+//! the planner wait. The exceptions are the log ends (R15), and the proofs that a leader from outside the in-sync set
+//! needs (R48, R50).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId};
+use stela_types::ids::{
+    Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
+};
 use stela_types::locality::Locality;
 
 use super::Phase;
@@ -72,6 +75,10 @@ pub struct Observed {
     pub at_rest: bool,
     /// The epochs whose leader has not started serving in time (R23).
     pub stalled: BTreeSet<(PartitionKey, Epoch)>,
+    /// The epochs whose leader has been isolated for so long that it must be replaced (R49).
+    pub isolated: BTreeSet<(PartitionKey, Epoch)>,
+    /// For each tablet, the peers from which it has recently received replication messages.
+    pub links: BTreeMap<TabletId, BTreeSet<TabletId>>,
     /// Replicas that were elected and have not served since (R23).
     pub passed_over: BTreeMap<(PartitionKey, TabletId), PassedOver>,
 }
@@ -136,6 +143,21 @@ pub struct TabletLiveness {
     pub refused: bool,
     /// Whether the nameserver and the tablet's peers all find it silent. Its lease may still be valid (R18b).
     pub suspected: bool,
+    /// The incarnations of the tablet that may have a valid lease.
+    pub lease_holders: LeaseHolders,
+}
+
+/// The incarnations of a tablet that may have a valid lease. Unlike a suspicion, this follows from timeouts alone, and
+/// is never wrong.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LeaseHolders {
+    /// Any incarnation may have one.
+    #[default]
+    Any,
+    /// The leases of all earlier incarnations have expired.
+    OnlyRegistered,
+    /// All leases have expired.
+    Nobody,
 }
 
 impl TabletLiveness {
@@ -180,6 +202,8 @@ pub struct Report {
     pub unproven: bool,
     /// The leader's log end at the start of its epoch, if reported (R10).
     pub start: Option<Offset>,
+    /// The version of the partition in which the replica is eligible and has the entry at the commit limit (R48), or 0.
+    pub eligible_version: Version,
     /// Entries of the first index; for display.
     pub records: u64,
     /// Keys of the first index; for display.

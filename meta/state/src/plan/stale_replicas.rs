@@ -34,8 +34,8 @@ impl Pass<'_> {
             })
     }
 
-    /// Marks a member of a leaderless partition as untrusted if it certainly lacks committed entries. This is certain
-    /// if it reported after learning that the last leader was gone.
+    /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries. This
+    /// is certain if it reported after learning that the last leader was gone.
     pub(super) fn distrust<R: Mutations>(&mut self, key: PartitionKey, partition: &Partition) {
         let certain = |id: &TabletId| {
             let report = self.final_report(key, partition, *id);
@@ -43,6 +43,7 @@ impl Pass<'_> {
             known >= self.gone_since(partition).0 && report.is_some_and(|r| !r.quarantined)
         };
         let trusted = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
+        let trusted = trusted.chain(partition.eligibility.replicas.iter().copied());
         let mut older =
             trusted.filter(|id| certain(id) && self.is_behind::<R>(key, partition, *id));
         if let Some(tablet) = older.next().filter(|_| !self.has_leader(key, partition)) {

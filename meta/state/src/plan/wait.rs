@@ -27,6 +27,10 @@ pub(super) fn obstacles_of(
     let pass = Pass::new(state, observed);
     let blocked = |key: &PartitionKey| {
         let partition = state.partitions.get(key)?;
+        if partition.eligibility.awaits_fencing && pass.has_leader(*key, partition) {
+            return Some((*key, pass.fencing_obstacle(partition)?));
+        }
+
         // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
         // (R20b).
         let free = (pass.has_leader(*key, partition) && !pass.is_stalled(*key, partition))
@@ -44,6 +48,14 @@ pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {
 }
 
 impl Pass<'_> {
+    /// Names the former leaders that keep the elected one from serving (R50).
+    fn fencing_obstacle(&self, partition: &Partition) -> Option<String> {
+        let former = self.unfenced_leaders(partition).into_iter();
+        let former: Vec<String> = former.map(|tablet| self.endpoint(tablet)).collect();
+        (!former.is_empty())
+            .then(|| format!("waits for the lease of {} to expire", former.join(", ")))
+    }
+
     fn obstacle(&self, key: PartitionKey, partition: &Partition) -> String {
         let intact = |m: &Member| !m.untrusted && self.healthy.contains(&m.tablet);
         let lost = |m: &Member| partition.doubt(m.tablet).is_some_and(|doubt| doubt > Doubt::Tail);
@@ -68,15 +80,20 @@ impl Pass<'_> {
         };
         let absent: Vec<String> = members().filter(absent).map(|t| self.endpoint(t)).collect();
         if !absent.is_empty() {
-            return format!("waits for {}", absent.join(", "));
+            let eligible =
+                partition.eligibility.replicas.iter().filter(|tablet| !self.is_alive(**tablet));
+            let alternatives: String =
+                eligible.map(|tablet| format!(" or {}", self.endpoint(*tablet))).collect();
+            return format!("waits for {}{alternatives}", absent.join(", "));
         }
         let held = |tablet: &TabletId| partition.is_held(*tablet);
-        let held: Vec<String> = members().filter(held).map(|t| self.endpoint(t)).collect();
+        let candidates = || members().chain(partition.eligibility.replicas.iter().copied());
+        let held: Vec<String> = candidates().filter(held).map(|t| self.endpoint(t)).collect();
         if !held.is_empty() {
             return format!("{} is held back: updatetablealive releases it", held.join(", "));
         }
         let loads = |t: &TabletId| self.report(key, *t).is_some_and(|r| r.loading);
-        let loading: Vec<String> = members().filter(loads).map(|t| self.endpoint(t)).collect();
+        let loading: Vec<String> = candidates().filter(loads).map(|t| self.endpoint(t)).collect();
         if !loading.is_empty() {
             return format!("{} is loading its copy", loading.join(", "));
         }

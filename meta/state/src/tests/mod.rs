@@ -3,6 +3,7 @@
 mod catalog;
 mod consolidate;
 mod election;
+mod eligibility;
 mod hidden;
 mod in_sync;
 mod interleavings;
@@ -211,6 +212,7 @@ impl World {
             in_sync,
             by: partition.leader,
             by_incarnation: partition.leader_incarnation,
+            eligibility: Default::default(),
         }
     }
 

@@ -38,8 +38,8 @@ impl Leader {
         }
     }
 
-    /// Surrenders if a drain is in progress and all entries are committed. Cancels the drain if its deadline has
-    /// passed.
+    /// Surrenders if a drain is in progress and all entries that can commit have done so. Cancels the drain if its
+    /// deadline has passed.
     pub(super) fn try_surrender<V: Mutations>(
         &mut self,
         base: &CommonState,
@@ -47,9 +47,10 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         let Drain::Until(deadline) = self.drain else { return };
+        let is_drained = base.commit == base.log.last() || self.has_blocked_entries::<V>(base);
         if now >= deadline {
             self.drain = Drain::Off;
-        } else if self.serving && base.commit == base.log.last() {
+        } else if self.serving && is_drained {
             self.drain = if V::RESUME_AFTER_SURRENDER { Drain::Off } else { Drain::Surrendered };
             out.push(Output::Surrendered(base.log.epoch()));
         }

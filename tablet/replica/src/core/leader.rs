@@ -114,6 +114,8 @@ impl Leader {
                 if former.member(follower.tablet).is_some() {
                     follower.removed_at = Some(now);
                 }
+            } else {
+                follower.is_incomplete = false;
             }
         }
         self.refresh_minimums(base);
@@ -204,6 +206,9 @@ impl Leader {
             self.propose_membership::<V>(base, ctx, out);
         }
         self.advance::<V>(base, ctx, out);
+        if !base.eligible_replicas().is_empty() {
+            self.propose_membership::<V>(base, ctx, out);
+        }
     }
 
     /// Handles a follower's message.
@@ -232,7 +237,7 @@ impl Leader {
             {
                 if self.on_ack(index, (epoch < own_epoch, nonce), offset, base, ctx.now) {
                     self.advance::<V>(base, ctx, out);
-                    if self.has_candidates(base) {
+                    if self.has_candidates(base) || !base.eligible_replicas().is_empty() {
                         self.propose_membership::<V>(base, ctx, out);
                     }
                 }
@@ -274,14 +279,15 @@ impl Leader {
         // An unclean election after the follower's last entry may roll back entries that it knows as committed (R16).
         let known = history.last().map_or(Epoch(0), |(epoch, _)| epoch);
         let unclean = base.view.as_ref().is_some_and(|v| v.last_unclean > known);
+        follower.is_incomplete = !in_commit_set && (rebuild || offset < base.commit);
         if rebuild || offset < base.floor {
             link.handshake = None;
             out.push(Output::StopShip(conn));
+            // A possible member of the in-sync set and an eligible replica can be elected, so they must keep their data
+            // until the meta group has decided otherwise. They get `Lead` again later.
             if in_commit_set {
-                // A possible member of the in-sync set is electable, so it must keep its data until it has been
-                // removed. It gets `Lead` again later.
                 follower.untrusted = true;
-            } else {
+            } else if !base.eligible_replicas().contains(&follower.tablet) {
                 let (common, offset) = (offset, base.floor);
                 let need = ToFollower::NeedSnapshot { epoch, nonce, common, offset, unclean };
                 out.push(Output::SendFollower(conn, need));

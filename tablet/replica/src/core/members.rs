@@ -24,6 +24,7 @@
 use std::time::Duration;
 
 use stela_types::clock::Millis;
+use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, TabletId, Version};
 use stela_types::wire::{Member, View};
 
@@ -41,6 +42,7 @@ pub(super) struct PendingProposal {
     expected: Version,
     /// The proposed set.
     pub(super) proposed: ProposedSet,
+    eligibility: EligibilityChange,
     sent_at: Millis,
 }
 
@@ -51,7 +53,8 @@ impl PendingProposal {
 
     fn send(&self, base: &CommonState, out: &mut Vec<Output>) {
         let (epoch, in_sync) = (base.log.epoch(), self.proposed.in_sync().to_vec());
-        out.push(Output::Propose { epoch, expected: self.expected, in_sync });
+        let eligibility = self.eligibility.clone();
+        out.push(Output::Propose { epoch, expected: self.expected, in_sync, eligibility });
     }
 }
 
@@ -157,7 +160,7 @@ impl Leader {
         }
     }
 
-    /// Proposes a change of the set if one is needed and none is pending.
+    /// Proposes a change of the set or of the eligible replicas, if one is needed and none is pending.
     pub(super) fn propose_membership<V: Mutations>(
         &mut self,
         base: &mut CommonState,
@@ -177,8 +180,18 @@ impl Leader {
             .or_else(|| self.removal_proposal(view, base, ctx))
             .or_else(|| self.slow_removal_proposal(view, base, ctx))
             .or_else(|| self.addition_proposal::<V>(view, base, ctx));
-        let Some(proposed) = proposed else { return };
-        let open = PendingProposal { expected: view.version, proposed, sent_at: ctx.now };
+        let in_sync = proposed.as_ref().map_or(&view.in_sync[..], ProposedSet::in_sync);
+        let eligibility = self.eligibility_change::<V>(in_sync, view, base);
+        if proposed.is_none() && eligibility.is_empty() {
+            return;
+        }
+
+        let proposed = proposed.unwrap_or_else(|| ProposedSet::Unchanged(view.in_sync.clone()));
+        if self.was_rejected(view.version, &proposed, ctx.now) {
+            return;
+        }
+        let open =
+            PendingProposal { expected: view.version, proposed, eligibility, sent_at: ctx.now };
         open.send(base, out);
         self.pending_proposal = Some(open);
         self.update_followers::<V>(base, ctx.now);
@@ -303,7 +316,7 @@ impl Leader {
             return None;
         }
         let candidates =
-            self.followers.iter().filter_map(|f| self.eligible_member(f, view, base, ctx));
+            self.followers.iter().filter_map(|f| self.addable_member(f, view, base, ctx));
         let sets = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
             ProposedSet::Addition(set)
@@ -312,7 +325,7 @@ impl Leader {
         sets.next()
     }
 
-    fn eligible_member(
+    fn addable_member(
         &self,
         follower: &FollowerProgress,
         view: &View,
@@ -330,9 +343,9 @@ impl Leader {
         let fast = follower.removed_at.is_none()
             || ctx.env.paces.is_fast(tablet, ctx.now, timing)
             || !is_sufficient_set(view.in_sync.len(), self.minimums, view);
-        let eligible =
+        let is_addable =
             may_be_added(tablet, view) && caught_up && settled && responsive && !behind && fast;
-        eligible.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
+        is_addable.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
     }
 
     /// Whether a connected replica may be added to the set.

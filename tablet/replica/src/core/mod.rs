@@ -11,7 +11,9 @@
 //! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
 //!   R8): `members`;
 //! * a leader admits writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
-//!   (R36): `minimums`.
+//!   (R36): `minimums`;
+//! * a leader commits nothing that a replica which may still be elected lacks, even outside the in-sync set (R47, R48):
+//!   `eligibility`.
 //!
 //! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
 //! write fails, it discards the other outputs and rebuilds the core from the log.
@@ -21,6 +23,7 @@
 
 mod base;
 mod drain;
+mod eligibility;
 mod follower;
 mod leader;
 mod members;
@@ -34,7 +37,7 @@ use std::time::Duration;
 
 pub use base::Env;
 use stela_types::clock::Millis;
-use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId, Version};
 use stela_types::schema::Ack;
 use stela_types::wire::View;
 
@@ -451,6 +454,20 @@ impl<V: Mutations> Replica<V> {
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.base.caught_up
+    }
+
+    /// Returns the version of the last view, if this replica is eligible in it and has the entry at its commit limit. The
+    /// meta group needs this proof before it elects the replica (R48).
+    #[must_use]
+    pub fn eligible_version(&self) -> Option<Version> {
+        let base = &self.base;
+        let view = base.view.as_ref()?;
+        let limit = view.eligibility.commit_limit?;
+        let is_eligible = view.eligibility.replicas.contains(&base.me.tablet);
+        let is_durable = base.log.durable_offset::<V>(base.me.options.sync) >= limit.offset;
+
+        (is_eligible && is_durable && base.log.contains(limit) && !base.corrupt)
+            .then_some(view.version)
     }
 
     /// Returns the offset of the last entry.

@@ -8,8 +8,9 @@
 //! past its barrier (R9). A read also needs a permit from every other member of the commit set, on the connection on
 //! which that member joined (R11).
 //!
-//! While too few replicas or zones are in sync, the leader admits no writes. It still commits those that it has admitted
-//! and serves reads, but withholds the acknowledgements until the in-sync set has recovered (R36).
+//! While too few replicas or zones are in sync, the leader serves reads, but neither admits nor acknowledges writes
+//! (R36). While a replica outside the in-sync set is eligible, the leader does not commit past that replica, and needs
+//! its lease to read (R47, R50).
 //!
 //! These guarantees do not cover tables with `ack=leader`, whose leader only needs its lease to acknowledge and read
 //! (R34).
@@ -17,6 +18,7 @@
 use stela_types::clock::Millis;
 use stela_types::ids::Offset;
 use stela_types::schema::{Ack, Read};
+use stela_types::wire::Member;
 
 use super::Admitted;
 use super::base::{CommonState, StepContext};
@@ -31,8 +33,8 @@ impl Leader {
         self.serving && !self.has_surrendered()
     }
 
-    /// Returns whether the leader's own log is durable, and its barrier only waits for confirmations (R10) or for
-    /// permits to expire (R11).
+    /// Returns whether the leader's own log is durable, and its barrier only waits for confirmations (R10), for
+    /// permits to expire (R11) or for the meta group (R48, R50).
     pub(super) fn waits_for_others<V: Mutations>(&self, base: &CommonState) -> bool {
         self.announced
             && !self.serving
@@ -75,30 +77,42 @@ impl Leader {
             return;
         }
         let own = base.log.durable_offset::<V>(base.me.options.sync);
-        let reached = self.replicated_offset(own);
+        let reached = self.replicated_offset(own, self.commit_set.others().iter());
         if !self.serving {
             let skips_barrier = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
-            let passed =
-                reached.is_some_and(|r| r >= self.barrier_offset) && ctx.now >= self.wait_until;
-            if !passed && !skips_barrier {
+            if !skips_barrier && !self.has_passed_barrier::<V>(reached, base, ctx.now) {
                 return;
             }
             self.serving = true;
             out.push(Output::Serving { epoch: base.log.epoch(), start: self.barrier_offset });
             if !V::SERVE_OLD_COMMIT {
-                self.commit(self.barrier_offset, base, ctx.now, out);
+                self.commit(self.initial_commit(base), base, ctx.now, out);
             }
         }
         if let Some(reached) = reached
             && self.may_commit(base, ctx.now)
         {
-            self.commit(reached, base, ctx.now, out);
+            self.commit(reached.min(base.max_commit::<V>()), base, ctx.now, out);
         }
         if base.commit > self.acknowledged && self.may_acknowledge::<V>(base, ctx.now).is_ok() {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
         }
         self.try_surrender::<V>(base, ctx.now, out);
+    }
+
+    /// Returns whether a new leader may start serving. `replicated` is the last offset that the commit set has.
+    fn has_passed_barrier<V: Mutations>(
+        &self,
+        replicated: Option<Offset>,
+        base: &CommonState,
+        now: Millis,
+    ) -> bool {
+        let is_confirmed = replicated.is_some_and(|offset| offset >= self.barrier_offset);
+        let awaits_fencing = base.view.as_ref().is_some_and(|view| view.eligibility.awaits_fencing);
+        let has_no_rival = now >= self.wait_until && (!awaits_fencing || V::SKIP_FENCING);
+
+        is_confirmed && has_no_rival && self.initial_commit(base) <= base.max_commit::<V>()
     }
 
     /// Handles a renewal of the tablet's lease from the nameserver.
@@ -112,10 +126,14 @@ impl Leader {
         self.advance::<V>(base, ctx, out);
     }
 
-    /// Returns the last offset that the entire commit set has, or `None` if a member has confirmed nothing in this
-    /// epoch.
-    fn replicated_offset(&self, own: Offset) -> Option<Offset> {
-        self.commit_set.others().iter().try_fold(own, |least, member| {
+    /// Returns the last offset that the leader and all of `others` have, or `None` if one of them has confirmed nothing
+    /// in this epoch.
+    pub(super) fn replicated_offset<'a>(
+        &self,
+        own: Offset,
+        mut others: impl Iterator<Item = &'a Member>,
+    ) -> Option<Offset> {
+        others.try_fold(own, |least, member| {
             let acked = self.follower(member.tablet)?.counted_offset(member)?;
             Some(least.min(acked))
         })
@@ -185,6 +203,10 @@ impl Leader {
         if !self.minimums.are_met() {
             return Err(Refusal::NotEnoughInSync);
         }
+        // Inherited entries after a commit limit commit only once no replica is eligible.
+        if base.commit < self.barrier_offset && !base.eligible_replicas().is_empty() {
+            return Err(Refusal::NotServing);
+        }
         if self.is_stalled(base, now) || (level == Ack::Leader && !base.has_lease(now)) {
             return Err(Refusal::LeaseExpired);
         }
@@ -248,6 +270,13 @@ impl Leader {
             let follower = self.follower(member.tablet);
             follower.and_then(|f| f.joined_connection(member.incarnation)).is_some_and(permitted)
         });
-        if all && self.may_commit(base, ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) }
+
+        // An eligible replica grants no permits, so only the lease shows that it has not replaced this leader (R50).
+        let may_be_replaced = !base.eligible_replicas().is_empty() && !base.has_lease(ctx.now);
+        if all && self.may_commit(base, ctx.now) && (!may_be_replaced || V::READ_WITHOUT_LEASE) {
+            Ok(())
+        } else {
+            Err(Refusal::LeaseExpired)
+        }
     }
 }

@@ -144,6 +144,7 @@ impl Running {
             surrendered: None,
             held: vec![],
             zones: Vec::new(),
+            eligibility: Default::default(),
         };
         let told = NameserverUpdate {
             views: vec![(Arc::new(table), view)],

@@ -45,6 +45,7 @@ fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
             surrendered: None,
             held: Vec::new(),
             zones: Vec::new(),
+            eligibility: Default::default(),
         };
         (Arc::new(Table::new("t", partitions, 1)), view)
     };

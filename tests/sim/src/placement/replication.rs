@@ -121,6 +121,7 @@ impl Cluster {
             in_sync: replicas.filter(belongs).map(member).collect(),
             by: partition.leader,
             by_incarnation: partition.leader_incarnation,
+            eligibility: Default::default(),
         })
     }
 

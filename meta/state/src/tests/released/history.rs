@@ -19,8 +19,8 @@ use stela_types::route::murmur64;
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
 use super::{
-    access_changes, after_loss, commands, decode, encode, level_3, level_4, mirror_changes,
-    objects, orders, replication_changes, standbys,
+    access_changes, after_loss, commands, decode, encode, level_3, level_4, level_5,
+    mirror_changes, objects, orders, replication_changes, standbys,
 };
 use crate::command::{Batch, Command};
 use crate::order::{Alter, Order, Row, TableRef};
@@ -163,6 +163,9 @@ fn record(level: u32) -> String {
         {
             text += &from_snapshot(State::default(), &world.log);
         }
+    }
+    if level >= 5 {
+        text += &from_snapshot(State::default(), &level_5::history().log);
     }
     text
 }

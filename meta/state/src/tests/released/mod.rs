@@ -5,6 +5,7 @@ mod history;
 mod level_2;
 mod level_3;
 mod level_4;
+mod level_5;
 mod objects;
 mod orders;
 mod samples;
@@ -39,6 +40,7 @@ fn commands() -> Variants<Command> {
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
         4: SetLocality SetQuota Replication;
+        5: ConfirmEligible ConfirmFenced;
     })
 }
 

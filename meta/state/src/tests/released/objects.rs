@@ -129,6 +129,12 @@ fn partition(all: bool, level: u32) -> Partition {
         may_lose_tail: all,
         copies_unknown: all && level >= 2,
         began_again: (all && level >= 3).then_some(Version(300)),
+        eligibility: if all && level >= 5 {
+            super::level_5::eligibility()
+        } else {
+            Default::default()
+        },
+        confirmed_eligible: if all && level >= 5 { vec![tablet(2)] } else { Vec::new() },
     }
 }
 

@@ -6,7 +6,7 @@ use stela_types::position::Position;
 use stela_types::schema::{Ack, OptionChanges, Read, Sync};
 use stela_types::wire::Member;
 
-use super::{key, level_2, node, objects, orders, tablet};
+use super::{key, level_2, level_5, node, objects, orders, tablet};
 use crate::command::{ChangeInSync, Command, Elect, Register, Reply, SyncedLog, Work};
 use crate::op::{OpKind, OpStatus};
 
@@ -62,7 +62,7 @@ fn set_table(all: bool, level: u32) -> Command {
 pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
     let (db, name) = (|| "db1".to_owned(), || "t1".to_owned());
     let work = |to| Work { kind: OpKind::Migrate, key: key(), tablet: tablet(1), to };
-    vec![
+    let mut commands = vec![
         ("", Command::Bootstrap { cluster: "openmldb".into() }),
         (
             "",
@@ -141,6 +141,7 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
                 in_sync: vec![member(1, false), member(2, true)],
                 by: tablet(1),
                 by_incarnation: Incarnation(1 << 40),
+                eligibility: Default::default(),
             }),
         ),
         ("", Command::Started { key: key(), epoch: Epoch(4), start: Offset(1 << 33) }),
@@ -180,7 +181,11 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
         ),
         ("", Command::NoteSynced { logs: vec![synced_log(1), synced_log(200)] }),
         ("", Command::Distrust { key: key(), expected: Version(400), tablet: tablet(2) }),
-    ]
+    ];
+    if level >= 5 {
+        commands.extend(level_5::commands());
+    }
+    commands
 }
 
 pub(super) fn replies() -> Vec<(&'static str, Reply)> {

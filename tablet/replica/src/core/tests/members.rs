@@ -16,8 +16,12 @@ fn verdict(b: &mut Harness, version: u64, in_sync: &[u32], applied: bool) -> Vec
 #[test]
 fn disconnected_member_is_proposed_for_removal_immediately() {
     let mut b = leader(&[1, 2, 3]);
-    let propose =
-        Output::Propose { epoch: Epoch(2), expected: Version(5), in_sync: members(&[1, 2]) };
+    let propose = Output::Propose {
+        epoch: Epoch(2),
+        expected: Version(5),
+        in_sync: members(&[1, 2]),
+        eligibility: EligibilityChange::default(),
+    };
     assert_eq!(b.disconnect(3), [propose]);
 }
 
@@ -221,7 +225,12 @@ fn follower_is_added_once_it_reaches_the_commit_offset() {
     assert_eq!(b.ack(3, 2, 1, 1), [], "behind");
     let added = Member { tablet: TabletId(3), incarnation, untrusted: false };
     let in_sync = vec![member(1), member(2), added];
-    let propose = Output::Propose { epoch: Epoch(2), expected: Version(5), in_sync };
+    let propose = Output::Propose {
+        epoch: Epoch(2),
+        expected: Version(5),
+        in_sync,
+        eligibility: EligibilityChange::default(),
+    };
     assert_eq!(b.ack(3, 2, 1, 2), [propose]);
 
     let mut b = leader(&[1, 2]);

@@ -3,6 +3,7 @@
 mod barrier;
 mod commit;
 mod drain;
+mod eligibility;
 mod following;
 mod joining;
 mod members;
@@ -16,6 +17,7 @@ mod zones;
 use std::time::Duration;
 
 use stela_types::clock::{Millis, ms};
+use stela_types::eligibility::{Eligibility, EligibilityChange, EntryId};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::schema::{Ack, Options, Sync};
 use stela_types::wire::{Member, View};
@@ -69,6 +71,7 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         surrendered: None,
         held: Vec::new(),
         zones: Vec::new(),
+        eligibility: Eligibility::default(),
     }
 }
 

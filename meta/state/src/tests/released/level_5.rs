@@ -1,0 +1,71 @@
+//! The commands of level 5, and a history that applies them.
+
+use stela_types::eligibility::{Eligibility, EligibilityChange, EntryId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, Version};
+
+use super::super::World;
+use super::history::world_at;
+use super::{key, tablet};
+use crate::command::{ChangeInSync, Command};
+use crate::state::{DEFAULT_MIN_INSYNC, MAJORITY};
+
+const COMMIT_LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(1 << 33) };
+
+pub(super) fn eligibility() -> Eligibility {
+    Eligibility {
+        replicas: vec![tablet(2)],
+        commit_limit: Some(COMMIT_LIMIT),
+        awaits_fencing: true,
+    }
+}
+
+pub(super) fn commands() -> Vec<(&'static str, Command)> {
+    let expected = Version(400);
+    let change = ChangeInSync {
+        key: key(),
+        epoch: Epoch(4),
+        expected,
+        in_sync: Vec::new(),
+        by: tablet(1),
+        by_incarnation: Incarnation(1 << 40),
+        eligibility: EligibilityChange {
+            revoked: vec![tablet(2)],
+            commit_limit: Some(COMMIT_LIMIT),
+        },
+    };
+
+    vec![
+        ("eligibility", Command::ChangeInSync(change)),
+        ("", Command::ConfirmEligible { key: key(), expected, tablet: tablet(2) }),
+        ("", Command::ConfirmFenced { key: key(), expected }),
+    ]
+}
+
+/// A cluster in which an eligible replica replaces a leader that was alone in its in-sync set.
+pub(super) fn history() -> World {
+    let mut world = world_at(5);
+    let [leader, eligible, revoked] =
+        ["a:1", "b:1", "c:1"].map(|endpoint| world.register(endpoint));
+    world.done(Command::SetConfig {
+        key: DEFAULT_MIN_INSYNC.into(),
+        value: MAJORITY.into(),
+        by: "me".into(),
+    });
+    let tid = world.create("t", &[&[leader, eligible, revoked]]);
+    let key = PartitionKey { tid, pid: 0.into() };
+
+    for follower in [revoked, eligible] {
+        world.offline(follower);
+        world.shrink(key, &[follower]);
+    }
+    let eligibility =
+        EligibilityChange { revoked: vec![revoked], commit_limit: Some(COMMIT_LIMIT) };
+    world.done(Command::ChangeInSync(ChangeInSync { eligibility, ..world.change(key, &[], &[]) }));
+
+    world.offline(leader);
+    world.online(eligible);
+    world.done(Command::ConfirmEligible { key, expected: world.of(key).version, tablet: eligible });
+    world.done(Command::Elect(world.elect(key, eligible)));
+    world.done(Command::ConfirmFenced { key, expected: world.of(key).version });
+    world
+}

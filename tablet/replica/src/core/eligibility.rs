@@ -1,0 +1,122 @@
+//! The leader's obligations towards eligible replicas, which have left the in-sync set but may still be elected (R46).
+//!
+//! Invariants: while the last view lists an eligible replica, the commit offset stays where it is, or at most reaches
+//! the view's commit limit (R47, R48). Only a view lifts that restriction, so the outcome of a pending proposal does
+//! not matter. A replica that a pending proposal would make eligible is still in the commit set.
+//!
+//! The leader revokes eligibility only for an entry that it is about to acknowledge, and for a replica that has lost
+//! entries.
+
+use stela_types::eligibility::EligibilityChange;
+use stela_types::ids::{Offset, TabletId};
+use stela_types::schema::Ack;
+use stela_types::wire::{Member, View};
+
+use super::base::CommonState;
+use super::leader::Leader;
+use crate::mutations::Mutations;
+
+impl CommonState {
+    /// Returns the eligible replicas of the last view.
+    pub(super) fn eligible_replicas(&self) -> &[TabletId] {
+        self.view.as_ref().map_or(&[], |view| &view.eligibility.replicas)
+    }
+
+    /// Returns the offset of the view's commit limit. A limit that this log lacks was recorded by a leader that never
+    /// served, and does not count.
+    fn commit_limit(&self) -> Option<Offset> {
+        let limit = self.view.as_ref()?.eligibility.commit_limit?;
+        self.log.contains(limit).then_some(limit.offset)
+    }
+
+    /// Returns the highest offset that the eligible replicas allow a leader to commit.
+    pub(super) fn max_commit<V: Mutations>(&self) -> Offset {
+        if self.eligible_replicas().is_empty() || V::COMMIT_WITHOUT_ELIGIBLE {
+            return Offset(u64::MAX);
+        }
+        self.commit_limit().unwrap_or_default().max(self.commit)
+    }
+}
+
+impl Leader {
+    /// Returns the offset that a new leader must commit before it serves, because no later entry can have been
+    /// acknowledged. With `ack=leader`, entries after the commit limit may have been acknowledged too (R34).
+    pub(super) fn initial_commit(&self, base: &CommonState) -> Offset {
+        let limit = base.commit_limit().filter(|_| base.me.options.ack == Ack::All);
+        limit.map_or(self.barrier_offset, |limit| limit.min(self.barrier_offset))
+    }
+
+    /// Returns whether the log has entries that cannot commit until more replicas are in sync.
+    pub(super) fn has_blocked_entries<V: Mutations>(&self, base: &CommonState) -> bool {
+        self.serving && !self.minimums.are_met() && base.log.last() > base.max_commit::<V>()
+    }
+
+    /// Returns the change of eligibility that must accompany a proposal of the set `in_sync`.
+    pub(super) fn eligibility_change<V: Mutations>(
+        &self,
+        in_sync: &[Member],
+        view: &View,
+        base: &CommonState,
+    ) -> EligibilityChange {
+        // These replicas are eligible after the proposal, unless it revokes that.
+        let members = view.in_sync.iter().map(|member| member.tablet);
+        let eligible = members.chain(view.eligibility.replicas.iter().copied());
+        let eligible: Vec<TabletId> = eligible
+            .filter(|tablet| in_sync.iter().all(|member| member.tablet != *tablet))
+            .collect();
+        if eligible.is_empty() {
+            return EligibilityChange::default();
+        }
+
+        if self.can_acknowledge_more::<V>(in_sync, view, base) {
+            return EligibilityChange { revoked: eligible, commit_limit: None };
+        }
+
+        let has_lost_entries = |tablet: &TabletId| {
+            self.follower(*tablet)
+                .is_some_and(|follower| follower.untrusted || follower.is_incomplete)
+        };
+        EligibilityChange {
+            revoked: eligible.into_iter().filter(has_lost_entries).collect(),
+            commit_limit: self
+                .missing_commit_limit::<V>(view, base)
+                .map(|offset| base.log.entry_at(offset)),
+        }
+    }
+
+    /// Returns whether `in_sync` meets the table's minimums, and all of its members have an uncommitted entry.
+    fn can_acknowledge_more<V: Mutations>(
+        &self,
+        in_sync: &[Member],
+        view: &View,
+        base: &CommonState,
+    ) -> bool {
+        let own = base.log.durable_offset::<V>(base.me.options.sync);
+        let others = in_sync.iter().filter(|member| member.tablet != base.me.tablet);
+
+        self.serving
+            && self.replicated_offset(own, others).is_some_and(|offset| offset > base.commit)
+            && self.minimums_of(in_sync, view, base).are_met()
+    }
+
+    /// Returns the commit limit that the leader must record, if any (R48). It proposes one only while eligible replicas
+    /// already hold back the commit offset, so that it never commits past a limit whose outcome is unknown.
+    fn missing_commit_limit<V: Mutations>(
+        &self,
+        view: &View,
+        base: &CommonState,
+    ) -> Option<Offset> {
+        let needed = if self.serving { base.commit } else { self.initial_commit(base) };
+        if view.eligibility.replicas.is_empty()
+            || base.commit_limit().is_some_and(|limit| limit >= needed)
+        {
+            return None;
+        }
+
+        // Without a limit, a successor of this leader would have to commit the blocked entries in order to serve reads.
+        let is_required = needed > base.commit
+            || view.eligibility.commit_limit.is_some()
+            || self.has_blocked_entries::<V>(base);
+        is_required.then_some(needed)
+    }
+}
