@@ -16,7 +16,7 @@ use stela_common::clock::{Millis, ms};
 use stela_meta_state::command::Command;
 use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
-use stela_meta_state::op::{OpKind, OpStatus};
+use stela_meta_state::op::OpKind;
 use stela_meta_state::order::Order;
 use stela_meta_state::placement;
 use stela_meta_state::plan::{self, Drain, Observed, Phase, Report, TabletLiveness};
@@ -496,9 +496,8 @@ impl VolatileState {
     /// Marks the operations that have timed out, and returns the next deadline. An operation's timeout starts when this
     /// nameserver first sees it running, so it restarts with a new controller.
     fn watch_ops(&mut self, state: &State, now: Millis) -> Option<Millis> {
-        let current = state.partitions.values().filter_map(|p| state.current_op(p));
-        let running: BTreeMap<OpId, Duration> = current
-            .filter(|(_, op)| op.status == OpStatus::Doing)
+        let running = state.partitions.values().flat_map(|p| state.running_ops(p));
+        let running: BTreeMap<OpId, Duration> = running
             .map(|(id, op)| {
                 let time = match op.kind {
                     OpKind::MakeSnapshot => SNAPSHOT_TIMEOUT,

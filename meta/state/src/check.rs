@@ -11,7 +11,9 @@ use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
 
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
+use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
+use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
 use crate::state::{
     AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS,
@@ -75,7 +77,7 @@ pub fn state(state: &State) -> Result<(), InvariantViolation> {
     records(state)
 }
 
-/// Checks that all queued operations are open, and that only the first one has started.
+/// Checks that all queued operations are open, and that only the first one and recoveries have started.
 fn queue(
     state: &State,
     key: PartitionKey,
@@ -87,8 +89,12 @@ fn queue(
             op.is_some_and(|op| op.key == key && !op.status.is_final()),
             "op {id} is queued at {key} and has ended, or is another partition's"
         );
+        let overtakes = |op: &Op| {
+            state.level >= RECOVERY_PRECEDENCE_LEVEL
+                && (op.is_recovery() || op.kind == OpKind::ReAddReplica)
+        };
         holds!(
-            at == 0 || op.is_some_and(|op| op.status == OpStatus::Inited),
+            at == 0 || op.is_some_and(|op| op.status == OpStatus::Inited || overtakes(op)),
             "op {id} of {key} has begun before its turn"
         );
         holds!(!partition.queue[..at].contains(id), "op {id} is queued twice at {key}");
@@ -297,9 +303,13 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
     let open = state.ops.values().filter(queued_kind).count();
     let queued: usize = state.partitions.values().map(|p| p.queue.len()).sum();
     holds!(open == queued, "{open} ops have not ended, and {queued} are queued");
-    let open_jobs = state.jobs.values().filter(|job| !job.status.is_final()).count();
+    let open_kinds: Vec<JobKind> =
+        state.jobs.values().filter(|job| !job.status.is_final()).map(|job| job.kind).collect();
+    let open_jobs = open_kinds.len();
+    let recovers_beside = state.level >= RECOVERY_PRECEDENCE_LEVEL
+        && matches!(open_kinds[..], [other, JobKind::RecoverData] if other != JobKind::RecoverData);
     holds!(
-        open_jobs <= 1 && state.jobs.len() <= MAX_RETAINED_JOBS,
+        (open_jobs <= 1 || recovers_beside) && state.jobs.len() <= MAX_RETAINED_JOBS,
         "{open_jobs} of {} jobs go on",
         state.jobs.len()
     );

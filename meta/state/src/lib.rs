@@ -19,6 +19,7 @@ pub mod op;
 pub mod order;
 pub mod placement;
 pub mod plan;
+mod queue;
 pub mod recovery;
 pub mod replication;
 pub mod state;

@@ -5,7 +5,7 @@
 //! continues where the last one stopped, and repeating a step is harmless.
 //!
 //! Invariants: a finished operation never changes. An open operation is in its partition's queue, and only the head of
-//! the queue can be running.
+//! the queue and recoveries can be running.
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{JobId, OpId, PartitionKey, TabletId, Version};

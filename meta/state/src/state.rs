@@ -137,7 +137,7 @@ pub struct Partition {
     /// The planned switch in progress (R12).
     #[serde(default)]
     pub switch: Option<Switch>,
-    /// The open operations, which run one at a time in this order.
+    /// The open operations. They run one at a time in this order, except that recovery overtakes the others (R22b).
     #[serde(default)]
     pub queue: Vec<OpId>,
     /// Whether the table has ever had `sync=interval`. If so, a replica whose machine went down without a clean
@@ -405,7 +405,7 @@ impl State {
         self.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default()
     }
 
-    /// Returns the operation at the head of a partition's queue. The other queued operations wait for it.
+    /// Returns the operation at the head of a partition's queue. Only recovery does not wait for it.
     #[must_use]
     pub fn current_op(&self, partition: &Partition) -> Option<(OpId, &Op)> {
         let id = *partition.queue.first()?;

@@ -69,16 +69,21 @@ impl Step<'_> {
         Ok(Reply::Version(version))
     }
 
-    /// Records an operation for a replica that joins the set, unless the partition's current operation already covers
+    /// Records an operation for a replica that joins the set, unless a running operation already covers
     /// it. Tools assume that the newest operation is the one they are waiting for.
     fn record_addition(&mut self, key: PartitionKey, tablet: TabletId) {
-        let current = self.state.partitions.get(&key).and_then(|p| self.state.current_op(p));
-        match current.map(|(id, op)| (id, op.kind, op.tablet, op.copies_to())) {
-            Some((id, OpKind::ReAddReplica, about, _)) if about == tablet => {
-                self.end_op(id, OpStatus::Done, "");
-            }
-            Some((.., Some(to))) if to == tablet => {}
-            _ => self.record(OpKind::ReAddReplica, key, tablet, true),
+        let Some(partition) = self.state.partitions.get(&key) else { return };
+        // The head of the queue counts even if it has not started.
+        let head = self.state.current_op(partition);
+        let covering = head
+            .into_iter()
+            .chain(self.state.running_ops(partition))
+            .find(|(_, op)| op.brings_in_sync(tablet));
+
+        match covering.map(|(id, op)| (id, op.kind)) {
+            Some((id, OpKind::ReAddReplica)) => self.end_op(id, OpStatus::Done, ""),
+            Some(_) => {}
+            None => self.record(OpKind::ReAddReplica, key, tablet, true),
         }
     }
 

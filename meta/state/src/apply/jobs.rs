@@ -1,7 +1,8 @@
 //! Starts, advances and ends jobs.
 //!
-//! Invariants: at most one job is open. A job acts through operations. When it ends, its queued operations are canceled
-//! and its running operations continue to completion. At most [`MAX_RETAINED_JOBS`] jobs are retained.
+//! Invariants: at most one job is open, except that `recoverdata` may run beside another one (R22b). A job acts through
+//! operations. When it ends, its queued operations are canceled and its running operations continue to completion. At
+//! most [`MAX_RETAINED_JOBS`] jobs are retained.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,7 @@ use crate::command::{Reply, Work};
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
+use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::state::{MAX_RETAINED_JOBS, Partition, State, Tablet};
 
 impl Step<'_> {
@@ -24,7 +26,10 @@ impl Step<'_> {
         endpoints: &[String],
         allow_single_replica: bool,
     ) -> Outcome {
-        if let Some((id, job)) = self.state.jobs.iter().find(|(_, j)| !j.status.is_final()) {
+        let has_precedence =
+            kind == JobKind::RecoverData && self.state.level >= RECOVERY_PRECEDENCE_LEVEL;
+        let conflicts = |job: &Job| !job.status.is_final() && (job.kind == kind || !has_precedence);
+        if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| conflicts(job)) {
             // Released versions of `recoverdata.sh` match on "goes on".
             let text = format!("job {id} ({}) goes on; stela ops show {id}", job.kind.word());
             return Err(Refusal::new(Code::OpExists, text));

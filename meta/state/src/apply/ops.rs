@@ -1,9 +1,9 @@
 //! Queues, starts and ends operations, and rolls back those that fail.
 //!
 //! Invariants: a finished operation never changes. An open operation is in its partition's queue, and only the head of
-//! the queue can be running. At most [`MAX_RETAINED_OPS`] operations are retained; the oldest finished one is deleted first.
-//! Preconditions are checked when an operation is ordered and again when it starts. An operation that cannot start
-//! fails.
+//! the queue and recoveries can be running. At most [`MAX_RETAINED_OPS`] operations are retained; the oldest finished
+//! one is deleted first. Preconditions are checked when an operation is ordered and again when it starts. An operation
+//! that cannot start fails.
 
 use std::collections::BTreeSet;
 
@@ -56,22 +56,24 @@ impl Step<'_> {
         self.finish(op, OpStatus::Done, reason);
     }
 
-    /// Appends an operation to its partition's queue. It starts immediately if the queue was empty, it copies no data
+    /// Appends an operation to its partition's queue. It starts immediately if it is its turn, it copies no data
     /// and it has no concurrency limit.
     pub(super) fn enqueue(&mut self, kind: OpKind, key: PartitionKey, params: OpParams) -> OpId {
         let op = self.insert_op(kind, key, params, false);
-        let first = self.state.partitions.get_mut(&key).is_some_and(|partition| {
+        if let Some(partition) = self.state.partitions.get_mut(&key) {
             partition.queue.push(op);
-            partition.queue.len() == 1
-        });
+        }
         self.changed.insert(Key::Partition(key));
-        if first && !kind.is_transfer() && params.limit == 0 {
+
+        let may_start =
+            self.partition(key).is_ok_and(|partition| self.state.may_start(partition, op));
+        if may_start && !kind.is_transfer() && params.limit == 0 {
             self.begin(op);
         }
         op
     }
 
-    /// Inserts a child operation ahead of all waiting operations of the parent's partition, and starts it immediately.
+    /// Inserts a child operation in its parent's position in the queue, and starts it immediately.
     fn begin_child(&mut self, parent: OpId, kind: OpKind, tablet: TabletId) {
         let Some(parent_op) = self.state.ops.get(&parent).cloned() else { return };
         let params = OpParams {
@@ -85,7 +87,8 @@ impl Step<'_> {
         };
         let child = self.insert_op(kind, parent_op.key, params, false);
         if let Some(partition) = self.state.partitions.get_mut(&parent_op.key) {
-            partition.queue.insert(1.min(partition.queue.len()), child);
+            let position = partition.queue.iter().position(|id| *id == parent).unwrap_or(0);
+            partition.queue.insert(position, child);
             self.changed.insert(Key::Partition(parent_op.key));
         }
         self.begin(child);
@@ -139,11 +142,10 @@ impl Step<'_> {
         }
     }
 
-    /// Starts the operation at the head of a queue, as decided by the planner.
+    /// Starts a queued operation, as decided by the planner.
     pub(super) fn start_op(&mut self, id: OpId) -> Outcome {
         let op = self.open_op(id)?;
-        let first = self.partition(op.key)?.queue.first() == Some(&id);
-        if op.status != OpStatus::Inited || !first {
+        if !self.state.may_start(self.partition(op.key)?, id) {
             return Err(Code::OpNotOpen.into());
         }
         self.begin(id);

@@ -111,9 +111,8 @@ impl Pass<'_> {
             return true;
         }
         let gone = self.gone_since(partition);
-        let current = self.state.current_op(partition);
-        current
-            .is_some_and(|(_, op)| op.kind == OpKind::ReAddReplica && !op.auto && op.version > gone)
+        let mut running = self.state.running_ops(partition);
+        running.any(|(_, op)| op.kind == OpKind::ReAddReplica && !op.auto && op.version > gone)
     }
 
     /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation. If
@@ -220,9 +219,9 @@ impl Pass<'_> {
 
     /// Selects the best candidate. Any candidate is safe (R13). The criteria, in order: it does not need to be
     /// replaced; an operator wants it; it is not stopping; it was passed over least recently (R23) or, to replace an
-    /// isolated leader, has led least recently (R49); the placement policy finds it suitable; it has the longest known
-    /// log; it balances the leaders; it comes first in placement order. With `ack=leader` the longest log precedes
-    /// suitability, because it has the most acknowledged writes.
+    /// isolated leader, has led least recently (R49); the placement policy finds it suitable; no operation removes it;
+    /// it has the longest known log; it balances the leaders; it comes first in placement order. With `ack=leader` the
+    /// longest log precedes suitability, because it has the most acknowledged writes.
     ///
     /// Eligible replicas are considered only if no member is a candidate, or the leader is isolated.
     fn choose<R: Mutations>(
@@ -248,6 +247,9 @@ impl Pass<'_> {
             let balance = self.conditions.balance_rank(load.get(key.tid, *tablet));
             let suitability = self.conditions.suitability(key.tid, *tablet);
             let replaced = *tablet == partition.leader && self.needs_replacement(key, partition);
+            let is_removed = self.state.open_ops(partition).any(|(_, op)| {
+                matches!(op.kind, OpKind::Migrate | OpKind::DelReplica) && op.tablet == *tablet
+            });
             let last_led = partition
                 .history
                 .iter()
@@ -258,7 +260,7 @@ impl Pass<'_> {
                 self.is_stopping(*tablet),
                 (turn, last_led),
                 acks_early.then_some(Reverse(log)),
-                suitability,
+                (suitability, is_removed),
                 Reverse(log),
                 balance,
                 *at,

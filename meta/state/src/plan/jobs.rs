@@ -169,7 +169,11 @@ impl Pass<'_> {
         if !serves || !self.is_led(key, partition) {
             return partition.replicas.len();
         }
-        let missing = |tablet| !self.state.is_alive(partition, tablet);
+        // A new replica is left to the operation that copies it.
+        let is_new = |tablet| {
+            self.state.running_ops(partition).any(|(_, op)| op.copies_to() == Some(tablet))
+        };
+        let missing = |tablet| !self.state.is_alive(partition, tablet) && !is_new(tablet);
         partition.replicas.iter().filter(|r| missing(r.tablet)).count()
     }
 

@@ -1,8 +1,8 @@
 //! Plans the next step of each open operation.
 //!
-//! Invariants: only the head of each partition's queue is considered, so nothing else changes the partition's replicas
-//! meanwhile, and a slow operation does not delay other partitions. A tablet receives only a few transfers at a time.
-//! An operation ends if its tablets are gone or it times out.
+//! Invariants: only the head of each partition's queue adds or removes replicas, and a slow operation delays neither
+//! other partitions nor recovery (R22b). A tablet receives only a few transfers at a time. An operation ends if its
+//! tablets are gone or it times out.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use super::elect::LeaderCounts;
 use crate::command::Command;
 use crate::mutations::NoMutations;
 use crate::op::{Op, OpKind, OpStatus, Task};
+use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::state::{Partition, State};
 
 /// The number of replicas that a tablet receives concurrently.
@@ -27,8 +28,7 @@ struct RunningOps {
 impl RunningOps {
     fn new(state: &State) -> Self {
         let mut busy = Self { transfers: BTreeMap::new(), recoveries: BTreeMap::new() };
-        let current = state.partitions.values().filter_map(|p| state.current_op(p));
-        for (_, op) in current.filter(|(_, op)| op.status == OpStatus::Doing) {
+        for (_, op) in state.partitions.values().flat_map(|p| state.running_ops(p)) {
             busy.add(op);
         }
         busy
@@ -52,30 +52,52 @@ impl RunningOps {
 }
 
 impl Pass<'_> {
+    /// Plans one step for each partition, because a step may invalidate those of the partition's other operations. The
+    /// operations that have overtaken others come first.
     pub(super) fn advance_ops(&mut self) {
         let mut busy = RunningOps::new(self.state);
         for (key, partition) in &self.state.partitions {
-            let Some((id, op)) = self.state.current_op(partition) else { continue };
-            if let Some(abort) = self.abort_copy(*key, partition, id, op) {
-                self.commands.push(abort);
-            } else if op.status == OpStatus::Inited {
-                // A former replica on the target must be deleted first. There is no need to wait for an offline target,
-                // because the operation will fail anyway.
-                let free = op.copies_to().is_none_or(|to| {
-                    !self.is_being_dropped(*key, to) || !self.state.is_healthy(to)
-                });
-                // A replica is not deleted while it may be the only intact one.
-                let free = free
-                    && (op.kind != OpKind::DelReplica
-                        || self.reason_to_keep(*key, partition, op.tablet).is_none());
-                if free && busy.has_capacity(op) {
-                    busy.add(op);
-                    self.commands.push(Command::StartOp { op: id });
-                }
-            } else if let Some(step) = self.next_step(*key, partition, id, op) {
-                self.commands.push(step);
-            }
+            let ops = self.state.open_ops(partition);
+            let mut ops = ops.clone().skip(1).chain(ops.take(1));
+            let step =
+                ops.find_map(|(id, op)| self.advance_op(*key, partition, (id, op), &mut busy));
+            self.commands.extend(step);
         }
+    }
+
+    fn advance_op(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        (id, op): (OpId, &Op),
+        busy: &mut RunningOps,
+    ) -> Option<Command> {
+        if op.status == OpStatus::Doing {
+            return self
+                .abort_copy(key, partition, id, op)
+                .or_else(|| self.next_step(key, partition, id, op));
+        }
+        if !self.state.may_start(partition, id) {
+            return None;
+        }
+        if let Some(abort) = self.abort_copy(key, partition, id, op) {
+            return Some(abort);
+        }
+
+        // A former replica on the target must be deleted first. There is no need to wait for an offline target, because
+        // the operation will fail anyway.
+        let is_target_ready = op
+            .copies_to()
+            .is_none_or(|to| !self.is_being_dropped(key, to) || !self.state.is_healthy(to));
+        // A replica is not deleted while it may be the only intact one.
+        let is_safe = op.kind != OpKind::DelReplica
+            || self.reason_to_keep(key, partition, op.tablet).is_none();
+        if !is_target_ready || !is_safe || !busy.has_capacity(op) {
+            return None;
+        }
+
+        busy.add(op);
+        Some(Command::StartOp { op: id })
     }
 
     fn is_being_dropped(&self, key: PartitionKey, tablet: TabletId) -> bool {
@@ -134,7 +156,7 @@ impl Pass<'_> {
                 if partition.leader == op.tablet {
                     return failed("src_endpoint has become the leader");
                 }
-                let led = || self.is_led(key, partition);
+                let led = || self.is_led(key, partition) && partition.switch.is_none();
                 let needed = || self.reason_to_keep(key, partition, op.tablet).is_some();
                 // If another replica goes offline in this batch, the next pass decides whether the move is still safe.
                 let is_current =
@@ -154,12 +176,14 @@ impl Pass<'_> {
                 if partition.is_held(op.tablet) {
                     return failed("the replica is held back again");
                 }
-                // Make way for the next operation, which may recover a replica that can lead.
+                // Make way for the next operation, which may recover a replica that can lead. At higher levels, that
+                // operation overtakes this one.
                 let led = self.has_leader(key, partition)
                     || self
                         .election::<NoMutations>(key, partition, &LeaderCounts::default())
                         .is_some();
-                if partition.queue.len() > 1 && !led {
+                if partition.queue.len() > 1 && !led && self.state.level < RECOVERY_PRECEDENCE_LEVEL
+                {
                     return failed("the partition has no leader that could bring it up to date");
                 }
                 await_catch_up(op.tablet, Task::LoadTable)

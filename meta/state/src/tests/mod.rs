@@ -16,6 +16,7 @@ mod maintenance;
 mod operations;
 mod placement;
 mod planning;
+mod precedence;
 mod quotas;
 mod random;
 mod recovery;
