@@ -48,6 +48,10 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time that a new replica gets to become in sync (OpenMLDB's `name_server_op_execute_timeout`).
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7_200);
+/// How long operations wait for a tablet that is offline, because it may only be paused or cut off (R19c).
+const SILENT_TABLET_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long operations wait for a tablet whose process has exited, because it may be restarting (R19c).
+const EXITED_TABLET_TIMEOUT: Duration = Duration::from_secs(10);
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Replicas and leaders are rebalanced only after no tablet has joined or left for this long.
@@ -547,8 +551,8 @@ impl VolatileState {
         next
     }
 
-    /// Marks the tablets that have been offline long enough to be replaced, and records whether the set of healthy
-    /// tablets is stable. Returns the next time at which either may change.
+    /// Marks the tablets that have been offline only briefly, or long enough to be replaced, and records whether the set
+    /// of healthy tablets is stable. Returns the next time at which any of that may change.
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
         let tablets: BTreeMap<_, _> = tablets.collect();
@@ -562,11 +566,21 @@ impl VolatileState {
         }
         let settled = changed.plus(REBALANCE_DELAY).max(self.next_rebalance_at);
         self.observed.settled = now >= settled;
+
+        let timeout_of = |id: &TabletId| {
+            let has_exited = self.observed.tablets.get(id).is_some_and(|liveness| liveness.refused);
+            if has_exited { EXITED_TABLET_TIMEOUT } else { SILENT_TABLET_TIMEOUT }
+        };
+        let awaited = offline.iter().map(|(id, since)| (*id, since.plus(timeout_of(id))));
+        let awaited: BTreeMap<TabletId, Millis> =
+            awaited.filter(|(_, until)| now < *until).collect();
+        self.observed.briefly_offline = awaited.keys().copied().collect();
+
         let replace = self.timing.replace_after;
         let gone = |since: &Millis| !replace.is_zero() && now.since(*since) >= replace;
         self.observed.gone = offline.iter().filter(|(_, at)| gone(at)).map(|(id, _)| *id).collect();
         let due = offline.values().filter(|since| !replace.is_zero() && !gone(since));
-        let due = due.map(|since| since.plus(replace));
+        let due = due.map(|since| since.plus(replace)).chain(awaited.into_values());
         due.chain([if now < settled { settled } else { now.plus(REBALANCE_INTERVAL) }]).min()
     }
 

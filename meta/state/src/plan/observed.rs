@@ -37,6 +37,8 @@ pub struct Observed {
     pub stalled_jobs: BTreeSet<JobId>,
     /// Tablets that have been offline for so long that their replicas must be rebuilt on others.
     pub gone: BTreeSet<TabletId>,
+    /// The tablets that have only just gone offline, so that copies to them wait instead of failing (R19c).
+    pub briefly_offline: BTreeSet<TabletId>,
     /// The hidden tables that are to be purged.
     pub expired: BTreeSet<TableId>,
     /// The tablets whose slow disks delay writes.

@@ -84,11 +84,13 @@ impl Pass<'_> {
             return Some(abort);
         }
 
-        // A former replica on the target must be deleted first. There is no need to wait for an offline target, because
-        // the operation will fail anyway.
-        let is_target_ready = op
-            .copies_to()
-            .is_none_or(|to| !self.is_being_dropped(key, to) || !self.state.is_healthy(to));
+        // A former replica on the target must be deleted first. If the target is gone, the operation starts and fails.
+        let is_target_ready = op.copies_to().is_none_or(|to| {
+            self.is_gone(to)
+                || (self.state.is_healthy(to)
+                    && self.healthy.contains(&to)
+                    && !self.is_being_dropped(key, to))
+        });
         // A replica is not deleted while it may be the only intact one.
         let is_safe = op.kind != OpKind::DelReplica
             || self.reason_to_keep(key, partition, op.tablet).is_none();
@@ -98,6 +100,11 @@ impl Pass<'_> {
 
         busy.add(op);
         Some(Command::StartOp { op: id })
+    }
+
+    /// Returns whether a tablet has been offline for so long that operations no longer wait for it (R19c).
+    fn is_gone(&self, tablet: TabletId) -> bool {
+        !self.state.is_healthy(tablet) && !self.observed.briefly_offline.contains(&tablet)
     }
 
     fn is_being_dropped(&self, key: PartitionKey, tablet: TabletId) -> bool {
@@ -128,7 +135,7 @@ impl Pass<'_> {
             {
                 return None;
             }
-            if !self.state.is_healthy(tablet) {
+            if self.is_gone(tablet) {
                 return failed("the tablet is offline");
             }
             if timed_out {

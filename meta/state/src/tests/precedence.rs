@@ -99,6 +99,21 @@ fn commands_about_one_replica_keep_their_order() {
 }
 
 #[test]
+fn a_copy_waits_for_a_target_that_is_briefly_offline() {
+    let (mut world, key, [.., target]) = copying(5);
+    world.offline(target);
+    let mut observed = all_alive(&world);
+    observed.tablets.remove(&target);
+
+    observed.briefly_offline.insert(target);
+    assert_eq!(apply_plan(&mut world, &observed), []);
+
+    observed.briefly_offline.clear();
+    apply_plan(&mut world, &observed);
+    assert_eq!((open_ops(&world, key), world.of(key).replica(target)), (vec![], None));
+}
+
+#[test]
 fn only_recoverdata_starts_beside_another_job() {
     let start = |kind, endpoints: &[&str]| {
         let endpoints = endpoints.iter().map(|endpoint| (*endpoint).to_owned()).collect();
