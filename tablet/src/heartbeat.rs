@@ -388,6 +388,7 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
     let resources = *node.resources.lock();
     let busiest = busiest_leaders(node);
     let demands = node.quotas.lock().demands(Instant::now());
+    let snapshots = incoming_snapshots(node);
     let control = node.control();
     pb::HeartbeatUp {
         cluster: node.config.cluster.clone(),
@@ -427,7 +428,19 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         stopping: node.lifecycle.is_stopping(),
         peers: node.silence_timers.report(),
         standby: node.sites.take_reports(),
+        snapshots,
     }
+}
+
+/// Returns the progress of the snapshots that this tablet is receiving, which keeps their operations from timing out.
+fn incoming_snapshots(node: &Node) -> Vec<pb::SnapshotProgress> {
+    let transfers = node.transfers.all_progress().into_iter();
+    let snapshots = transfers.map(|(key, progress)| pb::SnapshotProgress {
+        tid: key.tid.0,
+        pid: key.pid.0,
+        received_bytes: progress.done,
+    });
+    snapshots.collect()
 }
 
 /// Returns the busiest partitions of the last load window that this tablet still leads.

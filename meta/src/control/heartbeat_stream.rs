@@ -172,6 +172,7 @@ impl VolatileState {
         let is_impaired = self.record_usage(up, now);
         let has_new_phase = self.record_phase(up);
         self.record_links(up);
+        self.op_timeouts.record_snapshots(up);
         Ok(self.logs.pending_command(state, now).is_some()
             || decisive
             || informed

@@ -18,7 +18,7 @@
 //!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
 //!   the time as an input.
-//! * `isolation`: leaders that do not reach the minimums of their tables (R49).
+//! * `isolation`: leaders that do not reach the minimums of their tables (R49). `op_timeouts`: overdue operations.
 //! * `tablet_usage` and `recent_operations`: the inputs of the placement policy. [`quotas`]: the usage of databases.
 //!
 //! **Invariants**
@@ -40,6 +40,7 @@ pub mod leader_timeout;
 pub mod level;
 pub mod manual_election;
 pub mod mass_failure;
+mod op_timeouts;
 pub mod quotas;
 pub mod reachability;
 mod recent_operations;

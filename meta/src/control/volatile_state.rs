@@ -16,14 +16,13 @@ use stela_common::clock::{Millis, ms};
 use stela_meta_state::command::Command;
 use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
-use stela_meta_state::op::OpKind;
 use stela_meta_state::order::Order;
 use stela_meta_state::placement;
 use stela_meta_state::plan::{self, Drain, Observed, Phase, Report, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{
-    Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
+    Epoch, Incarnation, JobId, Offset, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::level::Level;
 use stela_types::locality::Locality;
@@ -35,6 +34,7 @@ use super::isolation::IsolationTimeouts;
 use super::leader_timeout::LeaderTimeouts;
 use super::manual_election::ManualElections;
 use super::mass_failure::MassFailure;
+use super::op_timeouts::OpTimeouts;
 use super::quotas::Quotas;
 use super::reachability::Reachability;
 use super::recent_operations::RecentOperations;
@@ -42,12 +42,6 @@ use super::suspicion::Suspicions;
 use super::synced_logs::SyncedLogs;
 use super::tablet_usage::TabletUsage;
 
-/// The timeout of a planned leader switch (R12).
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of a snapshot that an operator requested.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time that a new replica gets to become in sync (OpenMLDB's `name_server_op_execute_timeout`).
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7_200);
 /// How long operations wait for a tablet that is offline, because it may only be paused or cut off (R19c).
 const SILENT_TABLET_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long operations wait for a tablet whose process has exited, because it may be restarting (R19c).
@@ -104,8 +98,7 @@ pub struct VolatileState {
     next_rebalance_at: Millis,
     /// The operation counter when the planner last found nothing to move.
     balanced_at_op: Option<u64>,
-    /// The running operations, with the time when this nameserver first saw each.
-    ops: BTreeMap<OpId, Millis>,
+    pub(super) op_timeouts: OpTimeouts,
     /// The unfinished jobs, with their last progress and its time.
     jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
     health: HealthHistory,
@@ -169,7 +162,7 @@ impl VolatileState {
             next_accounting_at: now.plus(ACCOUNTING_INTERVAL),
             next_rebalance_at: now,
             balanced_at_op: None,
-            ops: BTreeMap::new(),
+            op_timeouts: OpTimeouts::default(),
             jobs: BTreeMap::new(),
             health: HealthHistory::default(),
             drains: Vec::new(),
@@ -416,7 +409,7 @@ impl VolatileState {
         }
         self.observed.tablets.clone_from(&inputs.tablets);
         let usage = self.watch_usage(state, now);
-        let ops = self.watch_ops(state, now);
+        let ops = self.op_timeouts.watch(state, &mut self.observed, now);
         let timeouts = self.timeouts.watch(state, &mut self.observed, now);
         let isolation = self.isolation.watch(state, &mut self.observed, now);
         let jobs = self.watch_jobs(state, now);
@@ -495,34 +488,6 @@ impl VolatileState {
     /// Returns the leaders that must surrender because of the last plan or a manual election (R12).
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
         self.drains.iter().copied().chain(self.manual_elections.drains())
-    }
-
-    /// Marks the operations that have timed out, and returns the next deadline. An operation's timeout starts when this
-    /// nameserver first sees it running, so it restarts with a new controller.
-    fn watch_ops(&mut self, state: &State, now: Millis) -> Option<Millis> {
-        let running = state.partitions.values().flat_map(|p| state.running_ops(p));
-        let running: BTreeMap<OpId, Duration> = running
-            .map(|(id, op)| {
-                let time = match op.kind {
-                    OpKind::MakeSnapshot => SNAPSHOT_TIMEOUT,
-                    kind if kind.is_switch() => SWITCH_TIMEOUT,
-                    _ => CATCH_UP_TIMEOUT,
-                };
-                (id, time)
-            })
-            .collect();
-        self.ops.retain(|op, _| running.contains_key(op));
-        self.observed.overdue.clear();
-        let mut next = None;
-        for (id, time) in running {
-            let until = self.ops.entry(id).or_insert(now).plus(time);
-            if until <= now {
-                self.observed.overdue.insert(id);
-            } else {
-                next = Some(next.map_or(until, |n: Millis| n.min(until)));
-            }
-        }
-        next
     }
 
     /// Marks the stalled jobs, and returns the next time at which a job may stall.
@@ -691,6 +656,7 @@ fn decision_fields(
 #[cfg(test)]
 pub(crate) mod tests {
     use stela_meta_state::command::Elect;
+    use stela_meta_state::op::OpKind;
     use stela_meta_state::state::{
         LEADERS_TOGETHER, Leadership, Partition, Replica, Setting, Tablet, Tombstone,
     };

@@ -122,6 +122,11 @@ impl FetchJobs {
     pub(crate) fn progress(&self, key: PartitionKey) -> Option<TransferProgress> {
         self.0.get(&key).filter(|job| job.running).map(|job| job.progress)
     }
+
+    pub(crate) fn all_progress(&self) -> Vec<(PartitionKey, TransferProgress)> {
+        let running = self.0.iter().filter(|(_, job)| job.running);
+        running.map(|(key, job)| (*key, job.progress)).collect()
+    }
 }
 
 #[cfg(test)]

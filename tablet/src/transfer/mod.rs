@@ -75,6 +75,12 @@ impl Transfers {
         self.jobs.lock().progress(key)
     }
 
+    /// The progress of all running transfers.
+    #[must_use]
+    pub fn all_progress(&self) -> Vec<(PartitionKey, TransferProgress)> {
+        self.jobs.lock().all_progress()
+    }
+
     /// Releases the data retained for a follower that has joined and now replicates from the leader's log.
     pub fn on_follower_joined(&self, key: PartitionKey, peer: TabletId) {
         self.sources.lock().joined(key, peer);
