@@ -20,7 +20,7 @@ pub(crate) enum Impairment {
     /// The tablet is about to be stopped, after a `pre-upgrade`, a `scalein` or a signal.
     Draining,
     /// Every write would wait for the tablet's disk.
-    SlowDisk,
+    Slow,
     /// The tablet rejects puts, or soon will.
     LowOnSpace,
 }
@@ -30,8 +30,8 @@ impl Impairment {
     pub(crate) fn relieves(self, current: Self) -> bool {
         match current {
             Self::None | Self::Draining => false,
-            Self::SlowDisk => self == Self::None,
-            Self::LowOnSpace => matches!(self, Self::None | Self::SlowDisk),
+            Self::Slow => self == Self::None,
+            Self::LowOnSpace => matches!(self, Self::None | Self::Slow),
         }
     }
 }
@@ -75,7 +75,7 @@ impl<'a> Conditions<'a> {
         if self.observed.low_on_space.contains(&tablet) {
             Impairment::LowOnSpace
         } else if self.observed.slow.contains(&tablet) {
-            Impairment::SlowDisk
+            Impairment::Slow
         } else if self.upgrading.contains(&tablet)
             || self.observed.phase(self.state, tablet) == Some(Phase::Stopping)
             || self.state.tablets.get(&tablet).is_none_or(|t| t.leaving)

@@ -56,7 +56,7 @@ impl Layout<'_> {
             if self.planned() < limit
                 && !partition.busy
                 && leader.healthy
-                && leader.impairment >= Impairment::SlowDisk
+                && leader.impairment >= Impairment::Slow
                 && let Some(next) = self.best_successor(index)
                 && self.tablets[next].impairment.relieves(leader.impairment)
             {

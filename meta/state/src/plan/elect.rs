@@ -300,7 +300,7 @@ impl Pass<'_> {
         follower: TabletId,
     ) -> bool {
         let impairment = self.conditions.impairment(follower);
-        let is_impaired = impairment >= Impairment::SlowDisk
+        let is_impaired = impairment >= Impairment::Slow
             && impairment >= self.conditions.impairment(partition.leader);
         (is_impaired || self.is_stopping(follower))
             && self.has_leader(key, partition)

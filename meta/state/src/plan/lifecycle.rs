@@ -95,7 +95,7 @@ impl Pass<'_> {
             && report.is_some_and(|r| !r.unproven || r.serving);
         let is_kept_out = partition.is_held(tablet)
             || report.is_some_and(|r| r.set_aside)
-            || self.conditions.impairment(tablet) >= Impairment::SlowDisk;
+            || self.conditions.impairment(tablet) >= Impairment::Slow;
         let has_source = || {
             let mut others = partition.in_sync.iter().map(|m| m.tablet).filter(|id| *id != tablet);
             others.any(|id| {
