@@ -76,6 +76,7 @@ pub async fn tick(node: Arc<Node>) {
         let mut slow_now = BTreeMap::new();
         node.with_each_section(|section| {
             slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
+            section.shard.stragglers.set_level(node.level());
             step::tick(section, TICK_INTERVAL);
             if check_replicas {
                 resume_expired(section);

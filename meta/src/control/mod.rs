@@ -75,6 +75,8 @@ use crate::probe::{self, ProbeCache};
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum time that a leader's proposal to remove a replica waits for the tablet to be probed.
 const REMOVAL_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// The same limit for a proposal that keeps another follower.
+const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(5);
 /// How long a stopping incarnation may keep responding after its successor has started.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -174,14 +176,22 @@ impl Control {
     /// Probes the tablets that a leader wants to remove from an in-sync set. If one has died, that must be recorded
     /// before the proposal is applied, because a leader may remove dead members (R20b) and elections take priority.
     /// Returns once the outcome is recorded, or after a short timeout.
-    pub async fn probe_before_removal(&self, removed: &[TabletId]) {
+    ///
+    /// Writes wait meanwhile, and a stalled tablet answers no probe. Unless `isolates_leader` is set, the proposal is
+    /// accepted whatever the outcome, so only a port that refuses immediately is waited for.
+    pub async fn probe_before_removal(&self, removed: &[TabletId], isolates_leader: bool) {
         if self.active.borrow().is_none() {
             return;
         }
         let settled = removed.iter().copied().filter_map(|tablet| {
             let (endpoint, run) = self.healthy_tablet(tablet)?;
             Some(async move {
-                if self.probes.get_or_probe(endpoint, run).await == probe::ProbeResult::Gone {
+                let probe_timeout =
+                    if isolates_leader { REMOVAL_PROBE_TIMEOUT } else { QUICK_PROBE_TIMEOUT };
+                let result =
+                    tokio::time::timeout(probe_timeout, self.probes.get_or_probe(endpoint, run))
+                        .await;
+                if result == Ok(probe::ProbeResult::Gone) {
                     self.await_offline(tablet).await;
                 }
             })

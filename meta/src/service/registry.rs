@@ -190,7 +190,7 @@ impl Registry for RegistryService {
         };
         let removed = self.removed_members(&change);
         if !removed.is_empty() {
-            self.control.probe_before_removal(&removed).await;
+            self.control.probe_before_removal(&removed, change.in_sync.len() == 1).await;
         }
         let change = Command::ChangeInSync(change);
         let steps = failpoints::pass(&self.group, [&change], When::Before);

@@ -15,3 +15,4 @@ pub mod message;
 pub mod mutations;
 mod progress;
 pub mod slow_followers;
+pub mod stragglers;

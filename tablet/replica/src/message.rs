@@ -56,6 +56,18 @@ impl Timing {
         slow_follower: ms(50),
         slow_for: ms(5000),
     };
+
+    /// Returns how far a follower may fall behind another one before it is a straggler (R7c). 0 disables the check.
+    #[must_use]
+    pub fn straggler_lag(&self) -> Duration {
+        2 * self.slow_follower
+    }
+
+    /// Returns the interval at which a leader requests permits.
+    #[must_use]
+    pub fn permit_interval(&self) -> Duration {
+        self.read_lease / 3
+    }
 }
 
 impl Default for Timing {

@@ -9,7 +9,7 @@ use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
 
-use crate::message::Conn;
+use crate::message::{Conn, Timing};
 
 /// A completed join handshake: the follower has described its log and received the common point (R4).
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +129,11 @@ impl FollowerProgress {
     /// Returns the time since which the follower has lagged.
     pub(crate) fn behind_since(&self) -> Option<Millis> {
         self.behind.map(|(_, since)| since)
+    }
+
+    /// Returns whether the follower's last removal from the in-sync set, if any, was at least `replica_lag` ago.
+    pub(crate) fn has_settled(&self, now: Millis, timing: &Timing) -> bool {
+        self.removed_at.is_none_or(|removed_at| now.since(removed_at) >= timing.replica_lag)
     }
 
     /// Clears the state that only applies to members of the commit set.

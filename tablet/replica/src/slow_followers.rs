@@ -50,6 +50,11 @@ impl FollowerLatencies {
         pace.round_trip = sample.min(known + known / 16 + ms(1));
     }
 
+    /// Returns the recent minimum of the round-trip time, or 0 if it is not known.
+    pub(crate) fn round_trip(&self, tablet: TabletId) -> Duration {
+        self.by_tablet.get(&tablet).map_or(Duration::ZERO, |pace| pace.round_trip)
+    }
+
     /// Starts timing an entry that the leader has synced. The follower has acknowledged up to `acked`, and `in_sync` is
     /// whether writes wait for it.
     pub(crate) fn start_timing(

@@ -7,6 +7,7 @@ use stela_replica::core::Env;
 use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
 use stela_replica::slow_followers::FollowerLatencies;
+use stela_replica::stragglers::Stragglers;
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
@@ -74,6 +75,8 @@ pub struct Shard<R: Replica> {
     pub grants: Grants,
     /// The write latencies of the followers (R7b).
     pub paces: FollowerLatencies,
+    /// The followers that have fallen behind others (R7c).
+    pub stragglers: Stragglers,
     /// Streams to followers.
     pub outgoing: BTreeMap<Conn, Outgoing<R::ToFollower>>,
     /// Streams from leaders.
@@ -103,6 +106,7 @@ impl<R: Replica> Shard<R> {
             permits: Permits::default(),
             grants: Grants::new(now),
             paces: FollowerLatencies::default(),
+            stragglers: Stragglers::default(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             proposals: BTreeMap::new(),
@@ -118,7 +122,12 @@ impl<R: Replica> Shard<R> {
     /// Returns the state about other tablets that the cores share.
     #[must_use]
     pub fn env(&self) -> Env<'_> {
-        Env { permits: &self.permits, grants: &self.grants, paces: &self.paces }
+        Env {
+            permits: &self.permits,
+            grants: &self.grants,
+            paces: &self.paces,
+            stragglers: &self.stragglers,
+        }
     }
 
     /// Returns whether the replica exists and is suspended.

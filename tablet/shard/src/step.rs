@@ -8,6 +8,7 @@ use stela_replica::message::{Input, Write};
 use stela_types::clock::Millis;
 use stela_types::ids::PartitionKey;
 use stela_types::position::Position;
+use stela_types::wire::View;
 
 use super::batch::flush;
 use super::core::Core as _;
@@ -30,10 +31,10 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
     if !matches!(input, Input::Tick | Input::MetaLease(_)) {
         shard.wake(key);
     }
-    let Shard { partitions, permits, grants, paces, .. } = shard;
+    let Shard { partitions, permits, grants, paces, stragglers, .. } = shard;
     let Some(p) = partitions.get_mut(&key) else { return };
     let mut outputs = Vec::new();
-    p.core.step(now, &Env { permits, grants, paces }, input, &mut outputs);
+    p.core.step(now, &Env { permits, grants, paces, stragglers }, input, &mut outputs);
     if !outputs.is_empty() {
         host.changed(key);
     }
@@ -91,8 +92,10 @@ pub fn synced<H: Host>(host: &mut H, to: Position) {
 /// each gets a tick within a quarter of `replica_lag`.
 pub fn tick<H: Host>(host: &mut H, every: Duration) {
     let (now, timing) = (host.now(), host.timing());
+    host.shard().permits.tick(now, &timing);
+    watch_stragglers(host, every);
+
     let shard = host.shard();
-    shard.permits.tick(now, &timing);
     for key in std::mem::take(&mut shard.awake) {
         step(host, key, Input::Tick, &[]);
         let shard = host.shard();
@@ -112,6 +115,37 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
         if replica.is_some_and(|p| !p.awake && p.core.wants_tick(true)) {
             step(host, key, Input::Tick, &[]);
         }
+    }
+}
+
+/// Compares the followers with each other. If one has started to straggle, all its leaders are woken for this tick, so that
+/// their proposals to remove it leave together, before its permit expires (R7c).
+fn watch_stragglers<H: Host>(host: &mut H, every: Duration) {
+    let now = host.now();
+    let timing = host.timing();
+    let Shard { partitions, stragglers, paces, awake, .. } = host.shard();
+    if !stragglers.is_enabled(&timing) {
+        return;
+    }
+
+    stragglers.retain_awaited(|tablet, key, offset| {
+        partitions.get(&key).is_some_and(|p| p.core.waits_for(tablet, offset))
+    });
+    let lapsed = stragglers.tick(now, every, paces, &timing);
+    for replica in awake.iter().filter_map(|key| partitions.get(key)) {
+        replica.core.time_stragglers(stragglers);
+    }
+    if lapsed.is_empty() {
+        return;
+    }
+
+    let has_straggler =
+        |view: &View| view.in_sync.iter().any(|member| lapsed.contains(&member.tablet));
+    let affected = partitions
+        .iter()
+        .filter(|(_, p)| p.core.leads() && p.core.view().is_some_and(has_straggler));
+    for key in affected.map(|(key, _)| *key).collect::<Vec<_>>() {
+        host.shard().wake(key);
     }
 }
 

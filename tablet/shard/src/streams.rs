@@ -24,6 +24,7 @@ pub fn connected<H: Host>(
 ) {
     let (peer, incarnation) = (stream.peer, stream.incarnation);
     host.shard().outgoing.insert(conn, stream);
+    host.shard().stragglers.on_connected(peer, incarnation);
     step_all(
         host,
         |p| p.core.leads() && has_replica_on(p, peer),
@@ -41,6 +42,7 @@ pub fn disconnected<H: Host>(
     let peer = outgoing.peer;
     shard.permits.remove_connection(conn);
     shard.paces.remove_follower(peer);
+    shard.stragglers.on_disconnected(peer);
     step_all(host, |p| has_replica_on(p, peer), || Input::Disconnected(conn));
     Some(outgoing)
 }
@@ -101,5 +103,6 @@ pub fn handle_follower_messages<H: Host>(
         let shard = host.shard();
         shard.paces.record_round_trip(peer, now.since(requested_at));
         shard.permits.granted(conn, requested_at);
+        shard.stragglers.on_granted(peer);
     }
 }

@@ -8,6 +8,7 @@ use crate::journal::Journal;
 use crate::lease::{Grants, PastGrants, Permits};
 use crate::message::{Identity, Output, Stored};
 use crate::slow_followers::FollowerLatencies;
+use crate::stragglers::Stragglers;
 
 /// The state that all replicas of a tablet share.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +19,8 @@ pub struct Env<'a> {
     pub grants: &'a Grants,
     /// The write latencies of the tablet's followers (R7b).
     pub paces: &'a FollowerLatencies,
+    /// The followers that have fallen behind others (R7c).
+    pub stragglers: &'a Stragglers,
 }
 
 /// The time and the shared state of a step.

@@ -13,9 +13,13 @@
 //! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
 //!   same slow links. In a new partition, a responsive member also gets the time that creating its table may take;
-//! * if its disk has delayed every write for some time, and a majority of faster replicas remains that satisfies
-//!   `min_insync` and `min_insync_zones` ([`pace`](crate::slow_followers)). The other removals ignore these options,
-//!   because an unresponsive member blocks reads.
+//! * as soon as it falls behind another follower, if a majority remains that satisfies `min_insync` and
+//!   `min_insync_zones` ([`stragglers`](crate::stragglers));
+//! * if its disk has delayed every write for some time, on the same condition
+//!   ([`slow_followers`](crate::slow_followers)).
+//!
+//! The first two removals happen whatever remains, because an unresponsive member blocks reads. If too few members would
+//! remain, the same proposal adds the replicas that have caught up but were kept out.
 //!
 //! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority or for these
 //! options, and has been out of the set for `replica_lag`. A flapping connection therefore costs the meta group two
@@ -30,7 +34,6 @@ use stela_types::wire::{Member, View};
 
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
-use super::minimums::Minimums;
 use crate::commit::ProposedSet;
 use crate::message::Output;
 use crate::mutations::Mutations;
@@ -178,6 +181,7 @@ impl Leader {
         let proposed = self
             .mark_untrusted_proposal(view, ctx)
             .or_else(|| self.removal_proposal(view, base, ctx))
+            .or_else(|| self.straggler_removal_proposal(view, base, ctx))
             .or_else(|| self.slow_removal_proposal(view, base, ctx))
             .or_else(|| self.addition_proposal::<V>(view, base, ctx));
         let in_sync = proposed.as_ref().map_or(&view.in_sync[..], ProposedSet::in_sync);
@@ -231,8 +235,83 @@ impl Leader {
         if view.in_sync.iter().all(|m| stays(m, broken_for)) {
             return None;
         }
-        let in_sync = view.in_sync.iter().filter(|m| stays(m, broken_for)).copied().collect();
-        Some(ProposedSet::Removal(in_sync)).filter(|p| !self.was_rejected(view.version, p, ctx.now))
+
+        let remaining: Vec<Member> =
+            view.in_sync.iter().filter(|m| stays(m, broken_for)).copied().collect();
+        let substitutes =
+            self.followers.iter().filter(|_| ctx.env.stragglers.is_enabled(&base.me.timing));
+        let proposals = [
+            self.with_substitutes(remaining.clone(), substitutes, view, base, ctx),
+            ProposedSet::Removal(remaining),
+        ];
+        proposals.into_iter().find(|p| !self.was_rejected(view.version, p, ctx.now))
+    }
+
+    /// Returns a proposal without the stragglers, if enough responsive members remain or can replace them (R7c).
+    fn straggler_removal_proposal(
+        &self,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<ProposedSet> {
+        let is_leader = |member: &Member| member.tablet == base.me.tablet;
+        let straggles =
+            |member: &Member| !is_leader(member) && ctx.env.stragglers.is_straggling(member.tablet);
+        if !view.in_sync.iter().any(straggles) {
+            return None;
+        }
+
+        let remaining: Vec<Member> =
+            view.in_sync.iter().filter(|member| !straggles(member)).copied().collect();
+        let has_joined = |member: &Member| {
+            self.follower(member.tablet).is_some_and(|f| f.counted_offset(member).is_some())
+        };
+        if !remaining.iter().all(|member| is_leader(member) || has_joined(member)) {
+            return None;
+        }
+
+        // Two followers that straggle in turn must not replace each other many times per second.
+        let substitutes =
+            self.followers.iter().filter(|follower| follower.has_settled(ctx.now, &base.me.timing));
+        let proposed = self.with_substitutes(remaining, substitutes, view, base, ctx);
+        let is_acceptable = self.is_sufficient(proposed.in_sync(), view, base)
+            && !self.was_rejected(view.version, &proposed, ctx.now);
+        is_acceptable.then_some(proposed)
+    }
+
+    /// Returns a proposal of the `remaining` members, and of as many ready `substitutes` as a sufficient set needs.
+    fn with_substitutes<'a>(
+        &self,
+        remaining: Vec<Member>,
+        substitutes: impl Iterator<Item = &'a FollowerProgress>,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> ProposedSet {
+        let substitutes = substitutes
+            .filter(|follower| self.serving && !ctx.env.stragglers.is_straggling(follower.tablet));
+        let remaining_count = remaining.len();
+
+        let mut in_sync = remaining;
+        for substitute in
+            substitutes.filter_map(|follower| self.ready_member(follower, view, base, ctx))
+        {
+            if !self.is_sufficient(&in_sync, view, base) {
+                in_sync.push(substitute);
+            }
+        }
+
+        if in_sync.len() > remaining_count {
+            ProposedSet::Addition(in_sync)
+        } else {
+            ProposedSet::Removal(in_sync)
+        }
+    }
+
+    /// Returns whether `members` form a majority and meet the table's minimums, so that writes need not wait for a slow
+    /// replica.
+    fn is_sufficient(&self, members: &[Member], view: &View, base: &CommonState) -> bool {
+        2 * members.len() > view.replicas.len() && self.minimums_of(members, view, base).are_met()
     }
 
     /// Returns a proposal without the slow members, if enough members remain.
@@ -258,7 +337,7 @@ impl Leader {
             return None;
         }
         let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
-        let enough = is_sufficient_set(in_sync.len(), self.minimums_of(&in_sync, view, base), view);
+        let enough = self.is_sufficient(&in_sync, view, base);
         Some(ProposedSet::Removal(in_sync))
             .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
     }
@@ -325,6 +404,7 @@ impl Leader {
         sets.next()
     }
 
+    /// Returns the member for a follower that is ready, and is not kept out for being slow or recently removed.
     fn addable_member(
         &self,
         follower: &FollowerProgress,
@@ -332,20 +412,41 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<Member> {
-        let (tablet, link, timing) = (follower.tablet, follower.link?, &base.me.timing);
+        let member = self.ready_member(follower, view, base, ctx)?;
+        let timing = &base.me.timing;
+        let stragglers = ctx.env.stragglers;
+
+        // A new replica is added even if it is slow, because operations wait for it.
+        let is_fast = follower.removed_at.is_none()
+            || (ctx.env.paces.is_fast(member.tablet, ctx.now, timing)
+                && !stragglers.is_in_backoff(member.tablet, timing));
+        let is_wanted = (is_fast && !stragglers.is_straggling(member.tablet))
+            || !self.is_sufficient(&view.in_sync, view, base);
+        (is_wanted && follower.has_settled(ctx.now, timing)).then_some(member)
+    }
+
+    /// Returns the member for a follower outside the set that has caught up and responds (R8).
+    fn ready_member(
+        &self,
+        follower: &FollowerProgress,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<Member> {
+        let link = follower.link?;
+        let timing = &base.me.timing;
+
         let caught_up = follower.acked()? >= base.commit;
-        let settled = follower.removed_at.is_none_or(|t| ctx.now.since(t) >= timing.replica_lag);
         let responsive = ctx.env.permits.holds(link.conn, ctx.now, timing.read_lease);
         let behind = follower
             .behind_since()
             .is_some_and(|since| self.has_elapsed(since, timing.replica_lag, ctx.now));
-        // A new replica is added even if it is slow, because operations wait for it.
-        let fast = follower.removed_at.is_none()
-            || ctx.env.paces.is_fast(tablet, ctx.now, timing)
-            || !is_sufficient_set(view.in_sync.len(), self.minimums, view);
-        let is_addable =
-            may_be_added(tablet, view) && caught_up && settled && responsive && !behind && fast;
-        is_addable.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
+        let is_ready = may_be_added(follower.tablet, view) && caught_up && responsive && !behind;
+        is_ready.then_some(Member {
+            tablet: follower.tablet,
+            incarnation: link.incarnation,
+            untrusted: false,
+        })
     }
 
     /// Whether a connected replica may be added to the set.
@@ -364,12 +465,6 @@ impl Leader {
 /// Returns whether the tablet hosts a replica of the partition or is still in the in-sync set.
 pub(super) fn hosts_replica(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet) || view.in_sync.iter().any(|m| m.tablet == tablet)
-}
-
-/// Returns whether `members` replicas form a majority and meet the table's minimums, so that writes need not wait for a
-/// slow replica.
-fn is_sufficient_set(members: usize, minimums: Minimums, view: &View) -> bool {
-    2 * members > view.replicas.len() && minimums.are_met()
 }
 
 /// Returns whether the tablet hosts a replica that is neither in the in-sync set nor held.

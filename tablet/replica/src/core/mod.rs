@@ -50,6 +50,7 @@ use crate::message::{
 };
 use crate::mutations::{Mutations, NoMutations};
 use crate::slow_followers::FollowerLatencies;
+use crate::stragglers::Stragglers;
 
 /// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -344,6 +345,29 @@ impl<V: Mutations> Replica<V> {
         for FollowerStatus { tablet, acked, in_sync: counts } in leader.joined_followers() {
             paces.start_timing(tablet, entry, (acked, counts), now, &me.timing);
         }
+    }
+
+    /// Starts timing the members that lack an entry which another follower has acknowledged (R7c).
+    pub fn time_stragglers(&self, stragglers: &mut Stragglers) {
+        let Role::Leader(leader) = &self.role else { return };
+        let Some(furthest) = leader.joined_followers().map(|follower| follower.acked).max() else {
+            return;
+        };
+
+        for follower in leader
+            .joined_followers()
+            .filter(|follower| follower.in_sync && follower.acked < furthest)
+        {
+            stragglers.await_entry(follower.tablet, self.base.me.key, furthest);
+        }
+    }
+
+    /// Returns whether the replica is a leader that waits for the follower on `tablet` to acknowledge `offset`.
+    #[must_use]
+    pub fn waits_for(&self, tablet: TabletId, offset: Offset) -> bool {
+        self.followers().any(|follower| {
+            follower.tablet == tablet && follower.in_sync && follower.acked < offset
+        })
     }
 
     /// Checks whether a retried write may wait for the original to commit.

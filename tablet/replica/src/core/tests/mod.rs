@@ -12,6 +12,7 @@ mod permits;
 mod planted;
 mod rebuild;
 mod roles;
+mod stragglers;
 mod zones;
 
 use std::time::Duration;
@@ -30,6 +31,7 @@ use crate::message::{
 };
 use crate::mutations::{Mutations, NoMutations};
 use crate::slow_followers::FollowerLatencies;
+use crate::stragglers::Stragglers;
 
 /// The tablet under test.
 const ME: u32 = 1;
@@ -105,6 +107,7 @@ struct Harness<V: Mutations = NoMutations> {
     permits: Permits,
     grants: Grants,
     paces: FollowerLatencies,
+    stragglers: Stragglers,
     now: Millis,
 }
 
@@ -132,6 +135,7 @@ impl<V: Mutations> Harness<V> {
             permits,
             grants: Grants::new(Millis(START)),
             paces: FollowerLatencies::default(),
+            stragglers: Stragglers::default(),
             now: Millis(LATER),
         }
     }
@@ -142,7 +146,12 @@ impl<V: Mutations> Harness<V> {
             self.permits.tick(self.now, &Timing::default());
         }
         let mut out = Vec::new();
-        let env = Env { permits: &self.permits, grants: &self.grants, paces: &self.paces };
+        let env = Env {
+            permits: &self.permits,
+            grants: &self.grants,
+            paces: &self.paces,
+            stragglers: &self.stragglers,
+        };
         self.replica.step(self.now, &env, input, &mut out);
         out
     }
@@ -289,7 +298,12 @@ impl<V: Mutations> Harness<V> {
     }
 
     fn may_read_since(&self, since: Millis) -> Result<(), Refusal> {
-        let env = Env { permits: &self.permits, grants: &self.grants, paces: &self.paces };
+        let env = Env {
+            permits: &self.permits,
+            grants: &self.grants,
+            paces: &self.paces,
+            stragglers: &self.stragglers,
+        };
         self.replica.may_read(since, self.now, &env)
     }
 
