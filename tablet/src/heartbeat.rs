@@ -20,9 +20,6 @@ use stela_common::log::Position;
 use stela_common::version;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_client::RegistryClient;
-use stela_replica::message::Input;
-use stela_shard::shard::Proposal;
-use stela_shard::step::step;
 use stela_types::code::Code;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::level::Level;
@@ -36,10 +33,10 @@ use crate::decisions::{DecisionQueue, set_fences};
 use crate::directives::TableDefinitionCache;
 use crate::error::{HeartbeatEnd, JoinError};
 use crate::node::Node;
-use crate::report;
+use crate::{proposals, report};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The shortest time between two reports outside the regular heartbeats.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(10);
@@ -50,13 +47,9 @@ const DISK_HANG_THRESHOLD: Duration = Duration::from_secs(2);
 /// The first format level at which the fences can record orders from an earlier cluster.
 const FOREIGN_FENCE_LEVEL: Level = Level(3);
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// After a start, there is one proposal for each partition that this tablet leads. They are limited because requests
-/// that time out on a busy nameserver are reset, and too many resets close the connection, including its heartbeat
-/// stream.
-const MAX_PROPOSALS_IN_FLIGHT: usize = 128;
 
 /// A client of the nameserver that this tablet believes to be the leader.
-type LeaderClient = RegistryClient<Channel>;
+pub(crate) type LeaderClient = RegistryClient<Channel>;
 
 /// Registers the tablet and sends heartbeats until the node stops or is rejected. `ready` becomes true once the tablet
 /// is registered and has received its list of replicas.
@@ -65,7 +58,7 @@ type LeaderClient = RegistryClient<Channel>;
 /// The cluster does not accept this tablet.
 pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), JoinError> {
     let leader = watch::Sender::new(None);
-    let proposer = tokio::spawn(propose(node.clone(), leader.subscribe()));
+    let proposer = tokio::spawn(proposals::run(node.clone(), leader.subscribe()));
     let mut registered = false;
     let mut hint = String::new();
     let mut nameserver_index = 0;
@@ -468,80 +461,6 @@ fn check_disk_hung(node: &Node) -> bool {
         }
     }
     hangs
-}
-
-/// Sends the cores' in-sync set proposals to the nameserver (R7). Without a definite answer, a core gets no input and
-/// retries its proposal.
-async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<LeaderClient>>) {
-    let mut sent = tokio::task::JoinSet::new();
-    // The partitions whose last proposal has received no verdict.
-    let mut unanswered: BTreeSet<PartitionKey> = BTreeSet::new();
-    loop {
-        let current = leader.borrow_and_update().clone();
-        if let Some(current) = current {
-            for mut shard in node.shards() {
-                while sent.len() < MAX_PROPOSALS_IN_FLIGHT
-                    && let Some((key, proposal)) = shard.proposals.pop_first()
-                {
-                    unanswered.insert(key);
-                    sent.spawn(send_proposal(node.clone(), current.clone(), key, proposal));
-                }
-            }
-        }
-        tokio::select! {
-            () = node.stop.cancelled() => return,
-            () = node.propose.notified() => {}
-            Some(ended) = sent.join_next(), if !sent.is_empty() => {
-                if let Ok(Some(answered)) = ended {
-                    unanswered.remove(&answered);
-                }
-            }
-            changed = leader.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                // Requests to the former leader are not waited for, but queued for the next one.
-                sent.abort_all();
-                for key in std::mem::take(&mut unanswered) {
-                    node.with_section(key, |section| step(section, key, Input::NameserverChanged, &[]));
-                }
-            }
-        }
-    }
-}
-
-/// Sends a proposal, and passes its verdict to the partition. Returns the partition, unless there was no verdict.
-async fn send_proposal(
-    node: Arc<Node>,
-    mut leader: LeaderClient,
-    key: PartitionKey,
-    proposal: Proposal,
-) -> Option<PartitionKey> {
-    let mut request = tonic::Request::new(pb::ChangeInSyncRequest {
-        cluster: node.config.cluster.clone(),
-        tid: key.tid.0,
-        pid: key.pid.0,
-        epoch: proposal.epoch.0,
-        expected_version: proposal.expected.0,
-        in_sync: proposal.in_sync.iter().map(Into::into).collect(),
-        tablet: node.tablet().0,
-        incarnation: node.incarnation.0,
-        revoked: proposal.eligibility.revoked.iter().map(|tablet| tablet.0).collect(),
-        commit_limit: proposal.eligibility.commit_limit.map(Into::into),
-    });
-    request.set_timeout(SILENCE_TIMEOUT);
-    let reply = leader.change_in_sync(request).await.ok()?;
-    let applied = match reply.into_inner().verdict() {
-        pb::Verdict::Applied => true,
-        pb::Verdict::Rejected => false,
-        pb::Verdict::Unknown => return None,
-    };
-    node.with_section(key, |section| {
-        let input =
-            Input::Verdict { expected: proposal.expected, in_sync: proposal.in_sync, applied };
-        step(section, key, input, &[]);
-    });
-    Some(key)
 }
 
 /// Generates a random, nonzero ID that distinguishes this process from all other incarnations (R14).

@@ -51,6 +51,7 @@ pub mod node;
 mod pacing;
 mod partition_load;
 pub mod pins;
+mod proposals;
 mod read_latency;
 pub mod reaper;
 pub mod rebuild;

@@ -24,8 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::control::failpoints::{self, When};
 use crate::control::{Control, heartbeat_stream};
-use crate::group::Committed;
-use crate::group::Group;
+use crate::group::{Committed, Group, ProposeError};
 
 /// The service for tablets.
 pub struct RegistryService {
@@ -106,15 +105,97 @@ impl RegistryService {
         }
     }
 
-    /// Returns the tablets that the proposal would remove, according to the local state.
-    fn removed_members(&self, change: &ChangeInSync) -> Vec<TabletId> {
-        let stay: BTreeSet<TabletId> = change.in_sync.iter().map(|m| m.tablet).collect();
+    /// Probes the tablets that the proposals would remove, according to the local state.
+    async fn probe_removed_members(&self, changes: &[ChangeInSync]) {
+        let mut removed = BTreeSet::new();
+        let mut isolates_leader = false;
         self.group.store().read(|state| {
-            let partition = state.partitions.get(&change.key);
-            let members = partition.into_iter().flat_map(|p| &p.in_sync).map(|m| m.tablet);
-            members.filter(|t| !stay.contains(t)).collect()
-        })
+            for change in changes {
+                let members =
+                    state.partitions.get(&change.key).into_iter().flat_map(|p| &p.in_sync);
+                for member in members
+                    .filter(|member| change.in_sync.iter().all(|m| m.tablet != member.tablet))
+                {
+                    removed.insert(member.tablet);
+                    isolates_leader |= change.in_sync.len() == 1;
+                }
+            }
+        });
+
+        if !removed.is_empty() {
+            self.control.probe_before_removal(&Vec::from_iter(removed), isolates_leader).await;
+        }
     }
+
+    /// Proposes the changes in as few entries as possible. Returns one reply for each.
+    async fn propose_changes(&self, changes: Vec<ChangeInSync>) -> Vec<pb::ChangeInSyncReply> {
+        let commands: Vec<Command> = changes.into_iter().map(Command::ChangeInSync).collect();
+        let mut replies = Vec::with_capacity(commands.len());
+        let mut batch_size = commands.len();
+
+        while let Some(batch) = commands[replies.len()..].chunks(batch_size).next() {
+            let steps = failpoints::pass(&self.group, batch, When::Before);
+            let proposed = match batch {
+                // Only a single command can be forwarded to another nameserver.
+                [command] => self
+                    .group
+                    .propose(command.clone(), None)
+                    .await
+                    .map(|committed| vec![committed.reply]),
+                _ => {
+                    self.group.propose_batch(batch.to_vec()).await.map(|committed| committed.reply)
+                }
+            };
+            failpoints::pass_again(&steps, When::After);
+
+            match proposed {
+                Ok(outcomes) => replies.extend(outcomes.iter().map(verdict_reply)),
+                Err(ProposeError::TooLarge { .. }) if batch.len() > 1 => {
+                    batch_size = batch.len() / 2
+                }
+                Err(error) => replies.resize(commands.len(), self.unknown_verdict(&error.into())),
+            }
+        }
+        replies
+    }
+
+    fn unknown_verdict(&self, refusal: &Refusal) -> pb::ChangeInSyncReply {
+        pb::ChangeInSyncReply {
+            verdict: pb::Verdict::Unknown as i32,
+            hint: self.leader(),
+            msg: refusal.text.clone(),
+            ..Default::default()
+        }
+    }
+}
+
+/// Decodes a proposal. Tablets name the replicas to revoke at any level, but lower levels cannot record them.
+fn decode_change(request: &pb::ChangeInSyncRequest, level: Level) -> ChangeInSync {
+    let mut eligibility = EligibilityChange::default();
+    if level >= ELIGIBILITY_LEVEL {
+        eligibility.revoked = request.revoked.iter().copied().map(TabletId).collect();
+        eligibility.commit_limit = request.commit_limit.map(Into::into);
+    }
+
+    ChangeInSync {
+        key: PartitionKey::new(request.tid, request.pid),
+        epoch: Epoch(request.epoch),
+        expected: Version(request.expected_version),
+        in_sync: request.in_sync.iter().map(Into::into).collect(),
+        by: TabletId(request.tablet),
+        by_incarnation: Incarnation(request.incarnation),
+        eligibility,
+    }
+}
+
+fn verdict_reply(reply: &Reply) -> pb::ChangeInSyncReply {
+    let (verdict, version) = match reply.verdict() {
+        Verdict::Applied(version) => (pb::Verdict::Applied, version.0),
+        Verdict::Rejected => (pb::Verdict::Rejected, 0),
+        Verdict::Unknown => (pb::Verdict::Unknown, 0),
+    };
+    let msg = reply.refusal().map(|refusal| refusal.text).unwrap_or_default();
+    pb::ChangeInSyncReply { verdict: verdict as i32, version, msg, ..Default::default() }
 }
 
 #[tonic::async_trait]
@@ -164,53 +245,18 @@ impl Registry for RegistryService {
         request: Request<pb::ChangeInSyncRequest>,
     ) -> Result<Response<pb::ChangeInSyncReply>, Status> {
         let request = request.into_inner();
-        let unknown = |refusal: &Refusal| pb::ChangeInSyncReply {
-            verdict: pb::Verdict::Unknown as i32,
-            version: 0,
-            hint: self.leader(),
-            msg: refusal.text.clone(),
-        };
         if let Err(refusal) = self.control.check_cluster_name(&request.cluster) {
-            return Ok(Response::new(unknown(&refusal)));
+            return Ok(Response::new(self.unknown_verdict(&refusal)));
         }
-        // Tablets report whom they would revoke at any level.
-        let mut eligibility = EligibilityChange::default();
-        if self.group.store().read(|state| state.level) >= ELIGIBILITY_LEVEL {
-            eligibility.revoked = request.revoked.iter().copied().map(TabletId).collect();
-            eligibility.commit_limit = request.commit_limit.map(Into::into);
-        }
-        let change = ChangeInSync {
-            key: PartitionKey::new(request.tid, request.pid),
-            epoch: Epoch(request.epoch),
-            expected: Version(request.expected_version),
-            in_sync: request.in_sync.iter().map(Into::into).collect(),
-            by: TabletId(request.tablet),
-            by_incarnation: Incarnation(request.incarnation),
-            eligibility,
-        };
-        let removed = self.removed_members(&change);
-        if !removed.is_empty() {
-            self.control.probe_before_removal(&removed, change.in_sync.len() == 1).await;
-        }
-        let change = Command::ChangeInSync(change);
-        let steps = failpoints::pass(&self.group, [&change], When::Before);
-        let proposed = self.group.propose(change, None).await;
-        failpoints::pass_again(&steps, When::After);
-        let reply = match proposed {
-            Ok(Committed { reply, .. }) => reply,
-            Err(e) => return Ok(Response::new(unknown(&e.into()))),
-        };
-        let msg = reply.refusal().map(|r| r.text).unwrap_or_default();
-        let (verdict, version) = match reply.verdict() {
-            Verdict::Applied(version) => (pb::Verdict::Applied, version.0),
-            Verdict::Rejected => (pb::Verdict::Rejected, 0),
-            Verdict::Unknown => (pb::Verdict::Unknown, 0),
-        };
-        Ok(Response::new(pb::ChangeInSyncReply {
-            verdict: verdict as i32,
-            version,
-            hint: String::new(),
-            msg,
-        }))
+
+        let level = self.group.store().read(|state| state.level);
+        let requests = std::iter::once(&request).chain(&request.batched);
+        let changes: Vec<ChangeInSync> =
+            requests.map(|request| decode_change(request, level)).collect();
+        self.probe_removed_members(&changes).await;
+
+        let mut replies = self.propose_changes(changes).await.into_iter();
+        let first = replies.next().unwrap_or_default();
+        Ok(Response::new(pb::ChangeInSyncReply { batched: replies.collect(), ..first }))
     }
 }

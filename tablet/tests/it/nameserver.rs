@@ -396,20 +396,28 @@ impl Registry for FakeNameserver {
         if self.state.lock().ignore_proposals {
             return Ok(Response::new(pb::ChangeInSyncReply::default()));
         }
-        let verdict = self.change(|s| {
-            let index = s.index;
-            let Some((changed, p)) = s.partitions.get_mut(&(request.tid, request.pid)) else {
-                return pb::Verdict::Rejected;
-            };
-            if (p.epoch, p.version) != (request.epoch, request.expected_version) {
-                return pb::Verdict::Rejected;
-            }
-            p.in_sync.clone_from(&request.in_sync);
-            p.version = index;
-            *changed = index;
-            pb::Verdict::Applied
-        });
-        Ok(Response::new(pb::ChangeInSyncReply { verdict: verdict.into(), ..Default::default() }))
+        let reply = |request: &pb::ChangeInSyncRequest| {
+            let verdict = self.change(|s| {
+                let index = s.index;
+                let Some((changed, p)) = s.partitions.get_mut(&(request.tid, request.pid)) else {
+                    return pb::Verdict::Rejected;
+                };
+                if (p.epoch, p.version) != (request.epoch, request.expected_version) {
+                    return pb::Verdict::Rejected;
+                }
+                p.in_sync.clone_from(&request.in_sync);
+                p.version = index;
+                *changed = index;
+                pb::Verdict::Applied
+            });
+            pb::ChangeInSyncReply { verdict: verdict.into(), ..Default::default() }
+        };
+
+        let first = reply(&request);
+        Ok(Response::new(pb::ChangeInSyncReply {
+            batched: request.batched.iter().map(reply).collect(),
+            ..first
+        }))
     }
 }
 
