@@ -370,9 +370,16 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
     // Read the index before the reports, so that they reflect every decision up to it.
     let known_index = node.control().known_index;
     let reports = report::take_changed_reports(node);
-    let (now, mut slow) = (Millis::now(), BTreeSet::new());
+    let now = Millis::now();
+    let mut slow = BTreeSet::new();
+    let mut flapping = BTreeSet::new();
+    let mut followers = BTreeSet::new();
     for shard in node.shards() {
         slow.extend(shard.paces.too_slow(now, &node.config.timing).map(|tablet| tablet.0));
+        for (tablet, is_flapping) in shard.stragglers.verdicts(&node.config.timing) {
+            followers.insert(tablet.0);
+            flapping.extend(is_flapping.then_some(tablet.0));
+        }
     }
     let (sync_us, slow_syncs) = {
         let syncs = node.sync_latency.lock();
@@ -422,6 +429,8 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         peers: node.silence_timers.report(),
         standby: node.sites.take_reports(),
         snapshots,
+        steady: followers.difference(&flapping).copied().collect(),
+        flapping: flapping.into_iter().collect(),
     }
 }
 

@@ -91,6 +91,7 @@ fn tablets(tablets: &[pb::TabletPlacement]) -> Table {
             (tablet.leaving, "leaving"),
             (tablet.low_on_space, "low_on_space"),
             (tablet.slow_disk, "slow_disk"),
+            (tablet.flapping, "flapping"),
         ];
         let states: Vec<&str> =
             states.iter().filter(|(applies, _)| *applies).map(|(_, name)| *name).collect();

@@ -1,4 +1,5 @@
-//! Derives the inputs of the placement policy from heartbeats: which tablets are low on space, slow or busy.
+//! Derives the inputs of the placement policy from heartbeats: which tablets are low on space, slow, flapping or
+//! busy.
 //!
 //! This module is pure: the time is an input.
 
@@ -46,6 +47,8 @@ struct Usage {
     slow_syncs: bool,
     /// The followers whose slow disks delay its writes.
     slow_followers: BTreeSet<TabletId>,
+    /// For each of its followers, whether that follower keeps falling behind the others (R7c).
+    is_flapping: BTreeMap<TabletId, bool>,
 }
 
 impl TabletUsage {
@@ -78,8 +81,13 @@ impl TabletUsage {
         };
         let usage = self.tablets.entry(tablet).or_default();
         let slow_followers = heartbeat.slow.iter().map(|id| TabletId(*id)).collect();
-        let has_changed =
-            usage.slow_syncs != heartbeat.slow_syncs || usage.slow_followers != slow_followers;
+        let steady = heartbeat.steady.iter().map(|id| (TabletId(*id), false));
+        let is_flapping =
+            steady.chain(heartbeat.flapping.iter().map(|id| (TabletId(*id), true))).collect();
+        let has_changed = usage.slow_syncs != heartbeat.slow_syncs
+            || usage.slow_followers != slow_followers
+            || usage.is_flapping != is_flapping;
+        usage.is_flapping = is_flapping;
         let had_shortage = usage.shortage.is_some();
         (usage.sync_us, usage.slow_syncs) = (heartbeat.sync_us, heartbeat.slow_syncs);
         (usage.near_limit, usage.slow_followers) = (heartbeat.short, slow_followers);
@@ -108,7 +116,7 @@ impl TabletUsage {
         self.tablets.iter().filter(|(_, usage)| usage.near_limit).map(|(id, _)| *id).collect()
     }
 
-    /// Marks the tablets that are low on space or slow. Returns the next time at which that may change without a
+    /// Marks the tablets that are low on space, slow or flapping. Returns the next time at which that may change without a
     /// decisive heartbeat.
     pub(super) fn assess(
         &self,
@@ -134,12 +142,33 @@ impl TabletUsage {
         observed.slow =
             healthy().flat_map(|(_, usage)| usage.slow_followers.iter().copied()).collect();
         observed.slow.extend(healthy().filter(|(_, usage)| is_slow(usage)).map(|(id, _)| *id));
+        observed.flapping = find_flapping(healthy().map(|(id, usage)| (*id, &usage.is_flapping)));
 
         // Every tablet has sent a new load by the second after that delay.
         observed.loads_are_stale = now < self.loads_from.plus(ASSESSMENT_INTERVAL);
         let is_suspect = healthy().any(|(_, usage)| usage.slow_syncs || usage.shortage.is_some());
         is_suspect.then(|| now.plus(ASSESSMENT_INTERVAL))
     }
+}
+
+/// Returns the tablets that most of their leaders find flapping. A lossy link looks the same from both ends, so a leader
+/// that finds most of its followers flapping counts against itself instead.
+fn find_flapping<'a>(
+    verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)>,
+) -> BTreeSet<TabletId> {
+    let mut margins: BTreeMap<TabletId, i32> = BTreeMap::new();
+    for (leader, is_flapping) in verdicts {
+        let flapping = is_flapping.values().filter(|is_flapping| **is_flapping).count();
+        if flapping > 1 && 2 * flapping > is_flapping.len() {
+            *margins.entry(leader).or_default() += 1;
+            continue;
+        }
+        for (follower, is_flapping) in is_flapping {
+            *margins.entry(*follower).or_default() += if *is_flapping { 1 } else { -1 };
+        }
+    }
+
+    margins.into_iter().filter(|(_, margin)| *margin > 0).map(|(tablet, _)| tablet).collect()
 }
 
 impl Usage {
@@ -209,5 +238,31 @@ mod tests {
         assert_eq!(slow([150, 100]), [].into());
         assert_eq!(slow([40, 2]), [].into());
         assert_eq!(slow([150, 0]), [].into());
+    }
+
+    #[test]
+    fn a_lossy_link_is_blamed_on_the_tablet_that_it_belongs_to() {
+        let flapping = |reports: &[(u32, &[u32])]| {
+            let verdicts_of = |(leader, flapping): &(u32, &[u32])| {
+                let followers = (1..=3).filter(|follower| follower != leader);
+                (
+                    TabletId(*leader),
+                    followers
+                        .map(|follower| (TabletId(follower), flapping.contains(&follower)))
+                        .collect(),
+                )
+            };
+            let verdicts: Vec<(TabletId, BTreeMap<TabletId, bool>)> =
+                reports.iter().map(verdicts_of).collect();
+            let found =
+                find_flapping(verdicts.iter().map(|(leader, verdicts)| (*leader, verdicts)));
+            found.into_iter().map(|tablet| tablet.0).collect::<Vec<u32>>()
+        };
+
+        assert_eq!(flapping(&[(1, &[3]), (2, &[3]), (3, &[1, 2])]), [3]);
+        assert_eq!(flapping(&[(1, &[3]), (2, &[3]), (3, &[1])]), [3]);
+        assert_eq!(flapping(&[(1, &[3])]), [3], "one tablet leads everything");
+        assert_eq!(flapping(&[(3, &[1, 2])]), [3], "the lossy tablet leads everything");
+        assert!(flapping(&[(1, &[3]), (2, &[]), (3, &[1])]).is_empty(), "only one link is lossy");
     }
 }

@@ -562,10 +562,11 @@ impl VolatileState {
             self.usage.record_leader_move(now);
         }
         let slow = std::mem::take(&mut self.observed.slow);
+        let flapping = std::mem::take(&mut self.observed.flapping);
         let next_assessment = self.usage.assess(state, &mut self.observed, now);
         // Restarting the rebalance delay limits the harm of a move that always fails, and keeps leaders that left a slow
         // disk from moving back immediately.
-        if events.disrupted || slow != self.observed.slow {
+        if events.disrupted || slow != self.observed.slow || flapping != self.observed.flapping {
             self.health.changed = now;
         }
         next_assessment.into_iter().chain(self.recent_operations.next_deadline()).min()

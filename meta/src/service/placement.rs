@@ -115,6 +115,7 @@ fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
             }),
             low_on_space: observed.low_on_space.contains(id),
             slow_disk: observed.slow.contains(id),
+            flapping: observed.flapping.contains(id),
             ..Default::default()
         };
         (*id, row)

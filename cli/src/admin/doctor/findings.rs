@@ -110,6 +110,7 @@ const ROWS: [&str; 45] = [
     "slow-disk",
     "standby-lag",
     "switchover-running",
+    "tablet-flapping",
     "tablet-offline",
     "tablet-unreachable",
     "versions",

@@ -19,7 +19,7 @@ pub(crate) enum Impairment {
     None,
     /// The tablet is about to be stopped, after a `pre-upgrade`, a `scalein` or a signal.
     Draining,
-    /// Every write would wait for the tablet's disk.
+    /// Writes would wait for the tablet's disk, its stalls or its network.
     Slow,
     /// The tablet rejects puts, or soon will.
     LowOnSpace,
@@ -74,7 +74,7 @@ impl<'a> Conditions<'a> {
     pub(crate) fn impairment(&self, tablet: TabletId) -> Impairment {
         if self.observed.low_on_space.contains(&tablet) {
             Impairment::LowOnSpace
-        } else if self.observed.slow.contains(&tablet) {
+        } else if self.observed.slow.contains(&tablet) || self.observed.flapping.contains(&tablet) {
             Impairment::Slow
         } else if self.upgrading.contains(&tablet)
             || self.observed.phase(self.state, tablet) == Some(Phase::Stopping)

@@ -53,7 +53,10 @@ impl Pass<'_> {
 
     /// Returns whether a slow or nearly full tablet leads a partition that a better tablet could lead.
     fn has_leaders_to_evacuate(&self) -> bool {
-        !(self.observed.slow.is_empty() && self.observed.low_on_space.is_empty())
+        let observed = self.observed;
+        !(observed.slow.is_empty()
+            && observed.flapping.is_empty()
+            && observed.low_on_space.is_empty())
             && self
                 .state
                 .partitions

@@ -16,8 +16,8 @@ const SLOW_COPY_BYTES_PER_SEC: u64 = 8 << 20;
 /// A database that uses this fraction of its storage quota is reported.
 const QUOTA_WARNING_FRACTION: f64 = 0.9;
 
-/// Reports tablets that are low on space or have a slow disk. If a finding from the tablet's own metrics has the same
-/// cause, it is extended instead.
+/// Reports tablets that are low on space, have a slow disk or are flapping. If a finding from the tablet's own metrics
+/// has the same cause, it is extended instead.
 pub(super) fn check_tablets(facts: &Facts, tablets: &[TabletPlacement], found: &mut Findings) {
     for tablet in tablets.iter().filter(|tablet| tablet.healthy) {
         if tablet.low_on_space {
@@ -28,6 +28,15 @@ pub(super) fn check_tablets(facts: &Facts, tablets: &[TabletPlacement], found: &
             let title = format!("the disk of {endpoint} is slow");
             let remedy = "check what else uses this disk, or switch to a faster one";
             found.add("slow-disk", Level::Warning, title, impact, remedy).for_server(endpoint);
+        }
+        if tablet.flapping && !tablet.slow_disk {
+            let title = format!("{endpoint} keeps falling behind the other tablets");
+            let impact = "Its leaders move to other tablets, and its replicas stay out of the in-sync sets that have a majority without them.";
+            let remedy =
+                "check its machine for pauses and CPU starvation, and its network for packet loss";
+            found
+                .add("tablet-flapping", Level::Warning, title, impact, remedy)
+                .for_server(endpoint);
         }
     }
 }

@@ -184,9 +184,17 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
     if !short.is_empty() {
         let is_away = facts.tablets.iter().any(|tablet| !tablet.healthy && !tablet.leaving);
         let is_slow = facts.has_slow_follower();
+        let is_flapping = facts
+            .placement
+            .iter()
+            .flat_map(|placement| &placement.tablets)
+            .any(|tablet| tablet.flapping);
         let remedy = match (is_away, is_slow) {
             (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
             (_, true) => "see the slow disk: the replicas come back when it is fast",
+            _ if is_flapping => {
+                "see the tablet that keeps falling behind: its replicas come back when it keeps up"
+            }
             _ => "wait if a tablet was started just now; if it stays so, bring them back",
         };
         let finding = found.add(
@@ -196,7 +204,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             "They are served. The next failure may stop them.",
             remedy,
         );
-        if !is_away && !is_slow {
+        if !is_away && !is_slow && !is_flapping {
             finding.suggest(facts.command("ops recoverdata --wait"));
         }
     }
