@@ -72,6 +72,7 @@ async fn run_as_controller(control: &Arc<Control>) -> OutcomeUnknown {
     background.spawn(backups::run_schedule(control.clone()));
     background.spawn(backups::run_test_restores(control.clone()));
     background.spawn(super::sites::run(control.clone()));
+    background.spawn(super::handover::run(control.clone()));
     tokio::select! {
         () = tick_loop(control) => OutcomeUnknown,
         unsettled = planning_loop(control) => unsettled,

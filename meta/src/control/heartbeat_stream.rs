@@ -171,7 +171,7 @@ impl VolatileState {
             locality.is_some_and(|locality| self.record_locality(tablet, run, locality));
         let is_impaired = self.record_usage(up, now);
         let has_new_phase = self.record_phase(up);
-        self.record_links(up);
+        self.record_links(up, now);
         self.op_timeouts.record_snapshots(up);
         Ok(self.logs.pending_command(state, now).is_some()
             || decisive

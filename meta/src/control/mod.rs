@@ -10,7 +10,8 @@
 //! * `controller`: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
 //! * [`backups`]: scheduled backups. `sites`: replication between clusters.
-//! * [`manual_election`]: manual elections requested by operators.
+//! * [`manual_election`]: manual elections requested by operators. `handover`: giving the role to a nameserver that
+//!   reaches more tablets (R19b).
 //! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
 //!   [`suspicion`]: tablets that their peers also find silent (R18b).
@@ -34,6 +35,7 @@ mod controller;
 mod execute;
 pub(crate) mod failpoints;
 pub mod failure_detector;
+mod handover;
 pub mod heartbeat_stream;
 mod isolation;
 pub mod leader_timeout;
@@ -100,6 +102,7 @@ pub struct Control {
     probes: ProbeCache,
     calls: execute::InFlightCalls,
     sites: sites::Sites,
+    handovers: Mutex<handover::HandoverBackoff>,
     streams: AtomicU64,
 }
 
@@ -124,6 +127,7 @@ impl Control {
             probes: ProbeCache::default(),
             calls: execute::InFlightCalls::default(),
             sites: sites::Sites::default(),
+            handovers: Mutex::default(),
             streams: AtomicU64::new(0),
         });
         tokio::spawn(controller::run(this.clone()));

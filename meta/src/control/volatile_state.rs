@@ -105,6 +105,10 @@ pub struct VolatileState {
     drains: Vec<Drain>,
     /// The number of partitions that each joining or stopping tablet waited for in the last pass.
     pending_partitions: BTreeMap<TabletId, (Phase, u32)>,
+    /// The time of each tablet's last heartbeat.
+    last_heard: BTreeMap<TabletId, Millis>,
+    /// The time at which this nameserver became controller.
+    started_at: Millis,
     timing: Timing,
 }
 
@@ -167,6 +171,8 @@ impl VolatileState {
             health: HealthHistory::default(),
             drains: Vec::new(),
             pending_partitions: BTreeMap::new(),
+            last_heard: BTreeMap::new(),
+            started_at: now,
             timing,
         }
     }
@@ -244,8 +250,11 @@ impl VolatileState {
         before != phase
     }
 
-    /// Records the peers from which a tablet has received messages within half a lease.
-    pub(super) fn record_links(&mut self, heartbeat: &HeartbeatUp) {
+    /// Records that a heartbeat has arrived, and the peers from which its tablet has received messages within half a
+    /// lease.
+    pub(super) fn record_links(&mut self, heartbeat: &HeartbeatUp, now: Millis) {
+        self.last_heard.insert(TabletId(heartbeat.tablet), now);
+
         let max_silence = self.timing.lease / 2;
         let peers = heartbeat.peers.iter().filter(|peer| ms(peer.silence_ms.into()) < max_silence);
         let peers: BTreeSet<TabletId> = peers.map(|peer| TabletId(peer.tablet)).collect();
@@ -253,6 +262,23 @@ impl VolatileState {
         let known = self.observed.links.entry(TabletId(heartbeat.tablet)).or_default();
         self.revision += u64::from(*known != peers);
         *known = peers;
+    }
+
+    /// Returns the tablets that have sent a heartbeat within half a lease, with or without requesting one, and those that
+    /// have not. A new controller gives the tablets a whole lease to connect.
+    pub(super) fn heard_and_silent(
+        &self,
+        state: &State,
+        now: Millis,
+    ) -> (BTreeSet<TabletId>, BTreeSet<TabletId>) {
+        let max_silence = self.timing.lease / 2;
+        let tablets =
+            state.tablets.iter().filter(|(_, tablet)| !tablet.is_displaced()).map(|(id, _)| *id);
+        tablets.partition(|id| {
+            let last_heard =
+                self.last_heard.get(id).copied().unwrap_or(self.started_at.plus(max_silence));
+            now.since(last_heard) <= max_silence
+        })
     }
 
     /// Returns the number of partitions that a tablet in this phase waits for, once the planner has counted them.

@@ -72,7 +72,7 @@ async fn measure_round_trip(
     let mut fastest = None;
     for _ in 0..PINGS_PER_ROUND {
         // A `Reach` request without tablets does no work, so it serves as a ping.
-        let ping = pb::ReachRequest { from: Some(from.clone()), tablets: Vec::new() };
+        let ping = pb::ReachRequest { from: Some(from.clone()), ..Default::default() };
         let started_at = Instant::now();
         let answered = match timeout(PING_TIMEOUT, client.reach(Request::new(ping))).await {
             Ok(Ok(_)) => true,

@@ -14,6 +14,7 @@ use stela_meta_state::command::Proposal;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_server::{Raft, RaftServer};
 use stela_types::code::Refusal;
+use stela_types::ids::TabletId;
 use stela_types::wire::{self, Malformed};
 use tokio::time::{Instant, timeout};
 use tonic::codegen::BoxStream;
@@ -183,8 +184,12 @@ impl Raft for Service {
     ) -> Result<Response<pb::ReachReply>, Status> {
         let request = request.into_inner();
         self.node.check_caller(request.from.as_ref())?;
-        let reached = self.node.can_reach_any(&request.tablets).await;
-        Ok(Response::new(pb::ReachReply { reached }))
+
+        let asked = request.tablets.iter().copied().map(TabletId).collect();
+        let limit = if request.lists_all { usize::MAX } else { 1 };
+        let reached = self.node.probe_tablets(&asked, limit).await;
+        let tablets: Vec<u32> = reached.into_iter().map(|tablet| tablet.0).collect();
+        Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets }))
     }
 
     async fn lead(

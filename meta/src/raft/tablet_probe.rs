@@ -1,4 +1,4 @@
-//! Asks another nameserver whether it can reach tablets that appear silent to this one (R19).
+//! Asks other nameservers whether they can reach tablets that appear silent to this one (R19, R19b).
 //!
 //! Invariant: only registered tablets are probed, at the addresses in the prober's own metadata.
 
@@ -24,42 +24,66 @@ impl RaftNode {
     /// Returns whether the first other nameserver to respond can reach any of these tablets, or `None` if none responds
     /// (R19).
     pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
-        let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
-        let send_request = |(endpoint, from): (String, pb::Identity)| {
-            let tablets = tablets.clone();
-            async move {
-                let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
-                let mut request = Request::new(pb::ReachRequest { from: Some(from), tablets });
-                request.set_timeout(REACH_TIMEOUT);
-                let answer = tokio::time::timeout(REACH_TIMEOUT, client.reach(request)).await;
-                answer.ok()?.ok().map(|reply| reply.into_inner().reached)
-            }
-        };
-        let mut answers: FuturesUnordered<_> = self.peers().into_iter().map(send_request).collect();
-        while let Some(answer) = answers.next().await {
-            if answer.is_some() {
-                return answer;
+        let mut replies = self.ask_peers(tablets, false);
+        while let Some(reply) = replies.next().await {
+            if let Some((_, reply)) = reply {
+                return Some(reply.reached);
             }
         }
         None
     }
 
-    /// Returns whether this nameserver can reach any of these tablets.
-    pub(super) async fn can_reach_any(&self, tablets: &[u32]) -> bool {
-        let asked: BTreeSet<TabletId> = tablets.iter().map(|t| TabletId(*t)).collect();
-        let known: Vec<(String, Incarnation)> = self.store().read(|state| {
-            let known = asked.iter().filter_map(|t| state.tablets.get(t));
-            known.map(|t| (t.endpoint.clone(), t.incarnation)).collect()
-        });
-        let probes = known.into_iter().map(|(endpoint, run)| async move {
-            probe(&endpoint, run).await == ProbeResult::Alive
-        });
-        let mut found = stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES);
-        while let Some(is_alive) = found.next().await {
-            if is_alive {
-                return true;
+    /// Returns the address of each other nameserver that responds, with those of the tablets that it can reach (R19b).
+    pub async fn reached_by_each_peer(
+        &self,
+        tablets: &BTreeSet<TabletId>,
+    ) -> Vec<(String, BTreeSet<TabletId>)> {
+        let replies: Vec<_> = self.ask_peers(tablets, true).collect().await;
+        let reached = replies.into_iter().flatten();
+        reached
+            .map(|(endpoint, reply)| (endpoint, reply.tablets.into_iter().map(TabletId).collect()))
+            .collect()
+    }
+
+    /// Sends a `Reach` request to each other nameserver. Yields the address and the reply of those that respond.
+    fn ask_peers(
+        &self,
+        tablets: &BTreeSet<TabletId>,
+        lists_all: bool,
+    ) -> FuturesUnordered<impl Future<Output = Option<(String, pb::ReachReply)>>> {
+        let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
+        let send_request = |(endpoint, from): (String, pb::Identity)| {
+            let mut request = Request::new(pb::ReachRequest {
+                from: Some(from),
+                tablets: tablets.clone(),
+                lists_all,
+            });
+            request.set_timeout(REACH_TIMEOUT);
+            let client = self.channels().client(&endpoint, Lane::Control);
+
+            async move {
+                let reply = tokio::time::timeout(REACH_TIMEOUT, client.ok()?.reach(request)).await;
+                Some((endpoint, reply.ok()?.ok()?.into_inner()))
             }
-        }
-        false
+        };
+        self.peers().into_iter().map(send_request).collect()
+    }
+
+    /// Returns the first `limit` of these tablets that answer a probe from this nameserver.
+    pub async fn probe_tablets(
+        &self,
+        tablets: &BTreeSet<TabletId>,
+        limit: usize,
+    ) -> BTreeSet<TabletId> {
+        let known: Vec<(TabletId, String, Incarnation)> = self.store().read(|state| {
+            let known = tablets.iter().filter_map(|id| Some((*id, state.tablets.get(id)?)));
+            known.map(|(id, tablet)| (id, tablet.endpoint.clone(), tablet.incarnation)).collect()
+        });
+
+        let probes = known.into_iter().map(|(id, endpoint, incarnation)| async move {
+            (probe(&endpoint, incarnation).await == ProbeResult::Alive).then_some(id)
+        });
+        let results = stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES);
+        results.filter_map(std::future::ready).take(limit).collect().await
     }
 }

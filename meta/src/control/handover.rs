@@ -1,0 +1,127 @@
+//! Hands the leadership of the nameservers to one that reaches more tablets (R19b). A leader that is cut off from
+//! tablets would otherwise keep its role, because it still reaches the other nameservers, and declare them offline.
+//!
+//! **Invariants**
+//! * The successor reaches strictly more tablets in two consecutive rounds, so the role cannot go back and forth between
+//!   nameservers that are equally well connected.
+//! * A nameserver that keeps handing over waits longer each time, because a tablet that answers probes may have another
+//!   reason for sending no heartbeats.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_types::ids::TabletId;
+
+use super::Control;
+
+/// The pause between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after a round in which no other nameserver reached the silent tablets either.
+const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time between the first two handovers of one nameserver. It doubles with each further one.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
+/// The longest backoff. The backoff starts over after twice this time without a handover.
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+
+/// The time and the backoff of this process's last handover.
+#[derive(Debug, Default)]
+pub(super) struct HandoverBackoff(Option<(Millis, Duration)>);
+
+impl HandoverBackoff {
+    /// Records a handover, unless the last one was too recent. Returns whether the handover may happen.
+    fn try_start(&mut self, now: Millis) -> bool {
+        let backoff = match self.0 {
+            Some((last, backoff)) if now.since(last) < backoff => return false,
+            Some((last, backoff)) if now.since(last) < 2 * MAX_BACKOFF => {
+                (2 * backoff).min(MAX_BACKOFF)
+            }
+            _ => INITIAL_BACKOFF,
+        };
+        self.0 = Some((now, backoff));
+        true
+    }
+}
+
+/// Looks for a better connected nameserver while this one is the active controller and some tablet is silent.
+pub(super) async fn run(control: Arc<Control>) {
+    let mut was_outdone = false;
+    loop {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        let (heard, silent) =
+            control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
+        if silent.is_empty() {
+            was_outdone = false;
+            continue;
+        }
+
+        let Some(successor) = better_connected_peer(&control, &heard, &silent).await else {
+            was_outdone = false;
+            tokio::time::sleep(IDLE_ROUND_INTERVAL).await;
+            continue;
+        };
+        if !std::mem::replace(&mut was_outdone, true)
+            || !control.handovers.lock().try_start(Millis::now())
+        {
+            continue;
+        }
+
+        tracing::warn!(
+            successor,
+            silent = silent.len(),
+            "another nameserver reaches more tablets: handing over to it"
+        );
+        // The transfer must outlive this task, which ends with the controller role.
+        let group = control.group.clone();
+        let transfer = tokio::spawn(async move { group.hand_over(Some(&successor)).await });
+        if let Ok(Err(refusal)) = transfer.await {
+            tracing::warn!(%refusal, "the handover has failed");
+        }
+    }
+}
+
+/// Returns the address of the nameserver that reaches the most tablets, if it reaches more than this one.
+async fn better_connected_peer(
+    control: &Control,
+    heard: &BTreeSet<TabletId>,
+    silent: &BTreeSet<TabletId>,
+) -> Option<String> {
+    let group = &control.group;
+    let (own, peers) =
+        tokio::join!(group.probe_tablets(silent, usize::MAX), group.reached_by_each_peer(silent));
+
+    // A firewall may block only the connections that tablets open. That is a likelier cause than a fault in most tablets.
+    let own = if silent.len() > heard.len() { BTreeSet::new() } else { own };
+    if peers.iter().all(|(_, reached)| reached.is_subset(&own)) {
+        return None;
+    }
+
+    let also_reached = group.reached_by_each_peer(heard).await;
+    let totals = peers.into_iter().filter_map(|(endpoint, reached)| {
+        let (_, others) = also_reached.iter().find(|(peer, _)| *peer == endpoint)?;
+        Some((reached.len() + others.len(), endpoint))
+    });
+    let (total, endpoint) = totals.max()?;
+
+    // A tablet that has just started or resumed answers probes a moment before its first heartbeat arrives.
+    let (heard_now, _) =
+        control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
+    (total > heard.union(&own).chain(&heard_now).collect::<BTreeSet<_>>().len()).then_some(endpoint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_handovers_become_rare_until_they_have_stopped_for_a_while() {
+        let mut backoff = HandoverBackoff::default();
+        let handovers: Vec<u64> =
+            (0..1000).filter(|second| backoff.try_start(Millis(second * 1000))).collect();
+        assert_eq!(handovers, [0, 5, 15, 35, 75, 155, 315, 615, 915]);
+
+        assert!(backoff.try_start(Millis(2_000_000)));
+        assert!(backoff.try_start(Millis(2_005_000)));
+    }
+}
