@@ -22,6 +22,7 @@ mod compare;
 mod confirm;
 pub mod digest;
 mod diverged;
+mod election_timer;
 pub mod error;
 pub mod forward;
 pub mod learners;

@@ -145,7 +145,7 @@ impl RaftNode {
             replaced: SetOnce::new(),
             removed: SetOnce::new(),
             diverged_leader: SetOnce::new(),
-            witnesses: Witnesses::default(),
+            witnesses: Witnesses::new(&config.raft),
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
             waiting: watch::Sender::default(),

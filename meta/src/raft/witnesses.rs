@@ -19,23 +19,21 @@ use std::time::{Duration, Instant};
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use stela_common::clock::wall_ms;
+use stela_common::clock::{ms, wall_ms};
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
 use super::codec;
+use super::election_timer::{ElectionTimer, TICK_INTERVAL};
 use super::node::{RaftNode, RunningMember};
 use super::types::{LogId, Peer, Vote};
 use crate::bootstrap::PeerReplies;
+use crate::config::RaftConfig;
 
 /// How long a restarted nameserver waits for the other nameservers or, if all of them respond, for a tablet.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
 const TABLET_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between eligibility checks while the nameserver may not stand for election.
-const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval between eligibility checks while the nameserver may stand for election.
-const ELIGIBLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The log positions that another nameserver has reported.
 #[derive(Clone, Copy, Default, Debug)]
@@ -174,12 +172,16 @@ pub(super) struct Witnesses {
     last_leader_message: Mutex<Option<Instant>>,
     /// The member does not stand for election before this time.
     postponed_until: Mutex<Instant>,
+    timer: Mutex<ElectionTimer>,
     evidence: Mutex<WitnessEvidence>,
 }
 
-impl Default for Witnesses {
-    fn default() -> Self {
+impl Witnesses {
+    pub(super) fn new(config: &RaftConfig) -> Self {
+        let timer =
+            ElectionTimer::new(ms(config.election_min_ms), ms(config.heartbeat_ms), Instant::now());
         Self {
+            timer: Mutex::new(timer),
             started: Instant::now(),
             last_leader_message: Mutex::default(),
             postponed_until: Mutex::new(Instant::now()),
@@ -188,29 +190,33 @@ impl Default for Witnesses {
     }
 }
 
-/// Enables openraft's elections only while this nameserver is eligible. Runs until the node stops.
+/// Enables openraft's elections only while this nameserver is eligible and has waited long enough for its leader (O23).
+/// Runs until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let mut term_seeded = false;
     loop {
-        let delay = {
+        {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
             let Some(member) = node.member() else { return };
-            if node.leadership().borrow().here {
+            let is_leader = node.leadership().borrow().here;
+            if is_leader {
                 node.witnesses().evidence.lock().leader_seen = true;
             }
             let objection = node.objection(node.log().bounds().last);
             if objection.is_none() && !std::mem::replace(&mut term_seeded, true) {
                 node.seed_term_from_clock(member).await;
             }
+
+            let term = node.log().vote().map_or(0, |vote| vote.leader_id.term);
+            let has_timed_out = node.witnesses().timer.lock().tick(term, is_leader, Instant::now());
             let postponed_until = node.witnesses().postponed_until.lock();
-            let may_stand = objection.is_none() && *postponed_until <= Instant::now();
+            let may_stand =
+                objection.is_none() && has_timed_out && *postponed_until <= Instant::now();
             member.raft.runtime_config().elect(may_stand);
             drop(postponed_until);
-            let delay = if may_stand { ELIGIBLE_POLL_INTERVAL } else { BLOCKED_POLL_INTERVAL };
             node.report_objection(objection);
-            delay
-        };
-        sleep(delay).await;
+        }
+        sleep(TICK_INTERVAL).await;
     }
 }
 
@@ -247,6 +253,8 @@ impl RaftNode {
     /// Records that a leader's message was accepted.
     pub(super) fn record_leader_message(&self, dir_uuid: &str, committed: Option<LogId>) {
         *self.witnesses().last_leader_message.lock() = Some(Instant::now());
+        let term = self.log().vote().map_or(0, |vote| vote.leader_id.term);
+        self.witnesses().timer.lock().on_leader_message(term, Instant::now());
         self.witnesses().evidence.lock().record_leader(dir_uuid, committed);
     }
 

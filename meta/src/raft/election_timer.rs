@@ -1,0 +1,191 @@
+//! Decides how long a nameserver waits for its leader before it may stand for election (O23).
+//!
+//! On a starved machine, heartbeats arrive late although the leader is alive, and an election only adds to the load. The
+//! timeout therefore grows with the recent delays: late heartbeats of the same leader, and stalls of this process. A
+//! leader that has died causes neither, so repeated failovers stay fast.
+//!
+//! This module is pure: the time is an input.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// The interval at which [`ElectionTimer::tick`] is due.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Shorter delays occur on any machine, and are ignored.
+const MIN_DELAY: Duration = Duration::from_millis(150);
+/// How long a delay is remembered.
+const DELAY_WINDOW: Duration = Duration::from_secs(60);
+/// The timeout is this many times the second longest recent delay. A single pause is no sign of starvation.
+const DELAY_FACTOR: u32 = 8;
+/// The longest timeout.
+const MAX_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time for which a nameserver has been running without a leader, and the recent delays.
+#[derive(Debug)]
+pub(super) struct ElectionTimer {
+    /// The timeout without delays. It must be shorter than openraft's own, which then applies.
+    min_timeout: Duration,
+    heartbeat_interval: Duration,
+    last_tick: Instant,
+    /// The term and the arrival time of the leader's last message.
+    last_message: Option<(u64, Instant)>,
+    /// The term as of the last tick.
+    term: u64,
+    /// The time since the last message or change of the term, excluding the stalls of this process.
+    silence: Duration,
+    /// The end and the length of each recent delay, oldest first.
+    delays: VecDeque<(Instant, Duration)>,
+}
+
+impl ElectionTimer {
+    pub(super) fn new(min_timeout: Duration, heartbeat_interval: Duration, now: Instant) -> Self {
+        Self {
+            min_timeout,
+            heartbeat_interval,
+            last_tick: now,
+            last_message: None,
+            term: 0,
+            silence: min_timeout,
+            delays: VecDeque::new(),
+        }
+    }
+
+    /// Records a message from the leader of `term`.
+    pub(super) fn on_leader_message(&mut self, term: u64, now: Instant) {
+        if let Some((_, previous)) =
+            self.last_message.replace((term, now)).filter(|(known, _)| *known == term)
+        {
+            self.record_delay(
+                now.duration_since(previous).saturating_sub(self.heartbeat_interval),
+                now,
+            );
+        }
+        self.silence = Duration::ZERO;
+    }
+
+    /// Advances the time. Returns whether the nameserver may stand for election.
+    pub(super) fn tick(&mut self, term: u64, is_leader: bool, now: Instant) -> bool {
+        let elapsed = now.duration_since(std::mem::replace(&mut self.last_tick, now));
+        self.record_delay(elapsed.saturating_sub(TICK_INTERVAL), now);
+        self.delays.retain(|(ended, _)| now.duration_since(*ended) < DELAY_WINDOW);
+
+        // On a starved machine, an election that has just begun needs as much time as a heartbeat does.
+        let timeout = self.timeout();
+        let is_new_term = std::mem::replace(&mut self.term, term) != term;
+        if is_leader || (is_new_term && timeout > self.min_timeout) {
+            self.silence = Duration::ZERO;
+        } else {
+            self.silence += elapsed.min(2 * TICK_INTERVAL);
+        }
+        self.silence >= timeout
+    }
+
+    /// Records a delay that has just ended. A stall also delays a heartbeat, so overlapping delays count once.
+    fn record_delay(&mut self, delay: Duration, now: Instant) {
+        if delay < MIN_DELAY {
+            return;
+        }
+        match self.delays.back_mut() {
+            Some((ended, known)) if now.duration_since(*ended) < delay => {
+                *known = delay.max(*known)
+            }
+            _ => self.delays.push_back((now, delay)),
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        let mut delays: Vec<Duration> = self.delays.iter().map(|(_, delay)| *delay).collect();
+        delays.sort_unstable();
+
+        let second_longest = delays.iter().rev().nth(1).copied().unwrap_or_default();
+        (second_longest * DELAY_FACTOR).min(MAX_TIMEOUT).max(self.min_timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_common::clock::ms;
+
+    use super::*;
+
+    /// A follower with the default timing.
+    struct Follower {
+        timer: ElectionTimer,
+        term: u64,
+        now: Instant,
+    }
+
+    impl Follower {
+        fn new() -> Self {
+            let now = Instant::now();
+            let mut follower =
+                Self { timer: ElectionTimer::new(ms(275), ms(150), now), term: 1, now };
+            follower.follow(ms(1000), ms(150));
+            follower
+        }
+
+        fn tick_after(&mut self, delay: Duration) -> bool {
+            self.now += delay;
+            self.timer.tick(self.term, false, self.now)
+        }
+
+        /// Runs for at least `length` while the leader's heartbeats arrive at intervals of `gap`.
+        fn follow(&mut self, length: Duration, gap: Duration) {
+            let until = self.now + length;
+            while self.now < until {
+                for _ in 0..gap.as_millis() / TICK_INTERVAL.as_millis() {
+                    self.tick_after(TICK_INTERVAL);
+                }
+                self.timer.on_leader_message(self.term, self.now);
+            }
+        }
+
+        /// Returns how long the follower waits once its leader is silent.
+        fn wait(&mut self) -> Duration {
+            let started = self.now;
+            while !self.tick_after(TICK_INTERVAL) {}
+            self.now - started
+        }
+    }
+
+    #[test]
+    fn failovers_stay_fast_however_often_leaders_die() {
+        let mut follower = Follower::new();
+        for _ in 0..10 {
+            assert_eq!(follower.wait(), ms(300));
+            follower.term += 1;
+            follower.follow(ms(1000), ms(150));
+        }
+    }
+
+    #[test]
+    fn a_single_stall_neither_starts_an_election_nor_raises_the_timeout() {
+        let mut follower = Follower::new();
+        assert!(!follower.tick_after(ms(5000)));
+
+        follower.timer.on_leader_message(1, follower.now);
+        assert_eq!(follower.wait(), ms(300));
+    }
+
+    #[test]
+    fn late_heartbeats_raise_the_timeout_for_a_minute() {
+        let mut follower = Follower::new();
+        follower.follow(ms(5000), ms(500));
+        assert_eq!(follower.wait(), ms(2800));
+
+        follower.term += 1;
+        follower.follow(DELAY_WINDOW, ms(150));
+        assert_eq!(follower.wait(), ms(300));
+    }
+
+    #[test]
+    fn repeated_stalls_also_slow_down_further_attempts() {
+        let mut follower = Follower::new();
+        follower.tick_after(ms(1000));
+        follower.tick_after(ms(1000));
+        assert!(follower.wait() > MAX_TIMEOUT - ms(300));
+
+        follower.term += 1;
+        assert!(follower.wait() >= MAX_TIMEOUT);
+    }
+}
