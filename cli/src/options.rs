@@ -21,6 +21,11 @@ pub(crate) fn is_option(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
 }
 
+/// Returns whether one of the arguments sets `min_insync`, so that the cluster's default does not apply.
+pub(crate) fn has_min_insync(words: &[impl AsRef<str>]) -> bool {
+    words.iter().any(|word| word.as_ref().starts_with("min_insync="))
+}
+
 /// Returns the words that complete an option: `name=value` for each fixed value, and otherwise `name=`.
 pub(crate) fn completions() -> Vec<String> {
     let words = TableOption::ALL.iter().flat_map(|option| {

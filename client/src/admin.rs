@@ -423,9 +423,18 @@ impl Admin {
             = set_quota(|request| pb::SetQuotaRequest {
                 db: db.into(), max_bytes, write_bytes_per_second, request,
             });
-        /// Creates a table. The cluster assigns its id and its creation index.
+        /// Creates a table. The cluster assigns its id and its creation index, and replaces a `min_insync` of 1 with its
+        /// setting `default_min_insync`.
         create(table: &schema::Table)
-            = create_table(|request| pb::CreateTableRequest { table: Some(table.into()), request })
+            = create_table(|request| pb::CreateTableRequest {
+                table: Some(table.into()), request, has_min_insync: false,
+            })
+            if require_option_level(&table.db, &table.name, table.options.level());
+        /// Like [`create`](Self::create). If `has_min_insync` is set, the table keeps its `min_insync` even if that is 1.
+        create_with(table: &schema::Table, has_min_insync: bool)
+            = create_table(|request| pb::CreateTableRequest {
+                table: Some(table.into()), request, has_min_insync,
+            })
             if require_option_level(&table.db, &table.name, table.options.level());
         /// Changes the options of a table.
         change_options(db: &str, name: &str, changes: &OptionChanges)
@@ -548,7 +557,9 @@ impl Admin {
             });
         /// Creates a table that is hidden from users while its tablets restore its rows.
         begin_restore(table: &schema::Table)
-            = begin_restore(|request| pb::CreateTableRequest { table: Some(table.into()), request })
+            = begin_restore(|request| pb::CreateTableRequest {
+                table: Some(table.into()), request, has_min_insync: true,
+            })
             if require_option_level(&table.db, &table.name, table.options.level());
         /// Makes restored tables visible and starts serving them.
         end_restore(tables: Vec<pb::RestoredTable>)

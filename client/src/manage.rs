@@ -22,6 +22,8 @@ pub struct NewTable {
     partitions: Option<u32>,
     ttl: Ttl,
     exist_ok: bool,
+    /// Whether `min_insync` was set, so that the cluster's default does not apply.
+    has_min_insync: bool,
     /// The first error of [`option`](Self::option), which [`Client::create_table`] reports.
     invalid_option: Option<OptionError>,
 }
@@ -31,7 +33,14 @@ impl NewTable {
     /// (fewer if there are fewer tablets), and its rows do not expire.
     pub fn new(name: &str) -> Self {
         let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
-        Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false, invalid_option: None }
+        Self {
+            table,
+            partitions: None,
+            ttl: Ttl::default(),
+            exist_ok: false,
+            has_min_insync: false,
+            invalid_option: None,
+        }
     }
 
     /// Accepts an existing table that has at least these columns and indexes and the same replace mode. The existing
@@ -97,6 +106,7 @@ impl NewTable {
         if let Err(error) = self.table.options.set(name, value) {
             self.invalid_option.get_or_insert(error);
         }
+        self.has_min_insync |= name == "min_insync";
         self
     }
 
@@ -117,7 +127,8 @@ impl NewTable {
         }
     }
 
-    /// Sets the number of in-sync replicas below which writes are rejected: from 1, the default, to the number of replicas.
+    /// Sets the number of in-sync replicas below which writes are rejected: from 1 to the number of replicas. The
+    /// default is 1, or a majority if the cluster's setting `default_min_insync` says so.
     pub fn min_insync(self, replicas: u32) -> Self {
         self.option("min_insync", &replicas.to_string())
     }
@@ -215,8 +226,9 @@ impl Client {
         }
         let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
+        let has_min_insync = table.has_min_insync;
         let table = table.finish(|| tablets);
-        let refusal = match self.admin().create(&table).await {
+        let refusal = match self.admin().create_with(&table, has_min_insync).await {
             Err(e) if exist_ok && e.code == Code::TableExists => e,
             done => return done.map(drop),
         };

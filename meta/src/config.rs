@@ -41,6 +41,8 @@ pub struct Config {
     pub replace_after_ms: u64,
     /// How long a dropped table can still be restored, in ms. 0 makes drops final.
     pub drop_keep_ms: u64,
+    /// Whether a new cluster starts with `default_min_insync` set to `majority`.
+    pub starts_with_majority: bool,
     /// The timing and the sizes of the Raft group.
     pub raft: RaftConfig,
     /// The authentication and authorization of callers.
@@ -176,6 +178,7 @@ impl Config {
             silence_ms: None,
             replace_after_ms: 30 * 60_000,
             drop_keep_ms: 24 * 3_600_000,
+            starts_with_majority: false,
             raft: RaftConfig::default(),
             min_password: 0,
             log_disk: Disk::real(),

@@ -264,7 +264,8 @@ class Client(BlockingExecution):
           leader has it, so a failover may lose acknowledged writes.
         * ``sync``: ``"commit"`` syncs a write to disk before acknowledging it. ``"interval:100"`` syncs every 100 ms,
           so a power loss may lose the writes of that interval.
-        * ``min_insync``: 1 or more. Writes are rejected while fewer replicas are in sync.
+        * ``min_insync``: 1 or more. Writes are rejected while fewer replicas are in sync. If it is omitted, the
+          cluster setting ``default_min_insync`` applies.
         * ``read``: ``"permit"`` serves reads under a permit. ``"confirm"`` confirms leadership for each batch of reads,
           for machines with unreliable clocks.
         * ``min_insync_zones``: 1 or more. A write is acknowledged only once it is durable in this many zones.

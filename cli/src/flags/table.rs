@@ -260,6 +260,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "minutes for which undrop can bring a dropped table back, if its tablets have space; 0 disables this",
     ),
     flag(
+        "default_min_insync",
+        Kind::Word(&["1", "majority"]),
+        "1",
+        &[Role::Nameserver],
+        "the initial value of this setting in a new cluster; confset changes it later",
+    ),
+    flag(
         "replica_lag_ms",
         Kind::Number,
         "1000",

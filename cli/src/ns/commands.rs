@@ -9,7 +9,8 @@ use crate::print::Answer;
 use crate::shell::commands::ArgKind::{self, Database, Endpoint, Free, Table};
 use crate::shell::commands::{self, Command, exit, ready_answer};
 
-const CONF_KEY: ArgKind = ArgKind::Words(&["auto_failover", "auto_balance", "leaders_together"]);
+const CONF_KEY: ArgKind =
+    ArgKind::Words(&["auto_failover", "auto_balance", "leaders_together", "default_min_insync"]);
 const BOOLEAN: ArgKind = ArgKind::Words(&["true", "false"]);
 
 /// All commands, in the order in which `help` lists them.

@@ -105,6 +105,7 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     config.raft.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.raft.segment_bytes);
     config.replace_after_ms = flags.number("replace_after").saturating_mul(60_000);
     config.drop_keep_ms = flags.number("drop_keep").saturating_mul(60_000);
+    config.starts_with_majority = flags.text("default_min_insync") == "majority";
     config.min_password = usize::try_from(flags.number("min_password")).unwrap_or(usize::MAX);
     config.guard = guard(flags, &config.cluster)?;
     Ok(config)

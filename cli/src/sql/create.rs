@@ -21,6 +21,8 @@ pub(super) struct NewTable {
     pub(super) table: Table,
     /// Notes about the parts of the statement that have no effect in Stela.
     pub(super) notes: Vec<String>,
+    /// Whether the statement specifies `min_insync`.
+    pub(super) has_min_insync: bool,
 }
 
 pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
@@ -30,7 +32,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         );
     }
     let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
-    let mut new = NewTable { table, notes: Vec::new() };
+    let mut new = NewTable { table, notes: Vec::new(), has_min_insync: false };
     cursor.expect('(')?;
     cursor.list(')', |cursor| {
         if cursor.keywords("index") { new.index(cursor) } else { new.column(cursor) }
@@ -48,6 +50,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         let words: Vec<String> =
             cursor.list(')', |cursor| new.option(cursor))?.into_iter().flatten().collect();
         new.table.options = options::parse_new(&words)?;
+        new.has_min_insync = options::has_min_insync(&words);
     }
     Ok(new)
 }

@@ -301,7 +301,7 @@ mod tests {
 
     fn create(db: &str) -> Vec<u8> {
         let table = Table { db: db.into(), name: "t".into(), ..Table::default() };
-        pb::CreateTableRequest { table: Some(table), request: None }.encode_to_vec()
+        pb::CreateTableRequest { table: Some(table), ..Default::default() }.encode_to_vec()
     }
 
     #[test]

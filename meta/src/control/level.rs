@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_meta_state::command::Command;
-use stela_meta_state::state::{CLUSTER_ID, State};
+use stela_meta_state::state::{CLUSTER_ID, DEFAULT_MIN_INSYNC, MAJORITY, State};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
@@ -207,11 +207,27 @@ impl Control {
         })
     }
 
+    /// Returns the command that applies `--default_min_insync`, if the cluster has never had a table. An existing
+    /// cluster must not change its default because a new version brings the flag along.
+    fn initial_min_insync(&self, level: Level) -> Option<Command> {
+        let is_new = self.group.store().read(|state| {
+            state.counters.table == 0 && !state.config.contains_key(DEFAULT_MIN_INSYNC)
+        });
+        let command = Command::SetConfig {
+            key: DEFAULT_MIN_INSYNC.to_owned(),
+            value: MAJORITY.to_owned(),
+            by: String::new(),
+        };
+        (is_new && self.group.config().starts_with_majority && level >= command.level())
+            .then_some(command)
+    }
+
     async fn set_level(&self, level: Level) -> Result<Committed, Refusal> {
         let held = || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
         let _no_hold = self.group.lock_if_not_held().await.ok_or_else(held)?;
         let mut commands = vec![Command::SetLevel { level }];
         commands.extend(self.missing_cluster_id(level));
+        commands.extend(self.initial_min_insync(level));
         let Committed { reply: replies, index } = self.group.propose_batch(commands).await?;
         let reply = replies.into_iter().next().ok_or(Code::UnknownOutcome)?;
         match reply.refusal() {

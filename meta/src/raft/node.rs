@@ -20,7 +20,7 @@ use openraft::SnapshotPolicy;
 
 use parking_lot::Mutex;
 use stela_common::version;
-use stela_meta_state::command::{Proposal, Reply};
+use stela_meta_state::command::{Command, Proposal, Reply};
 use stela_types::ids::NodeId;
 use stela_types::level::Level;
 use tokio::sync::{SetOnce, watch};
@@ -423,7 +423,11 @@ impl RaftNode {
         deadline: Instant,
     ) -> Result<Committed<Vec<Reply>>, ProposeError> {
         let needed = proposals.iter().map(|p| p.command.level()).max().unwrap_or_default();
-        let level = self.store().read(|state| state.level);
+        let level = match proposals.first().map(|proposal| &proposal.command) {
+            // The other commands of the entry are applied at the new level.
+            Some(Command::SetLevel { level }) => *level,
+            _ => self.store().read(|state| state.level),
+        };
         if needed > level {
             let waits = self.level_blockers.lock().clone();
             return Err(ProposeError::Level(format!(

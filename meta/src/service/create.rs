@@ -44,6 +44,8 @@ impl NameserverService {
         let table =
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
         let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
+        let uses_default =
+            table.options.min_insync == 1 && !request.get_ref().has_min_insync && hidden.is_none();
         // An invalid definition is invalid for every retry too, so it can be rejected here.
         if let Err(what) = table.check() {
             let refusal =
@@ -68,6 +70,13 @@ impl NameserverService {
                 {
                     return Ok(reply);
                 }
+            }
+
+            let mut table = table.clone();
+            if uses_default {
+                let replicas = table.replica_num;
+                table.options.min_insync =
+                    self.group().store().read(|state| state.min_insync_of_new_table(replicas));
             }
             Ok(self.place_and_commit(&table, id).await)
         };

@@ -19,7 +19,9 @@ use stela_meta_state::apply::{ACCESS, BACKUP_SCHEDULE};
 use stela_meta_state::command::{Command, Reply, RequestId};
 use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan;
-use stela_meta_state::state::{AUTO_BALANCE, LEADERS_TOGETHER, State};
+use stela_meta_state::state::{
+    AUTO_BALANCE, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, State,
+};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::nameserver::nameserver_server::Nameserver;
@@ -389,23 +391,23 @@ impl Nameserver for NameserverService {
         request: Request<pb::ConfGetRequest>,
     ) -> Result<Response<pb::ConfGetReply>, Status> {
         let key = request.into_inner().key;
-        let rows = if ["", "auto_failover", AUTO_BALANCE, LEADERS_TOGETHER].contains(&&*key) {
+        let rows = if ["", "auto_failover", AUTO_BALANCE, LEADERS_TOGETHER, DEFAULT_MIN_INSYNC]
+            .contains(&&*key)
+        {
             let switches = |state: &State| {
                 let (balance, together) = (state.auto_balance(), state.leaders_together());
+                let min_insync = state.default_min_insync();
                 let shown = [
-                    ("auto_failover", state.auto_failover(), true),
+                    ("auto_failover", state.auto_failover().to_string(), true),
                     // Released clients expect a single row.
-                    (AUTO_BALANCE, balance, !balance && state.level >= Level(3)),
-                    (LEADERS_TOGETHER, together, together),
+                    (AUTO_BALANCE, balance.to_string(), !balance && state.level >= Level(3)),
+                    (LEADERS_TOGETHER, together.to_string(), together),
+                    (DEFAULT_MIN_INSYNC, min_insync.to_owned(), min_insync == MAJORITY),
                 ];
                 let shown = shown
-                    .iter()
+                    .into_iter()
                     .filter(|(name, _, listed)| *name == key || (key.is_empty() && *listed));
-                let row = |(name, on, _): &(&str, bool, bool)| pb::ConfRow {
-                    key: (*name).into(),
-                    value: on.to_string(),
-                };
-                shown.map(row).collect()
+                shown.map(|(name, value, _)| pb::ConfRow { key: name.into(), value }).collect()
             };
             let rows = self.read(switches).await;
             rows.map(|rows| pb::ConfGetReply { status: wire::ok(), rows })

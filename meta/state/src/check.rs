@@ -16,8 +16,9 @@ use crate::op::{Op, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
 use crate::state::{
-    AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS,
-    MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State, Tablet,
+    AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS,
+    MAX_PAST_INCARNATIONS, MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State,
+    Tablet,
 };
 
 /// A violated invariant.
@@ -327,7 +328,9 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
     for (key, setting) in &state.config {
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
-        let is_known = [ACCESS, CLUSTER_ID, REPLICATION, WATERMARKS, LEADER_MODE].contains(&&**key);
+        let is_known =
+            [ACCESS, CLUSTER_ID, DEFAULT_MIN_INSYNC, REPLICATION, WATERMARKS, LEADER_MODE]
+                .contains(&&**key);
         if is_known || key.starts_with(QUOTA_PREFIX) || of_backups {
             continue;
         }

@@ -20,7 +20,7 @@ use stela_types::wire::Member;
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::replication::ReplicationChange;
-use crate::state::AUTO_BALANCE;
+use crate::state::{AUTO_BALANCE, DEFAULT_MIN_INSYNC};
 
 /// The commands of one Raft entry. Each gets its own reply. A rejected command changes nothing and does not affect the
 /// others.
@@ -332,6 +332,7 @@ impl Command {
             Self::SetLocality { .. } | Self::SetQuota { .. } | Self::Replication(_) => Level(4),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
+            Self::SetConfig { key, .. } if key == DEFAULT_MIN_INSYNC => Level(5),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // `SetLevel` is proposed only when every process supports the new level, and any such version understands
             // the command.

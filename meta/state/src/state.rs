@@ -327,6 +327,10 @@ pub const CLUSTER_ID: &str = "cluster_id";
 pub const AUTO_BALANCE: &str = "auto_balance";
 /// The setting that keeps leaders together on few tablets. Available from level 3 on.
 pub const LEADERS_TOGETHER: &str = "leaders_together";
+/// The setting that determines `min_insync` for new tables that do not specify it. Available from level 5 on.
+pub const DEFAULT_MIN_INSYNC: &str = "default_min_insync";
+/// The value of [`DEFAULT_MIN_INSYNC`] that gives tables with three or more replicas a majority. The other value is `1`.
+pub const MAJORITY: &str = "majority";
 /// The maximum number of retained client sessions.
 pub const MAX_SESSIONS: usize = 10_000;
 /// The maximum number of retained operations. Only finished ones are deleted, oldest first.
@@ -381,6 +385,19 @@ impl State {
     pub fn leaders_together(&self) -> bool {
         let on = self.config.get(LEADERS_TOGETHER).is_some_and(|s| s.value == "true");
         self.level >= Level(3) && on
+    }
+
+    /// Returns the value of the setting [`DEFAULT_MIN_INSYNC`].
+    #[must_use]
+    pub fn default_min_insync(&self) -> &str {
+        self.config.get(DEFAULT_MIN_INSYNC).map_or("1", |setting| &setting.value)
+    }
+
+    /// Returns `min_insync` for a new table with this many replicas that does not specify it. A majority of two replicas
+    /// would be both of them, so that any failure would stop writes.
+    #[must_use]
+    pub fn min_insync_of_new_table(&self, replicas: u32) -> u32 {
+        if self.default_min_insync() == MAJORITY && replicas >= 3 { replicas / 2 + 1 } else { 1 }
     }
 
     /// Returns whether the cluster may fail over automatically: `auto_failover` is on, or a `recoverdata` job is

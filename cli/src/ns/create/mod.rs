@@ -27,7 +27,7 @@ pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => Table { db: session.db(), ..table },
         Err(error) => return Answer::error(&error),
     };
-    match session.client.admin().create(&table).await {
+    match session.client.admin().create_with(&table, options::has_min_insync(args)).await {
         Ok(_) => Answer::done("Create table ok"),
         Err(e) => Answer::refused("Fail to create table. error msg: ", &e),
     }

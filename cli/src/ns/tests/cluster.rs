@@ -191,7 +191,9 @@ async fn names_are_completed_from_the_cluster() {
         (
             vec!["db1".into()],
             vec!["flow".into()],
-            vec!["auto_failover".into(), "auto_balance".into(), "leaders_together".into()]
+            ["auto_failover", "auto_balance", "leaders_together", "default_min_insync"]
+                .map(String::from)
+                .into()
         )
     );
     assert!(names.next_words(&[]).contains(&"showtable".to_owned()));

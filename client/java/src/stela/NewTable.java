@@ -146,7 +146,7 @@ public final class NewTable<R extends Record> {
         return option("sync", mode);
     }
 
-    /** Rejects writes while fewer than this many replicas are in sync. The default is 1. */
+    /** Rejects writes while fewer than this many replicas are in sync. The cluster sets the default. */
     public NewTable<R> minInsync(int replicas) {
         return option("min_insync", replicas);
     }

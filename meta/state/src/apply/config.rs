@@ -15,7 +15,9 @@ use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus};
-use crate::state::{AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, Setting};
+use crate::state::{
+    AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, Setting,
+};
 
 impl Step<'_> {
     pub(super) fn bootstrap(&mut self, cluster: &str) -> Outcome {
@@ -45,6 +47,9 @@ impl Step<'_> {
             return self.set_cluster_id(value, by);
         }
         let value = value.to_ascii_lowercase();
+        if known(&[DEFAULT_MIN_INSYNC], 5) {
+            return self.set_default_min_insync(value, by);
+        }
         if !(key == "auto_failover" || known(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
             || (value != "true" && value != "false")
         {
@@ -62,6 +67,18 @@ impl Step<'_> {
             .config
             .insert(key.to_owned(), Setting { value, by: by.to_owned(), at: self.now });
         self.changed.insert(Key::Config(key.to_owned()));
+        Ok(Reply::Done)
+    }
+
+    fn set_default_min_insync(&mut self, value: String, by: &str) -> Outcome {
+        if value != MAJORITY && value != "1" {
+            let text = format!("{DEFAULT_MIN_INSYNC} must be 1 or {MAJORITY}");
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+
+        let setting = Setting { value, by: by.to_owned(), at: self.now };
+        self.state.config.insert(DEFAULT_MIN_INSYNC.to_owned(), setting);
+        self.changed.insert(Key::Config(DEFAULT_MIN_INSYNC.to_owned()));
         Ok(Reply::Done)
     }
 

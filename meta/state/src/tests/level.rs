@@ -109,3 +109,22 @@ fn the_cluster_id_is_set_once_and_keeps_foreign_directories_out() {
     let known = w.register("a:1");
     assert!(w.state.accepts_directory(&theirs, &w.state.tablets[&known].dir_uuid));
 }
+
+#[test]
+fn the_default_min_insync_is_a_majority_of_three_or_more_replicas() {
+    let mut world = World::new();
+    let minimums = |world: &World| {
+        [1, 2, 3, 4, 5].map(|replicas| world.state.min_insync_of_new_table(replicas))
+    };
+    world.done(Command::SetLevel { level: Level(4) });
+    world.refused(super::set("default_min_insync", "majority"), Code::LevelTooLow);
+
+    world.done(Command::SetLevel { level: Level(5) });
+    world.refused(super::set("default_min_insync", "2"), Code::InvalidParameter);
+    assert_eq!(minimums(&world), [1; 5]);
+
+    world.done(super::set("default_min_insync", "Majority"));
+    assert_eq!(minimums(&world), [1, 1, 2, 3, 3]);
+    world.done(super::set("default_min_insync", "1"));
+    assert_eq!(minimums(&world), [1; 5]);
+}
