@@ -80,6 +80,19 @@ groups:
             Start the missing tablets. If all are running, run "stela ops recoverdata --nameservers $N". See
             docs/operate/troubleshooting.md#replicas-missing
 
+      - alert: StelaWritesOnSingleDisk
+        expr: >-
+          max by (cluster) (stela_partitions_on_single_disk and on (instance) stela_raft_is_leader == 1) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} partitions acknowledge writes on a single disk"
+          description: Only their leader is in sync. If its disk is lost now, so are the writes since the others left.
+          cure: >-
+            Start the missing tablets. To reject such writes instead, set min_insync=2. See
+            docs/operate/troubleshooting.md#single-disk
+
       - alert: StelaSurvivalReduced
         expr: >-
           count by (cluster) (

@@ -13,7 +13,7 @@ use stela_meta_state::placement::table_survival;
 use stela_meta_state::state::State;
 use stela_proto::nameserver::{ShowReplicationReply, SiteRow};
 
-use crate::console::PartitionHealth;
+use crate::console::{DegradedWrites, PartitionHealth};
 use crate::control::backups;
 use crate::control::quotas::stored_bytes;
 use crate::raft::node::RaftNode;
@@ -148,7 +148,18 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
     );
     let access = state.access();
     let as_gauge = |yes: bool| f64::from(u8::from(yes));
+    let writes = DegradedWrites::count(state);
     for (name, help, value) in [
+        (
+            "partitions_on_single_disk",
+            "The partitions with several replicas that acknowledge writes which only their leader has.",
+            writes.on_single_disk as f64,
+        ),
+        (
+            "partitions_rejecting_writes",
+            "The partitions with a leader whose in-sync set is below min_insync or min_insync_zones.",
+            writes.rejected as f64,
+        ),
         (
             "tables",
             "The tables of the cluster.",

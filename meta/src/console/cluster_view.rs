@@ -16,7 +16,9 @@ use stela_types::schema::Table;
 
 use super::live::LiveStatus;
 use super::operations::{Operations, operations};
-use super::partitions::{self, HealthCounts, Mapper, PartitionHealth, PartitionMap};
+use super::partitions::{
+    self, DegradedWrites, HealthCounts, Mapper, PartitionHealth, PartitionMap,
+};
 use super::placement::{DiskUsage, FailureDomains};
 use super::standbys::{self, StandbySummary};
 use super::verdict::{ClusterFacts, Verdict, verdict};
@@ -287,6 +289,7 @@ fn facts(
         no_leader: live.members.is_empty(),
         missing: live.missing.clone(),
         partitions,
+        writes: DegradedWrites::count(state),
         obstacle: obstacle.filter(|_| leaderless).cloned(),
         tablets: tablets().filter(|t| t.healthy).count(),
         offline: tablets().filter(|t| !t.healthy).map(|t| t.endpoint.clone()).collect(),

@@ -24,7 +24,7 @@ mod tests;
 mod verdict;
 
 pub use self::diagnosis::Diagnose;
-pub(crate) use self::partitions::PartitionHealth;
+pub(crate) use self::partitions::{DegradedWrites, PartitionHealth};
 use std::sync::Arc;
 use std::time::Duration;
 

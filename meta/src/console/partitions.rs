@@ -56,6 +56,44 @@ impl PartitionHealth {
     }
 }
 
+/// The partitions with a leader whose missing replicas affect writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct DegradedWrites {
+    /// The partitions that have several replicas, but acknowledge writes that only the leader has.
+    pub(crate) on_single_disk: usize,
+    /// The partitions that reject writes, because too few replicas or zones are in sync.
+    pub(crate) rejected: usize,
+}
+
+impl DegradedWrites {
+    /// Counts the partitions of all visible tables.
+    pub(crate) fn count(state: &State) -> Self {
+        let mut counts = Self::default();
+        for (key, partition) in &state.partitions {
+            let Some(table) = state.tables.get(&key.tid).filter(|table| table.hidden.is_none())
+            else {
+                continue;
+            };
+            if !state.is_leader_running(partition) {
+                continue;
+            }
+
+            let members = partition
+                .in_sync
+                .iter()
+                .filter(|member| !member.untrusted)
+                .map(|member| member.tablet);
+            if !state.meets_minimums(key.tid, members.clone()) {
+                counts.rejected += 1;
+            } else if members.count() == 1 && table.replica_num > 1 && partition.replicas.len() > 1
+            {
+                counts.on_single_disk += 1;
+            }
+        }
+        counts
+    }
+}
+
 /// The number of partitions in each [`PartitionHealth`].
 pub(super) type HealthCounts = [u32; 4];
 

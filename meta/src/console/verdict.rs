@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 
-use super::partitions::{HealthCounts, PartitionHealth};
+use super::partitions::{DegradedWrites, HealthCounts, PartitionHealth};
 
 /// The severity of a problem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Debug)]
@@ -29,6 +29,8 @@ pub(super) struct ClusterFacts {
     pub missing: Option<String>,
     /// The partitions of all tables, counted by health.
     pub partitions: HealthCounts,
+    /// The partitions whose missing replicas affect writes.
+    pub writes: DegradedWrites,
     /// The reason why one of the leaderless partitions has no leader.
     pub obstacle: Option<String>,
     /// The number of online tablets.
@@ -115,7 +117,27 @@ fn problems(facts: &ClusterFacts) -> Vec<(Severity, String)> {
         .into_iter()
         .chain(facts.replication.clone())
         .map(|text| (Severity::Warning, text));
-    group_problem(facts).into_iter().chain(servers).chain(partition_problems(facts)).collect()
+    let partitions = partition_problems(facts).into_iter().chain(write_problems(facts.writes));
+    group_problem(facts).into_iter().chain(servers).chain(partitions).collect()
+}
+
+/// Returns the problems of partitions that reject writes, or store them on a single disk.
+fn write_problems(writes: DegradedWrites) -> Vec<(Severity, String)> {
+    let rejected = [
+        "# partition rejects writes, because too few of its replicas are in sync.",
+        "# partitions reject writes, because too few of their replicas are in sync.",
+    ];
+    let on_single_disk = [
+        "# partition acknowledges writes on a single disk.",
+        "# partitions acknowledge writes on a single disk.",
+    ];
+
+    let problems = [
+        (writes.rejected, Severity::Bad, rejected),
+        (writes.on_single_disk, Severity::Warning, on_single_disk),
+    ];
+    let present = problems.into_iter().filter(|(count, ..)| *count > 0);
+    present.map(|(count, severity, texts)| (severity, pluralize(count, texts))).collect()
 }
 
 /// Returns the problem with the nameserver group, if any.

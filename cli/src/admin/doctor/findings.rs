@@ -69,7 +69,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 45] = [
+const ROWS: [&str; 48] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -106,6 +106,7 @@ const ROWS: [&str; 45] = [
     "quota-nearly-full",
     "replica-behind",
     "replicas-missing",
+    "single-disk",
     "site-unreachable",
     "slow-disk",
     "standby-lag",
@@ -115,6 +116,7 @@ const ROWS: [&str; 45] = [
     "tablet-unreachable",
     "versions",
     "writes-less-safe",
+    "writes-rejected",
     "zones-incomplete",
 ];
 /// The maximum number of names that a finding lists.
@@ -149,6 +151,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     tables::nameservers(facts, are_far, &mut found);
     tables::tablets(facts, &mut found);
     tables::partitions(facts, &mut found);
+    tables::degraded_writes(facts, &mut found);
     servers::servers(facts, &mut found);
     if let Some(reply) = &facts.placement {
         placement::check(facts, reply, &mut found);

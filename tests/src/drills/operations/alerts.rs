@@ -119,7 +119,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let temp_dir = tempfile::tempdir()?;
     constrain_tablet(&mut cluster, tablets[0], temp_dir.path())?;
     cluster.stop(tablets[0])?;
-    alerts.await_firing("one of two replicas is stopped", &["StelaSurvivalReduced"]).await?;
+    let reduced = ["StelaSurvivalReduced", "StelaWritesOnSingleDisk"];
+    alerts.await_firing("one of two replicas is stopped", &reduced).await?;
     client.drop_table(DB, PAIRED_TABLE).await?;
     cluster.launch(tablets[0])?;
     cluster.await_ready(tablets[0]).await?;

@@ -219,6 +219,45 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
     }
 }
 
+/// Reports served partitions that reject writes for lack of replicas, or acknowledge them on a single disk. Too few zones
+/// are reported with the placement.
+pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
+    let mut rejecting = Vec::new();
+    let mut on_single_disk = Vec::new();
+    for row in &facts.tables {
+        let Some(table) = &row.table else { continue };
+        for partition in row.partitions.iter().filter(|partition| partition.serving) {
+            let name = format!("{} {}", table_name(&table.db, &table.name), partition.pid);
+            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
+            let is_replicated = table.replica_num > 1 && partition.replicas.len() > 1;
+            if in_sync < table.min_insync as usize {
+                rejecting.push(name);
+            } else if in_sync == 1 && is_replicated && table.min_insync_zones <= 1 {
+                on_single_disk.push(name);
+            }
+        }
+    }
+
+    if !rejecting.is_empty() {
+        found.add(
+            "writes-rejected",
+            Level::Bad,
+            summarize(&rejecting, "partition rejects", "partitions reject", "writes"),
+            "Fewer replicas are in sync than min_insync requires. Their rows can still be read.",
+            "bring the other replicas back, or lower min_insync with stela table set",
+        );
+    }
+    if !on_single_disk.is_empty() {
+        found.add(
+            "single-disk",
+            Level::Warning,
+            summarize(&on_single_disk, "partition acknowledges", "partitions acknowledge", "writes on a single disk"),
+            "Only their leader is in sync. If its disk is lost now, so are the writes since the other replicas left.",
+            "bring the other replicas back; with min_insync=2, such writes are rejected instead",
+        );
+    }
+}
+
 fn classify_partition(
     facts: &Facts,
     title: &str,

@@ -6,7 +6,7 @@
 
 mod site;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use rustix::process::Signal;
@@ -17,7 +17,7 @@ use crate::drills::{Outcome, Plan};
 use crate::faults::{Clock, Disk, Faults};
 
 /// The rows that this drill tests, in order, each with whether it takes only a few seconds.
-const ROWS: [(&str, bool); 21] = [
+const ROWS: [(&str, bool); 22] = [
     ("no-backup", true),
     ("tablet-offline", true),
     ("partition-not-served", true),
@@ -32,6 +32,7 @@ const ROWS: [(&str, bool); 21] = [
     ("backup-unproven", false),
     ("backup-late", false),
     ("failed-operations", false),
+    ("tablet-flapping", false),
     ("slow-disk", false),
     ("disk-full", false),
     ("few-files", false),
@@ -43,7 +44,7 @@ const ROWS: [(&str, bool); 21] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 26] = [
+const COVERED_ELSEWHERE: [(&str, &str); 28] = [
     ("site-unreachable", "drill standbys"),
     ("standby-lag", "cli, doctor/findings"),
     ("switchover-running", "cli, doctor/findings"),
@@ -68,6 +69,8 @@ const COVERED_ELSEWHERE: [(&str, &str); 26] = [
     ("quota-nearly-full", "cli, doctor/findings"),
     ("writes-less-safe", "cli, doctor/findings"),
     ("zones-incomplete", "cli, doctor/findings"),
+    ("single-disk", "cli, settings/min_insync"),
+    ("writes-rejected", "cli, settings/min_insync"),
     ("table-survival", "drill zone-loss"),
     ("quorum-survival", "drill zone-loss"),
 ];
@@ -75,6 +78,9 @@ const COVERED_ELSEWHERE: [(&str, &str); 26] = [
 /// The ports of the tablet and the nameserver that the faults target.
 const TABLET_PORT: u16 = 9528;
 const NAMESERVER_PORT: u16 = 6529;
+/// A flapping tablet is suspended this many times, for less than the silence after which it would be offline.
+const FLAPS: usize = 6;
+const FLAP_DURATION: Duration = Duration::from_millis(350);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut site = Site::start().await?;
@@ -111,7 +117,7 @@ async fn cause_and_resolve(
     site: &mut Site,
     row: &str,
     baseline: &[String],
-) -> Result<std::time::Duration> {
+) -> Result<Duration> {
     cause_problem(site, row).await?;
     let finding = site.await_finding(row).await?;
     println!("{row}: {}", finding.finding);
@@ -168,6 +174,12 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
         "clock" => {
             let clock = Clock { offset_ms: 2000, ..Clock::default() };
             site.inject_faults(TABLET_PORT, Faults { clock, ..Faults::default() }).await?;
+        }
+        "tablet-flapping" => {
+            for signal in [Signal::STOP, Signal::CONT].repeat(FLAPS) {
+                site.signal(TABLET_PORT, signal)?;
+                tokio::time::sleep(FLAP_DURATION).await;
+            }
         }
         "slow-disk" => {
             let disk = Disk { stall_ms: 200, ..Disk::default() };

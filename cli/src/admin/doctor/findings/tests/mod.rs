@@ -93,7 +93,7 @@ fn reports_each_problem_and_none_when_healthy() {
     facts.tablets[0].healthy = false;
     facts.tables[0].partitions[0].replicas[1].in_sync = false;
     facts.servers.insert("t2:1".into(), Err(anyhow::anyhow!("it does not answer")));
-    assert_eq!(found(&facts).len(), 4, "{:?}", found(&facts));
+    assert_eq!(found(&facts).len(), 5, "{:?}", found(&facts));
     let mut facts = healthy();
     let build = |commit| format!("{HEALTHY}stela_build_info{{commit=\"{commit}\"}} 1\n");
     let metrics = |text| Ok(ServerMetrics::parse(text, 100.0));
