@@ -14,6 +14,9 @@ use super::disk::WriteId;
 use super::fault::Fault;
 use super::random::Random;
 
+/// The longest pause between two requests of a reader, in milliseconds.
+const MAX_READER_PAUSE_MS: u64 = 40;
+
 /// An operation that a client requests.
 #[derive(Clone, Copy, Debug)]
 pub enum ClientOp {
@@ -147,6 +150,13 @@ impl Client {
         }
     }
 
+    /// Sends one write to the home partition, which all in-sync replicas must acknowledge.
+    pub fn start_write(&mut self, context: &mut Context) {
+        let id = WriteId { session: context.next_id(), seq: 1 };
+        self.in_flight = Some(ClientOp::Put(id, Some(Ack::All)));
+        self.send(context);
+    }
+
     fn send(&mut self, context: &mut Context) {
         let Some(op) = self.in_flight else { return };
         self.attempt += 1;
@@ -220,12 +230,14 @@ impl Client {
 
     fn finish_request(&mut self, context: &mut Context) {
         self.in_flight = None;
-        let pause = think_time(&mut context.random);
+        let max_pause_ms =
+            if self.is_writer { context.profile.max_writer_pause_ms } else { MAX_READER_PAUSE_MS };
+        let pause = think_time(&mut context.random, max_pause_ms);
         context.schedule_after(pause, Event::Client(self.index, ClientEvent::NextRequest));
     }
 }
 
 /// Returns a random think time between two requests, in microseconds.
-fn think_time(random: &mut Random) -> u64 {
-    if random.chance(500) { random.between(0, MS) } else { random.between(MS, 40 * MS) }
+fn think_time(random: &mut Random, max_ms: u64) -> u64 {
+    if random.chance(500) { random.between(0, MS) } else { random.between(MS, max_ms * MS) }
 }

@@ -159,6 +159,10 @@ pub struct Context {
     pub links: BTreeMap<Conn, Link>,
     /// The blocked network routes, as `(from, to)` pairs.
     pub blocked: BTreeSet<(usize, usize)>,
+    /// The routes that the lasting fault blocks. The end of another fault does not unblock them.
+    pub lasting_blocks: BTreeSet<(usize, usize)>,
+    /// Whether `auto_failover` must stay off, because an operator is recovering from the lasting fault.
+    pub is_recovering_manually: bool,
     /// The invariant checker.
     pub oracle: Oracle,
     /// The writes that the current step has acknowledged and that must be on disk in several zones.
@@ -192,6 +196,8 @@ impl Context {
             healed: false,
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            lasting_blocks: BTreeSet::new(),
+            is_recovering_manually: false,
             oracle: Oracle::default(),
             zoned_writes: Vec::new(),
             coverage: Coverage::default(),
@@ -291,7 +297,7 @@ impl Context {
 
     /// Returns whether the network route from `from` to `to` is blocked.
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
-        self.blocked.contains(&(from, to))
+        self.blocked.contains(&(from, to)) || self.lasting_blocks.contains(&(from, to))
     }
 
     /// Prints a step of the run, if a trace was requested.

@@ -36,6 +36,10 @@ pub struct Coverage {
     pub zoned_acknowledgements: u64,
     /// The number of writes that were rejected while the in-sync set spanned too few zones.
     pub zone_rejections: u64,
+    /// The number of elections whose leader had to await fencing, because it or a predecessor came from outside the set.
+    pub eligible_elections: u64,
+    /// The number of partitions that the liveness oracle required to become writable during a lasting fault.
+    pub liveness_checks: u64,
 }
 
 impl Default for Coverage {
@@ -55,6 +59,8 @@ impl Default for Coverage {
             lost_writes: 0,
             zoned_acknowledgements: 0,
             zone_rejections: 0,
+            eligible_elections: 0,
+            liveness_checks: 0,
         }
     }
 }
@@ -101,6 +107,8 @@ impl Coverage {
         let outcomes = [
             (self.zoned_acknowledgements, "an acknowledgement in several zones"),
             (self.zone_rejections, "a rejection for too few zones"),
+            (self.eligible_elections, "an election of an eligible replica"),
+            (self.liveness_checks, "a write during a lasting fault"),
         ];
         let outcomes =
             outcomes.into_iter().filter(|(times, _)| *times == 0).map(|(_, name)| name.into());
@@ -130,6 +138,8 @@ impl Coverage {
         self.lost_writes += other.lost_writes;
         self.zoned_acknowledgements += other.zoned_acknowledgements;
         self.zone_rejections += other.zone_rejections;
+        self.eligible_elections += other.eligible_elections;
+        self.liveness_checks += other.liveness_checks;
     }
 }
 
@@ -164,6 +174,11 @@ impl fmt::Display for Coverage {
             f,
             "\n{} acknowledgements checked against min_insync_zones; {} writes rejected for too few zones",
             self.zoned_acknowledgements, self.zone_rejections
+        )?;
+        write!(
+            f,
+            "\n{} elections from outside the in-sync set; {} partitions had to become writable during a lasting fault",
+            self.eligible_elections, self.liveness_checks
         )
     }
 }

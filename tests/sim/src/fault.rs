@@ -47,6 +47,8 @@ named! {
         CutOneWay = "cut one way",
         /// The tablet is partitioned from all other servers, but clients still reach it.
         Isolate = "isolated",
+        /// The other tablets reach each other, but neither this tablet nor the nameservers.
+        Split = "split from the others",
         /// Messages between the tablet and other tablets are delayed.
         Delay = "messages delayed",
         /// The tablet receives nothing from other tablets. Sometimes one of them receives nothing from it either.

@@ -155,6 +155,7 @@ impl World {
                 self.context
                     .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
             }
+            Fault::Split => self.split(node),
             Fault::WrongSuspicion => self.nameserver.suspect(node, &self.context),
             Fault::SlowDisk => {
                 let hangs = self.context.random.chance(100);
@@ -261,6 +262,20 @@ impl World {
         self.block_routes(routes);
     }
 
+    /// Cuts all other tablets off from this one and from the nameservers, for long enough that their leases expire.
+    fn split(&mut self, node: usize) {
+        let others = (0..self.machines.len()).filter(|other| *other != node);
+        let routes = others.flat_map(|other| {
+            [(other, node), (node, other), (other, NAMESERVER), (NAMESERVER, other)]
+        });
+        let routes: Vec<(usize, usize)> = routes.collect();
+        self.context.blocked.extend(routes.iter().copied());
+
+        let lease_ms = self.context.timeouts.lease_ms;
+        let duration_ms = self.context.random.between(lease_ms, 3 * lease_ms);
+        self.context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
+    }
+
     /// Blocks routes for a random time, usually too short for connections to time out.
     fn block_routes(&mut self, routes: Vec<(usize, usize)>) {
         self.context.blocked.extend(routes.iter().copied());
@@ -282,6 +297,7 @@ impl World {
             FaultEnd::ExtraLatency(node) => drop(self.context.extra_latency.remove(&node)),
             FaultEnd::FullDisk(node) => self.machines[node].disk.full = false,
             FaultEnd::ZoneUnset(node) => self.nameserver.restore_zone(node, &mut self.context),
+            FaultEnd::FailoverDisabled if self.context.is_recovering_manually => {}
             FaultEnd::FailoverDisabled => {
                 self.nameserver.set_auto_failover(true, &mut self.context)
             }
@@ -295,7 +311,8 @@ impl World {
         self.context.blocked.clear();
         self.context.extra_latency.clear();
         self.nameserver.paused_until = 0;
-        self.nameserver.set_auto_failover(true, &mut self.context);
+        self.context.lasting_blocks.clear();
+        self.nameserver.set_auto_failover(!self.context.is_recovering_manually, &mut self.context);
         for node in 0..self.machines.len() {
             let machine = &mut self.machines[node];
             machine.extra_sync_ms = 0;

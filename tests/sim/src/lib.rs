@@ -12,7 +12,8 @@
 //! * a failure detector that suspects live tablets
 //!
 //! The [`oracle`] checks the safety invariants after every step. At the end of a run all faults stop, and the cluster
-//! must recover within a bounded time.
+//! must recover within a bounded time. In some profiles one tablet first stays down or cut off, and the liveness oracle
+//! checks that the others make the partitions writable without it.
 //!
 //! Each tablet runs on its own machine. The code identifies both by the index of the machine, called `node`, and
 //! numbers the successive processes on a machine by `generation`.
@@ -38,6 +39,7 @@ mod disk;
 mod fault;
 mod inject;
 mod links;
+pub mod liveness;
 pub mod mistake;
 mod nameserver;
 mod operator;
@@ -45,6 +47,7 @@ pub mod oracle;
 pub mod placement;
 mod planning;
 mod point;
+mod procedures;
 pub mod profile;
 mod random;
 mod register;

@@ -76,11 +76,16 @@ mistakes! {
         B16: ZONES_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has lost a required zone", profile::TWO_ZONES;
         B17: LEADER_ACK_IGNORES_ZONES, "a write with ack=leader bypasses min_insync_zones", profile::TWO_ZONES;
         B18: REPLICAS_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has shrunk below min_insync", profile::TWO_COPIES;
+        B19: COMMIT_WITHOUT_ELIGIBLE, "commits entries that an eligible replica lacks", profile::OUTAGES;
+        B20: SKIP_FENCING, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
+        B21: READ_WITHOUT_LEASE, "a leader reads without a lease while another replica is eligible", profile::IDLE;
     }
     metadata {
         B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;
         B5b: ADD_ANY_INCARNATION + KEEP_JOINED, "adds a member although another incarnation was proposed", profile::RETURNS;
         B10: TRUST_ALL, "a tablet that cannot prove its copy after a restart stays trusted", profile::INTERVAL;
         B14: TRUST_OLD_DISK, "an older image of a disk counts as the disk", profile::IMAGES;
+        B22: KEEP_ELIGIBILITY, "a replica that has lost its disk stays eligible", profile::IDLE;
+        B23: CONFIRM_WITHOUT_PROOF, "an eligible replica is trusted to have the entry at the commit limit", profile::OUTAGES;
     }
 }

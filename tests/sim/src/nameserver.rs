@@ -167,6 +167,8 @@ pub struct Nameserver {
     pub positions: SyncedPositions,
     /// The epochs that an operator started with an unclean election (R16).
     pub operator_epochs: BTreeSet<(PartitionKey, Epoch)>,
+    /// The replicas, as partition and node, whose eligibility a leader has revoked during the current step (R47).
+    pub revocations: Vec<(PartitionKey, usize)>,
 }
 
 /// The interval between passes of the planner, in milliseconds.
@@ -196,6 +198,7 @@ impl Nameserver {
             nodes_with_data_loss: BTreeSet::new(),
             positions: SyncedPositions::default(),
             operator_epochs: BTreeSet::new(),
+            revocations: Vec::new(),
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Once any replica exposes an entry as committed, the entry permanently becomes part of the partition's *agreed* log.
 //! The oracle checks these invariants after every step:
-//! * Every trusted member of the in-sync set has the entire agreed log on disk (with `sync=interval`, at least
-//!   written).
+//! * Every trusted member of the in-sync set, and every eligible replica that may be elected, has the entire agreed log
+//!   on disk (with `sync=interval`, at least written).
 //! * No replica truncates entries that it has exposed as committed, or exposes different entries at their offsets.
 //! * Acknowledged writes are in the agreed log. Only one incarnation of one tablet acknowledges writes in each epoch,
 //!   and no request appears in the log twice (R32).
@@ -348,8 +348,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that a trusted member of the in-sync set has the entire agreed log. `log` is the part of its log that is
-    /// as durable as the table requires.
+    /// Checks that a replica which may be elected has the entire agreed log. `log` is the part of its log that is as
+    /// durable as the table requires.
     pub fn check_member(&mut self, node: usize, key: PartitionKey, log: &Log) {
         let Some(history) = self.partitions.get(&key) else { return };
         let agreed = Offset(history.agreed.len() as u64);
@@ -357,10 +357,22 @@ impl Oracle {
         if log.epoch_at(agreed) != *epoch {
             let (acknowledged, epoch) = (history.acknowledged, *epoch);
             self.report_violation(format_args!(
-                "{key}: {node} is in sync and trusted, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
+                "{key}: {node} may be elected, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
                 log.last()
             ));
         }
+    }
+
+    /// Returns the offset of the last write that was acknowledged to a client.
+    pub fn last_acknowledged(&self, key: PartitionKey) -> Offset {
+        self.partitions.get(&key).map_or(Offset(0), |history| history.acknowledged)
+    }
+
+    /// Returns whether `log` contains the entire agreed log.
+    pub fn has_agreed_log(&self, key: PartitionKey, log: &Log) -> bool {
+        self.partitions
+            .get(&key)
+            .is_none_or(|history| self.agreed_prefix_len(key, log) == history.agreed.len())
     }
 
     /// Returns the length of the common prefix of `log` and the agreed log.

@@ -1,6 +1,9 @@
 //! Run profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
 
+use stela_types::level::Level;
+
 use super::fault::Fault;
+use super::liveness::LastingFault;
 use super::point::{FaultTarget, FaultTrigger, Point};
 use super::timing::Timeouts;
 
@@ -50,6 +53,14 @@ pub struct Profile {
     pub seeded_triggers: u32,
     /// Whether all members of an in-sync set may lose data, in which case the operator elects a leader (R16).
     pub allow_total_loss: bool,
+    /// The faults of which one outlasts all others, so that the liveness oracle applies. Empty if none does.
+    pub lasting_faults: &'static [LastingFault],
+    /// Whether an operator recovers from the lasting fault with `auto_failover` off.
+    pub recovers_manually: bool,
+    /// The active format level.
+    pub level: Level,
+    /// The longest pause between two requests of a writer, in milliseconds.
+    pub max_writer_pause_ms: u64,
     /// The number of writers.
     pub writers: usize,
     /// The number of readers.
@@ -140,6 +151,10 @@ pub const MIXED: Profile = Profile {
     slow_switch_per_mille: 200,
     seeded_triggers: 2,
     allow_total_loss: false,
+    lasting_faults: &[],
+    recovers_manually: false,
+    level: Level::KNOWN,
+    max_writer_pause_ms: 40,
     writers: 4,
     readers: 3,
     fault_phase_ms: 8000,
@@ -290,13 +305,19 @@ pub const RECONNECTS: Profile = Profile {
 };
 
 /// Tables with `min_insync=2`, where every write needs a second replica.
-pub const TWO_COPIES: Profile =
-    Profile { name: "two copies", min_insync: 2, partitions: 2, ..MIXED };
+pub const TWO_COPIES: Profile = Profile {
+    name: "two copies",
+    min_insync: 2,
+    partitions: 2,
+    lasting_faults: LastingFault::ALL,
+    ..MIXED
+};
 
 /// Tables with `min_insync_zones=2`. Two of the three tablets share a zone, so that a majority is not always enough.
 pub const TWO_ZONES: Profile = Profile {
     name: "two zones",
     min_insync_zones: 2,
+    lasting_faults: LastingFault::ALL,
     zones: &["a", "a", "b"],
     fault_interval_ms: 350,
     faults: &[
@@ -331,9 +352,95 @@ pub const TWO_ZONES: Profile = Profile {
     ..MIXED
 };
 
-/// Isolated leaders that receive the acknowledgements of their messages in a later epoch.
+/// Overlapping outages under `min_insync=2`, so that in-sync sets shrink to one member and eligible replicas lead (R49).
+pub const OUTAGES: Profile = Profile {
+    name: "outages",
+    min_insync: 2,
+    fault_interval_ms: 500,
+    faults: &[
+        (Fault::Stop, 8),
+        (Fault::Kill, 8),
+        (Fault::PowerCut, 10),
+        (Fault::Cut, 8),
+        (Fault::Isolate, 4),
+        (Fault::Split, 3),
+        (Fault::Pause, 4),
+        (Fault::SlowDisk, 6),
+        (Fault::WrongSuspicion, 4),
+        (Fault::NameserverFailover, 2),
+    ],
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::HoldProposal, 100),
+        FaultTrigger::new(Point::Proposed, Fault::LoseReply, 200),
+        FaultTrigger::new(Point::Proposed, Fault::Repeat, 200),
+        FaultTrigger::new(Point::Applied, Fault::PowerCut, 60).targeting(FaultTarget::Same),
+    ],
+    downtime_ms: 1000,
+    max_sync_ms: 15,
+    seeded_triggers: 0,
+    lasting_faults: LastingFault::ALL,
+    ..MIXED
+};
+
+/// Tables with default options that are rarely written, so that replicas stay eligible for a long time (R46, R50).
+pub const IDLE: Profile = Profile {
+    name: "idle",
+    timeouts: Timeouts::FAST,
+    fault_interval_ms: 350,
+    faults: &[
+        (Fault::Stop, 6),
+        (Fault::Kill, 6),
+        (Fault::Pause, 6),
+        (Fault::Isolate, 6),
+        (Fault::Split, 10),
+        (Fault::CutOff, 6),
+        (Fault::WrongSuspicion, 10),
+        (Fault::Wipe, 3),
+        (Fault::RollBack, 2),
+        (Fault::LogCorruption, 2),
+        (Fault::NameserverFailover, 1),
+    ],
+    triggers: &[
+        FaultTrigger::new(Point::Proposed, Fault::Repeat, 200),
+        FaultTrigger::new(Point::Applied, Fault::Split, 100)
+            .targeting(FaultTarget::Other)
+            .delayed(20),
+    ],
+    downtime_ms: 300,
+    allow_total_loss: true,
+    lasting_faults: LastingFault::ALL,
+    max_writer_pause_ms: 3000,
+    writers: 2,
+    readers: 4,
+    ..MIXED
+};
+
+/// Outages during copies and jobs, from which an operator recovers with the documented procedures (R22b).
+pub const MANUAL: Profile = Profile {
+    name: "manual",
+    tablets: 4,
+    fault_interval_ms: 300,
+    faults: &[
+        (Fault::Kill, 12),
+        (Fault::Stop, 6),
+        (Fault::PowerCut, 4),
+        (Fault::Blackout, 4),
+        (Fault::Cut, 4),
+        (Fault::AddReplica, 6),
+        (Fault::ScaleIn, 6),
+        (Fault::Toggle, 6),
+    ],
+    triggers: &[],
+    recovers_manually: true,
+    fault_phase_ms: 4000,
+    ..OUTAGES
+};
+
+/// Isolated leaders that receive the acknowledgements of their messages in a later epoch. The rules of level 5 make this
+/// rare, and those of level 4 need a profile too.
 pub const LATE_ACKS: Profile = Profile {
     name: "late acks",
+    level: Level(4),
     timeouts: Timeouts { keep_alive_interval_ms: 45, tick_interval_ms: 50, ..Timeouts::FAST },
     partitions: 2,
     fault_interval_ms: 700,
@@ -547,7 +654,7 @@ pub const IMAGES: Profile = Profile {
 };
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 19] = [
+pub const ALL: [Profile; 22] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -567,6 +674,9 @@ pub const ALL: [Profile; 19] = [
     LEADER_ALONE,
     REFUSALS,
     TWO_ZONES,
+    OUTAGES,
+    IDLE,
+    MANUAL,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

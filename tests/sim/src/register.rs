@@ -220,6 +220,17 @@ impl Nameserver {
                     self.operator_epochs.extend(epoch.map(|epoch| (elect.key, epoch)));
                 }
                 context.coverage.leader_changes += u64::from(moved);
+                let is_from_outside = self
+                    .state
+                    .partitions
+                    .get(&elect.key)
+                    .is_some_and(|p| p.eligibility.awaits_fencing);
+                context.coverage.eligible_elections += u64::from(is_from_outside);
+            }
+            (Command::ChangeInSync(change), Reply::Version(_)) => {
+                let revoked =
+                    change.eligibility.revoked.iter().map(|tablet| (change.key, node_of(*tablet)));
+                self.revocations.extend(revoked);
             }
             (Command::Register(register), Reply::Registered(id)) => {
                 let node = node_of(*id);

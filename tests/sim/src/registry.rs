@@ -3,6 +3,7 @@
 
 use stela_meta_state::command::{ChangeInSync, Register};
 use stela_proto::heartbeat as pb;
+use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
 
@@ -193,6 +194,13 @@ impl World {
                 silence_ms: u32::try_from(silence.as_millis()).unwrap_or(u32::MAX),
             }
         });
+        let followers = |is_flapping: bool| {
+            let verdicts = process.shard.stragglers.verdicts(&self.context.timeouts.timing);
+            verdicts
+                .filter(|(_, verdict)| *verdict == is_flapping)
+                .map(|(tablet, _)| tablet.0)
+                .collect()
+        };
         let heartbeat = pb::HeartbeatUp {
             tablet: tablet_id_of(node).0,
             incarnation: process.incarnation.0,
@@ -218,6 +226,8 @@ impl World {
                 })
                 .collect(),
             peers: leaders.collect(),
+            flapping: followers(true),
+            steady: followers(false),
             ..Default::default()
         };
         let arrives = self.context.now + self.context.latency();
@@ -305,7 +315,11 @@ impl World {
                 in_sync: proposal.in_sync,
                 by: tablet_id_of(node),
                 by_incarnation: incarnation,
-                eligibility: proposal.eligibility,
+                eligibility: if self.context.profile.level >= ELIGIBILITY_LEVEL {
+                    proposal.eligibility
+                } else {
+                    EligibilityChange::default()
+                },
             };
             let duplicated = self.context.hits_message(Fault::Repeat, node, key);
             for _ in 0..=u32::from(duplicated) {

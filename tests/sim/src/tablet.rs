@@ -18,7 +18,6 @@ use stela_shard::replica::RequestId;
 use stela_shard::replica::{Queue, Received, Replica, ReplicaState};
 use stela_shard::shard::Shard;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
-use stela_types::level::Level;
 use stela_types::schema::{Ack, Options};
 use stela_types::wire::View;
 
@@ -358,7 +357,7 @@ impl Machine {
             let replica = SimReplica::load(self.make_core, identity, *options, &self.disk, now);
             process.shard.partitions.insert(*key, replica);
         }
-        process.shard.stragglers.set_level(Level::KNOWN);
+        process.shard.stragglers.set_level(context.profile.level);
         self.process = Some(process);
         if self.directory.starts.last() != Some(&incarnation) {
             self.directory.starts.push(incarnation);

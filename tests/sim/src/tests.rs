@@ -1,7 +1,10 @@
 //! Checks that a batch of seeds violates no invariant, and that the simulation detects each deliberate mistake.
 
+use stela_types::level::Level;
+
+use super::liveness::LastingFault;
 use super::mistake;
-use super::profile;
+use super::profile::{self, Profile};
 use super::report::run_batch;
 use super::run::{find_detecting_seed, run};
 
@@ -25,7 +28,7 @@ fn a_panic_of_a_worker_fails_the_batch() {
 /// With this seed, one message relaxes `min_insync_zones`, which releases a write, and then shrinks the in-sync set.
 #[test]
 fn a_write_that_was_released_before_the_in_sync_set_shrank_is_no_violation() {
-    let report = run_batch(3856, 1, None, profile::for_seed);
+    let report = run_batch(3856, 1, None, |_| profile::TWO_ZONES);
     assert!(report.violations.is_empty(), "{report}");
 }
 
@@ -34,6 +37,41 @@ fn same_seed_produces_same_run() {
     let (one, two) = (run(7, profile::MIXED, None, false), run(7, profile::MIXED, None, false));
     assert_eq!(format!("{one:?}"), format!("{two:?}"));
     assert!(one.coverage.steps > 1000, "{one:?}");
+}
+
+/// Asserts that the liveness oracle finds this obstacle under the rules of format level 4.
+fn assert_unavailable_at_level_4(
+    profile: Profile,
+    lasting_faults: &'static [LastingFault],
+    obstacle: &str,
+) {
+    let profile = Profile { level: Level(4), lasting_faults, ..profile };
+    let mut violations = (1..=SEEDS).filter_map(|seed| run(seed, profile, None, false).violation);
+
+    let violation = violations.find(|violation| violation.contains(obstacle));
+    println!(
+        "{}",
+        violation.unwrap_or_else(|| panic!("'{obstacle}' was not found in {SEEDS} seeds"))
+    );
+}
+
+#[test]
+fn liveness_oracle_finds_complete_replicas_that_cannot_lead() {
+    assert_unavailable_at_level_4(profile::OUTAGES, &[LastingFault::Down], "it has no leader");
+}
+
+#[test]
+fn liveness_oracle_finds_a_leader_that_stays_cut_off() {
+    assert_unavailable_at_level_4(
+        profile::OUTAGES,
+        &[LastingFault::CutFromPeers],
+        "its leader has too few members",
+    );
+}
+
+#[test]
+fn liveness_oracle_finds_a_recovery_that_waits_for_a_copy() {
+    assert_unavailable_at_level_4(profile::MANUAL, &[LastingFault::Down], "its recovery is queued");
 }
 
 /// Asserts that the simulation detects a mistake. The search starts at a seed that is known to detect it, so a change
@@ -62,23 +100,28 @@ macro_rules! noticed {
 noticed! {
     b1_ack_before_removal: "B1", 550;
     b2_elect_outside_the_set: "B2", 550;
-    b3_no_epoch_check: "B3", 606;
-    b4a_serve_log_end: "B4a", 552;
-    b4b_serve_old_commit: "B4b", 569;
-    b5a_forget_candidate: "B5a", 551;
-    b5b_add_any_incarnation: "B5b", 575;
-    b5c_add_before_barrier: "B5c", 567;
-    b6_resume_epoch: "B6", 669;
+    b3_no_epoch_check: "B3", 623;
+    b4a_serve_log_end: "B4a", 550;
+    b4b_serve_old_commit: "B4b", 550;
+    b5a_forget_candidate: "B5a", 556;
+    b5b_add_any_incarnation: "B5b", 565;
+    b5c_add_before_barrier: "B5c", 550;
+    b6_resume_epoch: "B6", 613;
     b7_repeat_truncate: "B7", 550;
-    b8_skip_grant_wait: "B8", 558;
+    b8_skip_grant_wait: "B8", 550;
     b9_old_acks: "B9", 565;
-    b10_trust_all: "B10", 550;
+    b10_trust_all: "B10", 551;
     b11_ack_before_sync: "B11", 550;
-    b12_resume_after_surrender: "B12", 606;
-    b13_read_without_permit: "B13", 550;
-    b14_trust_old_disk: "B14", 550;
-    b15_weaker_level: "B15", 550;
-    b16_zones_only_at_admission: "B16", 550;
-    b17_leader_ack_ignores_zones: "B17", 550;
-    b18_replicas_only_at_admission: "B18", 550;
+    b12_resume_after_surrender: "B12", 604;
+    b13_read_without_permit: "B13", 561;
+    b14_trust_old_disk: "B14", 554;
+    b15_weaker_level: "B15", 551;
+    b16_zones_only_at_admission: "B16", 554;
+    b17_leader_ack_ignores_zones: "B17", 576;
+    b18_replicas_only_at_admission: "B18", 551;
+    b19_commit_without_eligible: "B19", 550;
+    b20_skip_fencing: "B20", 660;
+    b21_read_without_lease: "B21", 635;
+    b22_keep_eligibility: "B22", 552;
+    b23_confirm_without_proof: "B23", 564;
 }

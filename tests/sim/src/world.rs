@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use stela_meta_state::command::{Command, Register, Reply};
 use stela_types::ids::{PartitionKey, TableId};
-use stela_types::level::Level;
 
 use super::client::{Client, ClientEvent, Outcome, Reply as Answer, Request};
 use super::clock::{MS, SimTime};
 use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
 use super::coverage::Coverage;
 use super::fault::Role;
+use super::liveness::FormerMembers;
 use super::nameserver::{MetaEvent, MetaLogic, Nameserver, OPERATOR_INTERVAL_MS};
 use super::profile::Profile;
 use super::retention::DiscardedWrite;
@@ -41,10 +41,11 @@ pub struct World {
     pub machines: Vec<Machine>,
     /// The metadata group.
     pub nameserver: Nameserver,
-    clients: Vec<Client>,
+    pub(super) clients: Vec<Client>,
     pub(super) discarded_writes: Vec<DiscardedWrite>,
     /// The members of each in-sync set, as of the last check.
     in_sync_sets: BTreeMap<PartitionKey, Vec<usize>>,
+    pub(super) former_members: FormerMembers,
 }
 
 impl World {
@@ -67,6 +68,7 @@ impl World {
             clients: vec![],
             discarded_writes: vec![],
             in_sync_sets: BTreeMap::new(),
+            former_members: FormerMembers::default(),
         };
         world.bootstrap();
         world
@@ -75,7 +77,7 @@ impl World {
     pub(super) fn bootstrap(&mut self) {
         let profile = self.context.profile;
         self.apply_commands(&[Command::Bootstrap { cluster: "simulation".into() }]);
-        self.apply_commands(&[Command::SetLevel { level: Level::KNOWN }]);
+        self.apply_commands(&[Command::SetLevel { level: profile.level }]);
         for node in 0..profile.tablets {
             self.machines[node].start(&mut self.context);
             let Some(register) = self.registration(node) else { continue };
@@ -114,10 +116,17 @@ impl World {
         self.run_until(fault_phase_end);
         let mut is_safety_violation = true;
         let mut recovery_ms = 0;
+        if self.context.oracle.violation().is_none()
+            && let Some(reason) = self.check_liveness()
+        {
+            is_safety_violation = false;
+            self.context.oracle.report_violation(format_args!("{reason}"));
+        }
         if self.context.oracle.violation().is_none() {
+            let healed_at = self.context.now;
             self.heal();
             let mut blocker = self.await_recovery();
-            recovery_ms = (self.context.now - fault_phase_end) / MS;
+            recovery_ms = (self.context.now - healed_at) / MS;
             if blocker.is_none() {
                 // The cluster has recovered, so every client must now be able to complete one more request.
                 for client in &mut self.clients {
@@ -216,14 +225,19 @@ impl World {
             let set = self.in_sync_sets.entry(*key).or_default();
             set.clear();
             set.extend(partition.in_sync.iter().map(|m| node_of(m.tablet)));
-            for member in partition.in_sync.iter().filter(|m| !m.untrusted) {
-                let machine = &self.machines[node_of(member.tablet)];
+            let members = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
+            let eligible = partition.eligibility.replicas.iter().copied();
+            for tablet in
+                members.chain(eligible.filter(|tablet| partition.is_confirmed_eligible(*tablet)))
+            {
+                let machine = &self.machines[node_of(tablet)];
                 if machine.is_intact(*key) {
                     let log = machine.stable_log(*key, partition);
                     self.context.oracle.check_member(machine.node, *key, log);
                 }
             }
         }
+        self.track_former_members();
         for (key, id) in discarded {
             self.record_discarded_write(key, id);
         }
