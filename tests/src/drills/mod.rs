@@ -90,6 +90,8 @@ pub enum Drill {
     KillDuringOperations,
     /// auto_failover is toggled continuously
     ToggleFailover,
+    /// the manual recovery procedures run while a copy, a scalein or an index backfill is open
+    Procedures,
     /// random operator commands under load
     RandomCommands,
     /// servers are killed during snapshots and log compaction
@@ -308,6 +310,7 @@ impl Drill {
             Self::StandbyUpgrade => compatibility::upgrade::standbys::run(plan).await?,
             Self::KillDuringOperations => faults::kill_during_operations::run(plan).await?,
             Self::ToggleFailover => operations::toggle_failover::run(plan).await?,
+            Self::Procedures => operations::procedures::run(plan).await?,
             Self::RandomCommands => operations::random_commands::run(plan).await?,
             Self::KillDuringSnapshots => faults::kill_during_snapshots::run(plan).await?,
             Self::MassFailure => scale::mass_failure::run(plan).await?,

@@ -12,6 +12,7 @@ pub(super) mod leaders_together;
 pub(super) mod membership;
 pub(super) mod metadata_loss;
 pub(super) mod metrics;
+pub(super) mod procedures;
 pub(super) mod prometheus;
 pub(super) mod quorum_loss;
 pub(super) mod quotas;
