@@ -1,12 +1,14 @@
 //! Runs a heavy load while busy loops oversubscribe every core fourfold. No server fails.
 //!
-//! Pass: no write is lost, and the nameservers declare a tablet offline at most once.
+//! Pass: no write is lost, the nameservers declare a tablet offline at most once, and no in-sync set falls below a
+//! majority.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use stela_client::Client;
 
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
@@ -16,6 +18,7 @@ use crate::workload::LoadOptions;
 const BUSY_LOOPS_PER_CORE: usize = 4;
 const DEFAULT_SECONDS: u64 = 600;
 const MAX_WRONG_FAILOVERS: usize = 1;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stops the busy loops when it is dropped.
 struct BusyLoops(Arc<AtomicBool>);
@@ -46,11 +49,33 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let stage = Stage::start(plan, StageConfig { parties, ..StageConfig::default() }).await?;
     let until = Instant::now() + Duration::from_secs(plan.seconds.unwrap_or(DEFAULT_SECONDS));
     let busy_loops = BusyLoops::start(until)?;
-    tokio::time::sleep_until(until.into()).await;
+    let in_sync_promise = sample_in_sync_sets(&stage.client, until).await;
     drop(busy_loops);
+
     let offline = stage.cluster.log_lines_containing("tablet is offline");
     offline.iter().for_each(|line| println!("{line}"));
     let description =
         format!("at most {MAX_WRONG_FAILOVERS} tablet was declared offline ({})", offline.len());
-    stage.conclude(&[Promise::new(description, offline.len() <= MAX_WRONG_FAILOVERS)]).await
+    let offline_promise = Promise::new(description, offline.len() <= MAX_WRONG_FAILOVERS);
+    stage.conclude(&[offline_promise, in_sync_promise]).await
+}
+
+/// Lists the partitions repeatedly, and requires a majority in every in-sync set that it sees.
+async fn sample_in_sync_sets(client: &Client, until: Instant) -> Promise {
+    let mut samples = 0;
+    let mut minorities = 0;
+    while Instant::now() < until {
+        // The nameservers may be too starved to respond.
+        let tables = client.admin().show_table("", "", true).await.map(|reply| reply.tables);
+        for partition in tables.unwrap_or_default().iter().flat_map(|table| &table.partitions) {
+            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
+            samples += 1;
+            minorities += usize::from(2 * in_sync <= partition.replicas.len());
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+
+    let description =
+        format!("no in-sync set fell below a majority ({minorities} of {samples} samples)");
+    Promise::new(description, samples > 0 && minorities == 0)
 }
