@@ -44,6 +44,8 @@ pub enum Drill {
     PauseLeader,
     /// a table change waits for the lease of a suspected tablet; a false suspicion doubles the silence timeout
     Suspicion,
+    /// with min_insync=2, the last tablet in sync fails too, or a nameserver and a tablet fail together
+    SecondFailures,
     /// the leading tablet and half of the clients are repeatedly isolated and reconnected
     IsolateLeader,
     /// tablets are isolated from the nameservers only
@@ -285,6 +287,7 @@ impl Drill {
             Self::StopBothLeaders => faults::stop_both_leaders::run(plan).await?,
             Self::PauseLeader => faults::pause_leader::run(plan).await?,
             Self::Suspicion => faults::suspicion::run(plan).await?,
+            Self::SecondFailures => faults::second_failures::run(plan).await?,
             Self::IsolateLeader => faults::isolate_leader::run(plan).await?,
             Self::IsolateNameservers => faults::isolate_nameservers::run(plan).await?,
             Self::PartialPartitions => faults::partial_partitions::run(plan).await?,

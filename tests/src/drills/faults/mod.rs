@@ -25,6 +25,7 @@ pub(super) mod partial_partitions;
 pub(super) mod pause_leader;
 pub(super) mod power_loss;
 pub(super) mod queries;
+pub(super) mod second_failures;
 pub(super) mod slow_copy;
 pub(super) mod slow_follower;
 pub(super) mod slow_link;

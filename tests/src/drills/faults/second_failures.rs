@@ -1,0 +1,123 @@
+//! Adds a second failure to a first one, under load, with `min_insync=2` and three replicas. In each case, a Raft group
+//! would lose no write and keep serving.
+//!
+//! Pass: no write is lost and no read is stale. While the second failure lasts, every partition accepts writes again
+//! within [`MAX_RECOVERY_TIME`].
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use stela_types::schema::Options;
+
+use crate::cluster::{Role, Setup};
+use crate::drills::gaps::Gaps;
+use crate::drills::promise::Promise;
+use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
+use crate::drills::wait::until_ok;
+use crate::drills::{Outcome, Plan};
+use crate::net::{Flow, Party, between};
+use crate::workload::{TablePartition, await_supported_level};
+
+/// Covers the timeout of an isolated leader, the lease of a predecessor and the restart of two tablets.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug)]
+enum Scenario {
+    /// Three tablets stop in turn, and only the first two start again.
+    LastTabletStaysDown,
+    /// Two tablets are suspended. They resume while the third is cut off from them.
+    LastTabletIsCutOff,
+    /// Two tablets are suspended. They resume after the third has lost its disk.
+    LastTabletLosesDisk,
+    /// The leading nameserver loses its links to the tablets, and a tablet then fails.
+    NameserverIsCutOff,
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    use Scenario::*;
+
+    let config = StageConfig {
+        setup: Setup { links: true, ..Setup::default() },
+        options: Options { min_insync: 2, ..Options::default() },
+        ..StageConfig::default()
+    };
+    let mut stage = Stage::start(plan, config).await?;
+    await_supported_level(&stage.client).await?;
+    let partitions: BTreeSet<TablePartition> =
+        (0..TABLES.len()).flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
+
+    let mut promises = Vec::new();
+    for scenario in
+        [LastTabletStaysDown, LastTabletIsCutOff, LastTabletLosesDisk, NameserverIsCutOff]
+    {
+        let name = format!("{scenario:?}");
+        inject(&mut stage, scenario).await?;
+
+        let injected_at = Instant::now();
+        stage.await_gaps(&partitions, injected_at, &name, &mut Gaps::default()).await?;
+        promises.push(Promise::within(&name, injected_at.elapsed(), MAX_RECOVERY_TIME));
+
+        stage.cluster.heal().await?;
+        stage.await_fully_replicated().await?;
+    }
+    stage.conclude(&promises).await
+}
+
+/// Causes both failures, and leaves the second one in place.
+async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
+    let tablets = stage.cluster.servers_with_role(Role::Tablet);
+    let (earlier, last) = (&tablets[..2], tablets[2]);
+    let parties =
+        |servers: &[usize]| -> Vec<Party> { servers.iter().copied().map(Party::Server).collect() };
+
+    match scenario {
+        Scenario::LastTabletStaysDown => {
+            for at in earlier {
+                stage.cluster.stop(*at)?;
+                await_out_of_sync(stage, *at).await?;
+            }
+            stage.cluster.stop(last)?;
+            earlier.iter().try_for_each(|at| stage.cluster.launch(*at))
+        }
+        Scenario::LastTabletIsCutOff => {
+            suspend_in_turn(stage, earlier).await?;
+            stage.cluster.net()?.set(between(&parties(&[last]), &parties(earlier), Flow::Hold));
+            earlier.iter().try_for_each(|at| stage.cluster.resume(*at))
+        }
+        Scenario::LastTabletLosesDisk => {
+            suspend_in_turn(stage, earlier).await?;
+            stage.cluster.kill(last)?;
+            stage.cluster.wipe(last)?;
+            earlier.iter().try_for_each(|at| stage.cluster.resume(*at))
+        }
+        Scenario::NameserverIsCutOff => {
+            let leader = stage.leading_nameserver().await?;
+            stage.cluster.net()?.set(between(&parties(&[leader]), &parties(&tablets), Flow::Hold));
+            stage.cluster.kill(last)
+        }
+    }
+}
+
+async fn suspend_in_turn(stage: &Stage, tablets: &[usize]) -> Result<()> {
+    for at in tablets {
+        stage.cluster.pause(*at)?;
+        await_out_of_sync(stage, *at).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the tablet has left every in-sync set, and every partition has a serving leader.
+async fn await_out_of_sync(stage: &Stage, at: usize) -> Result<()> {
+    let endpoint = &stage.cluster.servers[at].endpoint;
+    until_ok("the tablet has left the in-sync sets", WAIT_TIMEOUT, async || {
+        let tables = stage.client.admin().show_table("", "", true).await?.tables;
+        for partition in tables.iter().flat_map(|table| &table.partitions) {
+            let is_member = partition.replicas.iter().any(|r| r.in_sync && r.endpoint == *endpoint);
+            ensure!(partition.serving && !is_member, "{partition:?}");
+        }
+        Ok(())
+    })
+    .await
+}
