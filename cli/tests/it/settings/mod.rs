@@ -10,6 +10,7 @@ mod completeness;
 mod expiry;
 pub mod http;
 mod locality;
+mod min_insync;
 mod options;
 mod switches;
 
@@ -58,6 +59,7 @@ mod confset {
         switches::auto_failover,
         switches::auto_balance,
         switches::leaders_together,
+        min_insync::default_min_insync,
         backups::backup_schedule,
         backups::backup_last,
         backups::backup_id,

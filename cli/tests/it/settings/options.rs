@@ -138,7 +138,7 @@ pub fn min_insync() {
 }
 
 /// Waits until a write is rejected because too few replicas are in sync, and fails if one is accepted.
-fn wait_for_rejection(cluster: &Cluster, table: &str) {
+pub(super) fn wait_for_rejection(cluster: &Cluster, table: &str) {
     // The client retries this error until its timeout. On a busy machine it may time out before the first response.
     wait_until("the write is rejected for lack of replicas", || {
         let command = format!("--cmd=put {table} rejected 1 v");

@@ -1,0 +1,66 @@
+//! The effect of `default_min_insync`, and the reports of writes that missing replicas affect.
+
+use serde_json::json;
+
+use super::cluster::{Cluster, wait_until};
+use super::http::Request;
+use super::options::wait_for_rejection;
+
+pub fn default_min_insync() {
+    let mut cluster = Cluster::start(3);
+    cluster.command("create earlier 0 1 3");
+    cluster.confset("default_min_insync", "majority");
+    cluster.command("create later 0 1 3");
+    await_reports(&cluster, false);
+
+    cluster.tablets[1].kill();
+    cluster.tablets[2].kill();
+    await_reports(&cluster, true);
+    cluster.command("put earlier key 1 value");
+    wait_for_rejection(&cluster, "later");
+
+    cluster.tablets[1] = cluster.start_tablet(1, &[]);
+    await_reports(&cluster, false);
+    cluster.command("put later key 1 value");
+}
+
+/// Waits until the doctor and the metrics report one partition of each kind, or none.
+fn await_reports(cluster: &Cluster, is_degraded: bool) {
+    for (finding, metric) in [
+        ("single-disk", "stela_partitions_on_single_disk"),
+        ("writes-rejected", "stela_partitions_rejecting_writes"),
+    ] {
+        wait_until(&format!("the presence of {finding} is {is_degraded}"), || {
+            cluster.nameserver_metric(metric) == Some(is_degraded.into())
+                && cluster.finding(finding).is_some() == is_degraded
+        });
+    }
+}
+
+#[test]
+fn every_new_table_gets_a_majority_unless_it_specifies_a_minimum() {
+    let cluster = Cluster::start(3);
+    cluster.confset("default_min_insync", "majority");
+
+    cluster.command("create plain 0 1 3");
+    cluster.command("create explicit 0 1 3 min_insync=1");
+    cluster.command("create pair 0 1 2");
+    for body in [json!({"name": "posted"}), json!({"name": "posted_explicit", "min_insync": 1})] {
+        cluster.http("POST", "/tables", &body.to_string());
+    }
+    cluster.command("createdb metrics");
+    Request::send(&cluster.nameserver_endpoint(), "POST", "/write?db=metrics", "cpu usage=1")
+        .expect_ok();
+
+    for (path, expected) in [
+        ("/tables/plain", 2),
+        ("/tables/explicit", 1),
+        ("/tables/pair", 1),
+        ("/tables/posted", 2),
+        ("/tables/posted_explicit", 1),
+        ("/dbs/metrics/tables/cpu", 2),
+    ] {
+        let response = cluster.http("GET", path, "");
+        assert_eq!(response["table"]["min_insync"], expected, "{path}");
+    }
+}
