@@ -8,11 +8,12 @@ mod site;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use rustix::process::Signal;
 use stela_common::fs;
 
 use self::site::Site;
+use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Clock, Disk, Faults};
 
@@ -78,6 +79,7 @@ const COVERED_ELSEWHERE: [(&str, &str); 28] = [
 /// The ports of the tablet and the nameserver that the faults target.
 const TABLET_PORT: u16 = 9528;
 const NAMESERVER_PORT: u16 = 6529;
+const COPY_FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A flapping tablet is suspended this many times, for less than the silence after which it would be offline.
 const FLAPS: usize = 6;
 const FLAP_DURATION: Duration = Duration::from_millis(350);
@@ -113,11 +115,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Causes the problem of `row` and resolves it. Returns how long the finding took to clear after the remedy.
-async fn cause_and_resolve(
-    site: &mut Site,
-    row: &str,
-    baseline: &[String],
-) -> Result<Duration> {
+async fn cause_and_resolve(site: &mut Site, row: &str, baseline: &[String]) -> Result<Duration> {
     cause_problem(site, row).await?;
     let finding = site.await_finding(row).await?;
     println!("{row}: {}", finding.finding);
@@ -201,6 +199,8 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
                 .await?;
             site.signal(TABLET_PORT, Signal::STOP)?;
             site.ns_client(&format!("addreplica t 0 {endpoint}")).await?;
+            site.signal(TABLET_PORT, Signal::KILL)?;
+            await_failed_copy(site).await?;
         }
         "disk-full" => site.restart_with(TABLET_PORT, "--disk_reserve_mb=4294967295", "").await?,
         "memory-full" => {
@@ -242,6 +242,17 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
     Ok(())
 }
 
+async fn await_failed_copy(site: &Site) -> Result<()> {
+    until_ok("the copy to the killed tablet has failed", COPY_FAILURE_TIMEOUT, async || {
+        let operations = site.ns_client("showopstatus t 0").await?;
+        let is_failed_copy =
+            |line: &str| line.contains("kAddReplicaOP") && line.contains("kFailed");
+        ensure!(operations.lines().any(is_failed_copy), "{operations}");
+        Ok(())
+    })
+    .await
+}
+
 /// Creates a server certificate that is valid for `days` days.
 async fn issue_certificate(site: &Site, days: u32) -> Result<()> {
     let dir = site.path("tls").display().to_string();
@@ -269,12 +280,11 @@ async fn apply_manual_remedy(site: &mut Site, row: &str) -> Result<()> {
     match row {
         "few-nameservers" => restart_with_empty_dir(site).await?,
         "clock" | "slow-disk" => site.inject_faults(TABLET_PORT, Faults::default()).await?,
-        "disk-full" | "memory-full" | "few-files" | "tablet-unreachable" => {
+        "disk-full" | "memory-full" | "few-files" | "tablet-unreachable" | "failed-operations" => {
             site.restart_with(TABLET_PORT, "", "").await?;
         }
         "certificate" => issue_certificate(site, 365).await?,
         "no-figures" => site.signal(NAMESERVER_PORT, Signal::CONT)?,
-        "failed-operations" => site.signal(TABLET_PORT, Signal::CONT)?,
         _ => {}
     }
     Ok(())
@@ -293,7 +303,7 @@ async fn clean_up(site: &mut Site, row: &str) -> Result<()> {
             site.run(&format!("stela backup schedule --off --nameservers {nameservers}")).await?;
         }
         "failed-operations" => {
-            // The tablet was paused, and accepts no replica before its next heartbeat.
+            // The restarted tablet accepts no replica before its first heartbeat.
             site.await_cleared("tablet-offline").await?;
             site.ns_client(&format!("addreplica t 0 {endpoint}")).await?;
         }
