@@ -423,14 +423,15 @@ impl Admin {
             = set_quota(|request| pb::SetQuotaRequest {
                 db: db.into(), max_bytes, write_bytes_per_second, request,
             });
-        /// Creates a table. The cluster assigns its id and its creation index, and replaces a `min_insync` of 1 with its
-        /// setting `default_min_insync`.
+        /// Creates a table. The cluster assigns its id and its creation index, and replaces a `min_insync` of 1 with
+        /// its setting `default_min_insync`.
         create(table: &schema::Table)
             = create_table(|request| pb::CreateTableRequest {
                 table: Some(table.into()), request, has_min_insync: false,
             })
             if require_option_level(&table.db, &table.name, table.options.level());
-        /// Like [`create`](Self::create). If `has_min_insync` is set, the table keeps its `min_insync` even if that is 1.
+        /// Like [`create`](Self::create). If `has_min_insync` is set, the table keeps its `min_insync` even if that is
+        /// 1.
         create_with(table: &schema::Table, has_min_insync: bool)
             = create_table(|request| pb::CreateTableRequest {
                 table: Some(table.into()), request, has_min_insync,

@@ -2,8 +2,8 @@
 //! tablets would otherwise keep its role, because it still reaches the other nameservers, and declare them offline.
 //!
 //! **Invariants**
-//! * The successor reaches strictly more tablets in two consecutive rounds, so the role cannot go back and forth between
-//!   nameservers that are equally well connected.
+//! * The successor reaches strictly more tablets in two consecutive rounds, so the role cannot go back and forth
+//!   between nameservers that are equally well connected.
 //! * A nameserver that keeps handing over waits longer each time, because a tablet that answers probes may have another
 //!   reason for sending no heartbeats.
 
@@ -91,7 +91,8 @@ async fn better_connected_peer(
     let (own, peers) =
         tokio::join!(group.probe_tablets(silent, usize::MAX), group.reached_by_each_peer(silent));
 
-    // A firewall may block only the connections that tablets open. That is a likelier cause than a fault in most tablets.
+    // A firewall may block only the connections that tablets open. That is a likelier cause than a fault in most
+    // tablets.
     let own = if silent.len() > heard.len() { BTreeSet::new() } else { own };
     if peers.iter().all(|(_, reached)| reached.is_subset(&own)) {
         return None;

@@ -116,8 +116,8 @@ impl TabletUsage {
         self.tablets.iter().filter(|(_, usage)| usage.near_limit).map(|(id, _)| *id).collect()
     }
 
-    /// Marks the tablets that are low on space, slow or flapping. Returns the next time at which that may change without a
-    /// decisive heartbeat.
+    /// Marks the tablets that are low on space, slow or flapping. Returns the next time at which that may change
+    /// without a decisive heartbeat.
     pub(super) fn assess(
         &self,
         state: &State,
@@ -151,8 +151,8 @@ impl TabletUsage {
     }
 }
 
-/// Returns the tablets that most of their leaders find flapping. A lossy link looks the same from both ends, so a leader
-/// that finds most of its followers flapping counts against itself instead.
+/// Returns the tablets that most of their leaders find flapping. A lossy link looks the same from both ends, so a
+/// leader that finds most of its followers flapping counts against itself instead.
 fn find_flapping<'a>(
     verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)>,
 ) -> BTreeSet<TabletId> {

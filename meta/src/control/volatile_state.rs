@@ -264,8 +264,8 @@ impl VolatileState {
         *known = peers;
     }
 
-    /// Returns the tablets that have sent a heartbeat within half a lease, with or without requesting one, and those that
-    /// have not. A new controller gives the tablets a whole lease to connect.
+    /// Returns the tablets that have sent a heartbeat within half a lease, with or without requesting one, and those
+    /// that have not. A new controller gives the tablets a whole lease to connect.
     pub(super) fn heard_and_silent(
         &self,
         state: &State,
@@ -542,8 +542,8 @@ impl VolatileState {
         next
     }
 
-    /// Marks the tablets that have been offline only briefly, or long enough to be replaced, and records whether the set
-    /// of healthy tablets is stable. Returns the next time at which any of that may change.
+    /// Marks the tablets that have been offline only briefly, or long enough to be replaced, and records whether the
+    /// set of healthy tablets is stable. Returns the next time at which any of that may change.
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
         let tablets: BTreeMap<_, _> = tablets.collect();

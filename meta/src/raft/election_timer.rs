@@ -1,8 +1,8 @@
 //! Decides how long a nameserver waits for its leader before it may stand for election (O23).
 //!
-//! On a starved machine, heartbeats arrive late although the leader is alive, and an election only adds to the load. The
-//! timeout therefore grows with the recent delays: late heartbeats of the same leader, and stalls of this process. A
-//! leader that has died causes neither, so repeated failovers stay fast.
+//! On a starved machine, heartbeats arrive late although the leader is alive, and an election only adds to the load.
+//! The timeout therefore grows with the recent delays: late heartbeats of the same leader, and stalls of this process.
+//! A leader that has died causes neither, so repeated failovers stay fast.
 //!
 //! This module is pure: the time is an input.
 

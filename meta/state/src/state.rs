@@ -156,8 +156,8 @@ pub struct Partition {
     /// The replicas outside the in-sync set that may still lead (R46). Set from level 5 on.
     #[serde(default, skip_serializing_if = "Eligibility::is_empty")]
     pub eligibility: Eligibility,
-    /// The eligible replicas that have proven, in this epoch and incarnation, that they have the entry at the commit limit
-    /// (R48). Set from level 5 on.
+    /// The eligible replicas that have proven, in this epoch and incarnation, that they have the entry at the commit
+    /// limit (R48). Set from level 5 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub confirmed_eligible: Vec<TabletId>,
 }
@@ -329,7 +329,8 @@ pub const AUTO_BALANCE: &str = "auto_balance";
 pub const LEADERS_TOGETHER: &str = "leaders_together";
 /// The setting that determines `min_insync` for new tables that do not specify it. Available from level 5 on.
 pub const DEFAULT_MIN_INSYNC: &str = "default_min_insync";
-/// The value of [`DEFAULT_MIN_INSYNC`] that gives tables with three or more replicas a majority. The other value is `1`.
+/// The value of [`DEFAULT_MIN_INSYNC`] that gives tables with three or more replicas a majority. The other value is
+/// `1`.
 pub const MAJORITY: &str = "majority";
 /// The maximum number of retained client sessions.
 pub const MAX_SESSIONS: usize = 10_000;
@@ -393,8 +394,8 @@ impl State {
         self.config.get(DEFAULT_MIN_INSYNC).map_or("1", |setting| &setting.value)
     }
 
-    /// Returns `min_insync` for a new table with this many replicas that does not specify it. A majority of two replicas
-    /// would be both of them, so that any failure would stop writes.
+    /// Returns `min_insync` for a new table with this many replicas that does not specify it. A majority of two
+    /// replicas would be both of them, so that any failure would stop writes.
     #[must_use]
     pub fn min_insync_of_new_table(&self, replicas: u32) -> u32 {
         if self.default_min_insync() == MAJORITY && replicas >= 3 { replicas / 2 + 1 } else { 1 }
@@ -493,7 +494,8 @@ impl State {
         self.tablets.get(&tablet).is_some_and(|t| t.healthy)
     }
 
-    /// Returns whether replicas on these tablets are as many, and in as many zones, as the table requires for writes (R36).
+    /// Returns whether replicas on these tablets are as many, and in as many zones, as the table requires for writes
+    /// (R36).
     #[must_use]
     pub fn meets_minimums(
         &self,
@@ -560,8 +562,8 @@ impl Partition {
         Some(self.replica(tablet).and_then(|r| r.doubt).unwrap_or(Doubt::Disk))
     }
 
-    /// Replaces the in-sync set, and clears the doubts about members that leave it. From level 5 on, trusted members that
-    /// leave stay eligible.
+    /// Replaces the in-sync set, and clears the doubts about members that leave it. From level 5 on, trusted members
+    /// that leave stay eligible.
     pub(crate) fn set_in_sync(&mut self, in_sync: Vec<Member>, level: Level) {
         let former = std::mem::replace(&mut self.in_sync, in_sync);
         self.update_eligibility(&former, level);

@@ -39,8 +39,8 @@ pub trait Mutations {
     const LEADER_ACK_IGNORES_ZONES: bool = false;
     /// B18: a leader checks `min_insync` on admission, but not on acknowledgement (violates R36).
     const REPLICAS_ONLY_AT_ADMISSION: bool = false;
-    /// B19: a leader commits entries that an eligible replica lacks, and only withholds their acknowledgements (violates
-    /// R47).
+    /// B19: a leader commits entries that an eligible replica lacks, and only withholds their acknowledgements
+    /// (violates R47).
     const COMMIT_WITHOUT_ELIGIBLE: bool = false;
     /// B20: a leader from outside the in-sync set serves before its predecessors are fenced (violates R50).
     const SKIP_FENCING: bool = false;

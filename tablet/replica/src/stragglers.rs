@@ -4,8 +4,8 @@
 //! acknowledging an entry. A stall of the whole machine delays all followers alike, and a stall of the leader does not
 //! count, because lag is measured on a clock that advances by at most one interval per tick.
 //!
-//! Each time that a follower starts to straggle is a *lapse*. One lapse costs the follower nothing once it has caught up.
-//! After repeated ones, it must keep up for a backoff before it returns to the in-sync sets.
+//! Each time that a follower starts to straggle is a *lapse*. One lapse costs the follower nothing once it has caught
+//! up. After repeated ones, it must keep up for a backoff before it returns to the in-sync sets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -118,8 +118,8 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
     }
 }
 
-/// Compares the followers with each other. If one has started to straggle, all its leaders are woken for this tick, so that
-/// their proposals to remove it leave together, before its permit expires (R7c).
+/// Compares the followers with each other. If one has started to straggle, all its leaders are woken for this tick, so
+/// that their proposals to remove it leave together, before its permit expires (R7c).
 fn watch_stragglers<H: Host>(host: &mut H, every: Duration) {
     let now = host.now();
     let timing = host.timing();

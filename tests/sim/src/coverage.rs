@@ -36,7 +36,8 @@ pub struct Coverage {
     pub zoned_acknowledgements: u64,
     /// The number of writes that were rejected while the in-sync set spanned too few zones.
     pub zone_rejections: u64,
-    /// The number of elections whose leader had to await fencing, because it or a predecessor came from outside the set.
+    /// The number of elections whose leader had to await fencing, because it or a predecessor came from outside the
+    /// set.
     pub eligible_elections: u64,
     /// The number of partitions that the liveness oracle required to become writable during a lasting fault.
     pub liveness_checks: u64,

@@ -1,5 +1,6 @@
-//! The liveness oracle. When the random faults stop, one tablet stays down or cut off, and every partition that the other
-//! tablets could serve must acknowledge a write: automatically, or after an operator has followed a documented procedure.
+//! The liveness oracle. When the random faults stop, one tablet stays down or cut off, and every partition that the
+//! other tablets could serve must acknowledge a write: automatically, or after an operator has followed a documented
+//! procedure.
 //!
 //! The others could serve a partition if they meet its minimums, and one of them is *complete*. The oracle decides that
 //! without the metadata's list of eligible replicas:
@@ -96,8 +97,8 @@ impl World {
         }
     }
 
-    /// Ends all faults except for a lasting one, if the profile has any. Returns the reason if a partition that the other
-    /// tablets could serve does not become writable.
+    /// Ends all faults except for a lasting one, if the profile has any. Returns the reason if a partition that the
+    /// other tablets could serve does not become writable.
     pub(super) fn check_liveness(&mut self) -> Option<String> {
         let profile = self.context.profile;
         let fault = *self.context.random.pick(profile.lasting_faults)?;

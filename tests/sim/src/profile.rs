@@ -352,7 +352,8 @@ pub const TWO_ZONES: Profile = Profile {
     ..MIXED
 };
 
-/// Overlapping outages under `min_insync=2`, so that in-sync sets shrink to one member and eligible replicas lead (R49).
+/// Overlapping outages under `min_insync=2`, so that in-sync sets shrink to one member and eligible replicas lead
+/// (R49).
 pub const OUTAGES: Profile = Profile {
     name: "outages",
     min_insync: 2,
@@ -436,8 +437,8 @@ pub const MANUAL: Profile = Profile {
     ..OUTAGES
 };
 
-/// Isolated leaders that receive the acknowledgements of their messages in a later epoch. The rules of level 5 make this
-/// rare, and those of level 4 need a profile too.
+/// Isolated leaders that receive the acknowledgements of their messages in a later epoch. The rules of level 5 make
+/// this rare, and those of level 4 need a profile too.
 pub const LATE_ACKS: Profile = Profile {
     name: "late acks",
     level: Level(4),

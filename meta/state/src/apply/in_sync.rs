@@ -1,9 +1,9 @@
 //! Applies proposals for a new in-sync set (R7, R8, R20b).
 //!
 //! Invariants: a proposal is valid for one epoch and one version. Only the leading incarnation adds members, marks
-//! them as untrusted, or changes the eligible replicas (R47). The leader is never removed or marked, so the set is never
-//! empty. A new member must be the registered incarnation. If a proposal is rejected and not stale, the rejection also
-//! holds for every retry, because any change that could make it acceptable also changes the version.
+//! them as untrusted, or changes the eligible replicas (R47). The leader is never removed or marked, so the set is
+//! never empty. A new member must be the registered incarnation. If a proposal is rejected and not stale, the rejection
+//! also holds for every retry, because any change that could make it acceptable also changes the version.
 
 use std::collections::BTreeSet;
 

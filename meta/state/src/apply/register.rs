@@ -164,9 +164,10 @@ impl Step<'_> {
         }
     }
 
-    /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted and ends its eligibility. With `auto_failover`
-    /// off, its replicas are held until an operator recovers them (R21). Every partition with a replica on the tablet
-    /// gets a new version, because proposals about the old incarnation are stale.
+    /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted and ends its
+    /// eligibility. With `auto_failover` off, its replicas are held until an operator recovers them (R21). Every
+    /// partition with a replica on the tablet gets a new version, because proposals about the old incarnation are
+    /// stale.
     fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &DiskEvidence<'_>) {
         let version = self.version();
         let hold = !self.state.allows_automatic_changes();

@@ -1,8 +1,8 @@
 //! The inputs of the planner that are not part of the state.
 //!
-//! Invariant: these inputs are not replicated. They only choose among electable replicas, rule some of them out, or make
-//! the planner wait. The exceptions are the log ends (R15), and the proofs that a leader from outside the in-sync set
-//! needs (R48, R50).
+//! Invariant: these inputs are not replicated. They only choose among electable replicas, rule some of them out, or
+//! make the planner wait. The exceptions are the log ends (R15), and the proofs that a leader from outside the in-sync
+//! set needs (R48, R50).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -34,8 +34,8 @@ impl Pass<'_> {
             })
     }
 
-    /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries. This
-    /// is certain if it reported after learning that the last leader was gone.
+    /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries.
+    /// This is certain if it reported after learning that the last leader was gone.
     pub(super) fn distrust<R: Mutations>(&mut self, key: PartitionKey, partition: &Partition) {
         let certain = |id: &TabletId| {
             let report = self.final_report(key, partition, *id);

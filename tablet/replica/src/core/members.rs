@@ -18,8 +18,8 @@
 //! * if its disk has delayed every write for some time, on the same condition
 //!   ([`slow_followers`](crate::slow_followers)).
 //!
-//! The first two removals happen whatever remains, because an unresponsive member blocks reads. If too few members would
-//! remain, the same proposal adds the replicas that have caught up but were kept out.
+//! The first two removals happen whatever remains, because an unresponsive member blocks reads. If too few members
+//! would remain, the same proposal adds the replicas that have caught up but were kept out.
 //!
 //! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority or for these
 //! options, and has been out of the set for `replica_lag`. A flapping connection therefore costs the meta group two

@@ -480,8 +480,8 @@ impl<V: Mutations> Replica<V> {
         self.base.caught_up
     }
 
-    /// Returns the version of the last view, if this replica is eligible in it and has the entry at its commit limit. The
-    /// meta group needs this proof before it elects the replica (R48).
+    /// Returns the version of the last view, if this replica is eligible in it and has the entry at its commit limit.
+    /// The meta group needs this proof before it elects the replica (R48).
     #[must_use]
     pub fn eligible_version(&self) -> Option<Version> {
         let base = &self.base;

@@ -219,8 +219,8 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
     }
 }
 
-/// Reports served partitions that reject writes for lack of replicas, or acknowledge them on a single disk. Too few zones
-/// are reported with the placement.
+/// Reports served partitions that reject writes for lack of replicas, or acknowledge them on a single disk. Too few
+/// zones are reported with the placement.
 pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
     let mut rejecting = Vec::new();
     let mut on_single_disk = Vec::new();
