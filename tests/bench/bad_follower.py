@@ -36,6 +36,8 @@ ALLOWED_P99_SECONDS = 0.15
 
 
 class Request(NamedTuple):
+    """An HTTP request."""
+
     method: str
     path: str
     body: str = ""
@@ -54,10 +56,12 @@ class Processes(contextlib.ExitStack):
     """Starts servers in a directory, and kills them on exit."""
 
     def __init__(self, directory: str) -> None:
+        """Uses `directory` for the servers' data and logs."""
         super().__init__()
         self.directory = pathlib.Path(directory)
 
     def start(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
+        """Starts a server whose output goes to the log with this name."""
         with (self.directory / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
         self.callback(process.wait)
