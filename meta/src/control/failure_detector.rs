@@ -317,7 +317,7 @@ impl FailureDetector {
         if !has_expired(contact.predecessor_heartbeat) {
             LeaseHolders::Any
         } else if has_expired(contact.last_heartbeat) {
-            LeaseHolders::Nobody
+            LeaseHolders::AllExpired
         } else {
             LeaseHolders::OnlyRegistered
         }

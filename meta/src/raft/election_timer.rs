@@ -15,7 +15,7 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const MIN_DELAY: Duration = Duration::from_millis(150);
 /// How long a delay is remembered.
 const DELAY_WINDOW: Duration = Duration::from_secs(60);
-/// The timeout is this many times the second longest recent delay. A single pause is no sign of starvation.
+/// The timeout is this many times the second longest recent delay, so that a single pause does not raise it.
 const DELAY_FACTOR: u32 = 8;
 /// The longest timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(5);

@@ -23,7 +23,7 @@ const STRAGGLER_LEVEL: Level = Level(5);
 const MAX_LAPSES: u32 = 5;
 /// The count of recent lapses from which a follower is reported as flapping.
 const FLAPPING_LAPSES: u32 = 3;
-/// One lapse is forgotten for each period of this many times `replica_lag` in which the follower keeps up.
+/// The count of lapses falls by one for each `DECAY_PERIODS * replica_lag` in which the follower keeps up.
 const DECAY_PERIODS: u32 = 10;
 
 /// The lag and the recent lapses of a tablet's followers.

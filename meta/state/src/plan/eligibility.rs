@@ -147,7 +147,7 @@ impl Pass<'_> {
         });
 
         match self.seen(id, tablet).map(|liveness| liveness.lease_holders) {
-            Some(LeaseHolders::Nobody) => true,
+            Some(LeaseHolders::AllExpired) => true,
             Some(LeaseHolders::OnlyRegistered) => is_informed,
             Some(LeaseHolders::Any) | None => false,
         }

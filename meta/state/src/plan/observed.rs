@@ -161,7 +161,7 @@ pub enum LeaseHolders {
     /// The leases of all earlier incarnations have expired.
     OnlyRegistered,
     /// All leases have expired.
-    Nobody,
+    AllExpired,
 }
 
 impl TabletLiveness {

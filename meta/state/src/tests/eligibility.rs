@@ -152,7 +152,10 @@ fn an_eligible_replica_leads_after_the_lease_of_its_predecessor_has_expired() {
     );
 
     let mut observed = observed;
-    observed.tablets.entry(a).and_modify(|liveness| liveness.lease_holders = LeaseHolders::Nobody);
+    observed
+        .tablets
+        .entry(a)
+        .and_modify(|liveness| liveness.lease_holders = LeaseHolders::AllExpired);
     apply_plan(&mut world, &observed);
     assert!(!world.of(key).eligibility.awaits_fencing);
 }
