@@ -19,27 +19,41 @@ tokio::task_local! {
     static REASONS: Arc<AtomicUsize>;
 }
 
-/// If the threads cannot be started, requests stay where they are.
-static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+/// A runtime that starts on first use. If its threads cannot be started, work stays where it is.
+pub(crate) type SideRuntime = LazyLock<Option<Runtime>>;
+
+static RUNTIME: SideRuntime = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut builder = Builder::new_multi_thread();
-    builder.worker_threads((cores / 2).max(1)).thread_name("stela-bulk");
-    builder.enable_all().build().ok()
+    start_runtime("stela-bulk", (cores / 2).max(1))
 });
+
+pub(crate) fn start_runtime(name: &str, threads: usize) -> Option<Runtime> {
+    Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build().ok()
+}
 
 /// Runs a future on the current threads, except while it [has entered](enter) the bulk threads.
 pub async fn movable<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     let reasons = Arc::new(AtomicUsize::new(0));
-    let mut work = Box::pin(REASONS.scope(reasons.clone(), work));
+    let work = Box::pin(REASONS.scope(reasons.clone(), work));
+    run_aside_while(work, &RUNTIME, move || reasons.load(Relaxed) > 0).await
+}
+
+/// Runs a future on `runtime` while `is_bulk` holds, and otherwise on the current threads. The future moves only when it
+/// waits.
+pub(crate) async fn run_aside_while<T: Send + 'static>(
+    mut work: Pin<Box<impl Future<Output = T> + Send + 'static>>,
+    runtime: &'static SideRuntime,
+    is_bulk: impl Fn() -> bool + Clone + Send + Sync + 'static,
+) -> T {
     loop {
-        if let Some(done) = run_while(work.as_mut(), || reasons.load(Relaxed) == 0).await {
+        if let Some(done) = run_while(work.as_mut(), || !is_bulk()).await {
             return done;
         }
-        let Some(runtime) = RUNTIME.as_ref() else { return work.await };
+        let Some(runtime) = runtime.as_ref() else { return work.await };
 
-        let reasons = reasons.clone();
+        let is_bulk = is_bulk.clone();
         let moved = runtime.spawn(async move {
-            let done = run_while(work.as_mut(), || reasons.load(Relaxed) > 0).await;
+            let done = run_while(work.as_mut(), is_bulk).await;
             done.ok_or(work)
         });
         // The runtime is never shut down, so only a panic fails the task.

@@ -11,16 +11,15 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::http::Method;
-use axum::http::header::CONTENT_ENCODING;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use rustix::time::{ClockId, clock_gettime};
 use stela_client::metering::metered;
 use stela_client::{Code, Refusal};
 use stela_common::budget::Account;
+use stela_common::listen::is_bulk_request;
 use stela_common::priority::lower_current_thread;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
@@ -30,8 +29,6 @@ use super::Gateway;
 use super::memory::RequestMemory;
 use super::reply::Failure;
 
-/// A request with a longer body, or with one that is compressed or of unknown length, is a bulk request.
-const MAX_SMALL_BODY_BYTES: u64 = 16 << 10;
 /// A small request may use this much CPU time, plus a share of its duration, which a watch needs.
 const MAX_SMALL_CPU_TIME: Duration = Duration::from_millis(3);
 const MAX_SMALL_CPU_SHARE: f64 = 0.02;
@@ -175,7 +172,7 @@ pub(crate) async fn run_on_request_threads(
     next: Next,
 ) -> Response {
     let effect = Effect::of(&request);
-    let lane = lane_of(&request);
+    let lane = if is_bulk_request(&request) { Lane::Bulk } else { Lane::Regular };
     let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
     let timeout = account.query_timeout();
 
@@ -233,14 +230,6 @@ impl Effect {
             _ => Self::ChangesMetadata,
         }
     }
-}
-
-fn lane_of(request: &Request) -> Lane {
-    let is_small =
-        request.body().size_hint().upper().is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES)
-            && !request.headers().contains_key(CONTENT_ENCODING);
-    let ignores_body = matches!(*request.method(), Method::GET | Method::HEAD | Method::DELETE);
-    if is_small || ignores_body { Lane::Regular } else { Lane::Bulk }
 }
 
 fn timeout_error(timeout: Duration) -> Refusal {

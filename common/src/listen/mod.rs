@@ -13,6 +13,7 @@ mod linger;
 mod read_lag;
 mod server;
 mod stream;
+mod uploads;
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,6 +36,7 @@ use self::linger::Linger;
 pub(crate) use self::read_lag::track_read_lag;
 pub use self::server::{DEFAULT_IDLE_TIMEOUT, ServerOptions, serve};
 use self::stream::Stream;
+pub use self::uploads::is_bulk_request;
 use crate::guard::{ConnectionAuth, Guard, Origin};
 use crate::logging::RateLimit;
 

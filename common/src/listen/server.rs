@@ -15,6 +15,7 @@ use hyper_util::service::TowerToHyperService;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
+use super::uploads::ConnectionPlacement;
 use super::{Connection, MAX_CONCURRENT_STREAMS};
 
 /// The default idle timeout, which exceeds the 60 s for which nginx and AWS load balancers keep a connection.
@@ -90,14 +91,24 @@ fn spawn_connection(
     open: &GracefulShutdown,
 ) {
     let (origin, routes) = (connection.connect_info(), TowerToHyperService::new(routes));
+    let placement = ConnectionPlacement::default();
+    let request_placement = placement.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
-        routes.call(request)
+        let must_move = request_placement.on_request(&request);
+        let response = routes.call(request);
+        async move {
+            if must_move {
+                tokio::task::yield_now().await;
+            }
+            response.await
+        }
     });
+
     let served =
         open.watch(builder.serve_connection(TokioIo::new(connection), service).into_owned());
     tokio::spawn(async move {
-        if let Err(error) = served.await {
+        if let Err(error) = placement.run(served).await {
             tracing::debug!(%error, "a connection failed");
         }
     });
