@@ -20,6 +20,7 @@
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
 //!   the time as an input.
 //! * `isolation`: leaders that do not reach the minimums of their tables (R49). `op_timeouts`: overdue operations.
+//!   `health_history`: how long tablets have been offline.
 //! * `tablet_usage` and `recent_operations`: the inputs of the placement policy. [`quotas`]: the usage of databases.
 //!
 //! **Invariants**
@@ -36,6 +37,7 @@ mod execute;
 pub(crate) mod failpoints;
 pub mod failure_detector;
 mod handover;
+mod health_history;
 pub mod heartbeat_stream;
 mod isolation;
 pub mod leader_timeout;

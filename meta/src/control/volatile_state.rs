@@ -30,6 +30,7 @@ use stela_types::schema::Table;
 
 use super::clocks::Clocks;
 use super::failure_detector::{FailureDetector, Timing};
+use super::health_history::HealthHistory;
 use super::isolation::IsolationTimeouts;
 use super::leader_timeout::LeaderTimeouts;
 use super::manual_election::ManualElections;
@@ -42,10 +43,6 @@ use super::suspicion::Suspicions;
 use super::synced_logs::SyncedLogs;
 use super::tablet_usage::TabletUsage;
 
-/// How long operations wait for a tablet that is offline, because it may only be paused or cut off (R19c).
-const SILENT_TABLET_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long operations wait for a tablet whose process has exited, because it may be restarting (R19c).
-const EXITED_TABLET_TIMEOUT: Duration = Duration::from_secs(10);
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Replicas and leaders are rebalanced only after no tablet has joined or left for this long.
@@ -110,17 +107,6 @@ pub struct VolatileState {
     /// The time at which this nameserver became controller.
     started_at: Millis,
     timing: Timing,
-}
-
-/// Tracks how long the health of the tablets has been stable.
-#[derive(Debug, Default)]
-struct HealthHistory {
-    /// The registered incarnation of each tablet, and whether it is healthy.
-    tablets: BTreeMap<TabletId, (Incarnation, bool)>,
-    changed: Millis,
-
-    /// The time when each offline tablet was first seen to be offline.
-    offline: BTreeMap<TabletId, Millis>,
 }
 
 /// A partition without a leader.
@@ -545,34 +531,14 @@ impl VolatileState {
     /// Marks the tablets that have been offline only briefly, or long enough to be replaced, and records whether the
     /// set of healthy tablets is stable. Returns the next time at which any of that may change.
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
-        let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
-        let tablets: BTreeMap<_, _> = tablets.collect();
-        let HealthHistory { tablets: before, changed, offline } = &mut self.health;
-        if tablets != *before {
-            (*before, *changed) = (tablets, now);
-        }
-        offline.retain(|id, _| before.get(id).is_some_and(|(_, healthy)| !healthy));
-        for (id, _) in before.iter().filter(|(_, (_, healthy))| !healthy) {
-            offline.entry(*id).or_insert(now);
-        }
-        let settled = changed.plus(REBALANCE_DELAY).max(self.next_rebalance_at);
-        self.observed.settled = now >= settled;
+        self.health.update(state, now);
+        let offline_deadline =
+            self.health.mark_offline(&mut self.observed, self.timing.replace_after, now);
 
-        let timeout_of = |id: &TabletId| {
-            let has_exited = self.observed.tablets.get(id).is_some_and(|liveness| liveness.refused);
-            if has_exited { EXITED_TABLET_TIMEOUT } else { SILENT_TABLET_TIMEOUT }
-        };
-        let awaited = offline.iter().map(|(id, since)| (*id, since.plus(timeout_of(id))));
-        let awaited: BTreeMap<TabletId, Millis> =
-            awaited.filter(|(_, until)| now < *until).collect();
-        self.observed.briefly_offline = awaited.keys().copied().collect();
-
-        let replace = self.timing.replace_after;
-        let gone = |since: &Millis| !replace.is_zero() && now.since(*since) >= replace;
-        self.observed.gone = offline.iter().filter(|(_, at)| gone(at)).map(|(id, _)| *id).collect();
-        let due = offline.values().filter(|since| !replace.is_zero() && !gone(since));
-        let due = due.map(|since| since.plus(replace)).chain(awaited.into_values());
-        due.chain([if now < settled { settled } else { now.plus(REBALANCE_INTERVAL) }]).min()
+        let settled_at = self.health.changed.plus(REBALANCE_DELAY).max(self.next_rebalance_at);
+        self.observed.settled = now >= settled_at;
+        let rebalance_at = if now < settled_at { settled_at } else { now.plus(REBALANCE_INTERVAL) };
+        offline_deadline.into_iter().chain([rebalance_at]).min()
     }
 
     /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next time
