@@ -63,6 +63,13 @@ impl Timing {
         2 * self.slow_follower
     }
 
+    /// Returns the unit of a straggler's backoff. It does not grow with `replica_lag` beyond the default, because
+    /// operators raise that timeout in order to keep followers in sync.
+    #[must_use]
+    pub fn backoff_unit(&self) -> Duration {
+        self.replica_lag.min(Self::REAL.replica_lag)
+    }
+
     /// Returns the interval at which a leader requests permits.
     #[must_use]
     pub fn permit_interval(&self) -> Duration {

@@ -5,11 +5,13 @@
 //! member has acknowledged in this epoch is kept separately, to detect data loss when it rejoins (R6). After the
 //! follower has sent `Left`, its handshake no longer counts (R11).
 
+use std::time::Duration;
+
 use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
 
-use crate::message::{Conn, Timing};
+use crate::message::Conn;
 
 /// A completed join handshake: the follower has described its log and received the common point (R4).
 #[derive(Clone, Copy, Debug)]
@@ -131,9 +133,9 @@ impl FollowerProgress {
         self.behind.map(|(_, since)| since)
     }
 
-    /// Returns whether the follower's last removal from the in-sync set, if any, was at least `replica_lag` ago.
-    pub(crate) fn has_settled(&self, now: Millis, timing: &Timing) -> bool {
-        self.removed_at.is_none_or(|removed_at| now.since(removed_at) >= timing.replica_lag)
+    /// Returns whether the follower's last removal from the in-sync set, if any, was at least `delay` ago.
+    pub(crate) fn has_settled(&self, now: Millis, delay: Duration) -> bool {
+        self.removed_at.is_none_or(|removed_at| now.since(removed_at) >= delay)
     }
 
     /// Clears the state that only applies to members of the commit set.

@@ -19,11 +19,11 @@ use crate::slow_followers::FollowerLatencies;
 
 /// The format level from which stragglers leave the in-sync sets.
 const STRAGGLER_LEVEL: Level = Level(5);
-/// The highest count of recent lapses. It limits the backoff to 16 times `replica_lag`.
+/// The highest count of recent lapses. It limits the backoff to 16 times [`Timing::backoff_unit`].
 const MAX_LAPSES: u32 = 5;
 /// The count of recent lapses from which a follower is reported as flapping.
 const FLAPPING_LAPSES: u32 = 3;
-/// The count of lapses falls by one for each `DECAY_PERIODS * replica_lag` in which the follower keeps up.
+/// The count of lapses falls by one whenever the follower has kept up for this many backoff units.
 const DECAY_PERIODS: u32 = 10;
 
 /// The lag and the recent lapses of a tablet's followers.
@@ -61,6 +61,11 @@ impl Stragglers {
     #[must_use]
     pub fn is_enabled(&self, timing: &Timing) -> bool {
         self.is_enabled && !timing.straggler_lag().is_zero()
+    }
+
+    /// Returns how long a replica stays out after any removal from an in-sync set.
+    pub(crate) fn rejoin_delay(&self, timing: &Timing) -> Duration {
+        if self.is_enabled { timing.backoff_unit() } else { timing.replica_lag }
     }
 
     /// Records a new connection. A restarted follower starts without lapses.
@@ -162,7 +167,7 @@ impl Stragglers {
 impl FollowerLag {
     fn count_lapse(&mut self, clock: Duration, timing: &Timing) {
         let quiet = clock - self.straggled_at;
-        let decay_period = timing.replica_lag * DECAY_PERIODS;
+        let decay_period = timing.backoff_unit() * DECAY_PERIODS;
         let forgotten =
             u32::try_from(quiet.as_millis() / decay_period.as_millis().max(1)).unwrap_or(u32::MAX);
 
@@ -170,7 +175,8 @@ impl FollowerLag {
     }
 
     fn is_in_backoff(&self, clock: Duration, timing: &Timing) -> bool {
-        self.lapses > 1 && clock < self.straggled_at + timing.replica_lag * (1 << (self.lapses - 1))
+        self.lapses > 1
+            && clock < self.straggled_at + timing.backoff_unit() * (1 << (self.lapses - 1))
     }
 }
 
@@ -290,6 +296,20 @@ mod tests {
         leader.run(1000, &[STEADY, SUSPECT]);
         assert!(!leader.stragglers.is_in_backoff(SUSPECT, &TIMING));
         assert_eq!(leader.flapping(), []);
+    }
+
+    #[test]
+    fn a_raised_replica_lag_does_not_keep_a_follower_out_for_longer() {
+        let tolerant = Timing { replica_lag: ms(60_000), ..TIMING };
+        let mut leader = Leader::new();
+        leader.stragglers.set_level(STRAGGLER_LEVEL);
+        assert_eq!(leader.stragglers.rejoin_delay(&tolerant), ms(1000));
+
+        (0..20).for_each(|_| leader.stall_once());
+        assert!(leader.stragglers.is_in_backoff(SUSPECT, &tolerant));
+
+        leader.run(15_000, &[STEADY, SUSPECT]);
+        assert!(!leader.stragglers.is_in_backoff(SUSPECT, &tolerant));
     }
 
     #[test]

@@ -22,7 +22,7 @@
 //! would remain, the same proposal adds the replicas that have caught up but were kept out.
 //!
 //! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority or for these
-//! options, and has been out of the set for `replica_lag`. A flapping connection therefore costs the meta group two
+//! options, and has been out of the set for a short delay. A flapping connection therefore costs the meta group two
 //! commands in that period, not hundreds. Time during which this process was paused does not count toward removal.
 
 use std::time::Duration;
@@ -271,8 +271,9 @@ impl Leader {
         }
 
         // Two followers that straggle in turn must not replace each other many times per second.
+        let delay = ctx.env.stragglers.rejoin_delay(&base.me.timing);
         let substitutes =
-            self.followers.iter().filter(|follower| follower.has_settled(ctx.now, &base.me.timing));
+            self.followers.iter().filter(|follower| follower.has_settled(ctx.now, delay));
         let proposed = self.with_substitutes(remaining, substitutes, view, base, ctx);
         let is_acceptable = self.is_sufficient(proposed.in_sync(), view, base)
             && !self.was_rejected(view.version, &proposed, ctx.now);
@@ -422,7 +423,8 @@ impl Leader {
                 && !stragglers.is_in_backoff(member.tablet, timing));
         let is_wanted = (is_fast && !stragglers.is_straggling(member.tablet))
             || !self.is_sufficient(&view.in_sync, view, base);
-        (is_wanted && follower.has_settled(ctx.now, timing)).then_some(member)
+        (is_wanted && follower.has_settled(ctx.now, stragglers.rejoin_delay(timing)))
+            .then_some(member)
     }
 
     /// Returns the member for a follower outside the set that has caught up and responds (R8).
