@@ -28,6 +28,8 @@ use crate::workload::await_supported_level;
 
 /// The difference between the port of a server behind a proxy and the port of the proxy.
 const PROXIED_PORT_OFFSET: usize = 20_000;
+/// How often a new client tries to connect.
+const CONNECT_ATTEMPTS: usize = 3;
 
 /// The argument that makes this binary run as `stela`.
 pub const AS_STELA: &str = "as-stela";
@@ -115,7 +117,8 @@ impl Setup {
     pub fn with_generous_timeouts(mut self) -> Self {
         let nameserver = ["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"];
         self.nameserver.flags.extend(nameserver.map(String::from));
-        self.tablet.flags.push("--replica_lag_ms=5000".into());
+        let tablet = ["--replica_lag_ms=5000", "--slow_follower_ms=2500"];
+        self.tablet.flags.extend(tablet.map(String::from));
         self
     }
 }
@@ -284,6 +287,13 @@ impl Cluster {
             source: self.net.is_some().then_some(source),
             ..Options::new(nameservers)
         };
+
+        // The client's own timeout also expires while the drill's thread is blocked or starved.
+        for _ in 1..CONNECT_ATTEMPTS {
+            if let Ok(client) = Client::connect(options.clone()).await {
+                return Ok(client);
+            }
+        }
         Ok(Client::connect(options).await?)
     }
 

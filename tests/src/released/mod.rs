@@ -40,6 +40,7 @@ use futures::future::join_all;
 use stela_client::Client;
 use stela_common::fs;
 use stela_golden as golden;
+use tokio::sync::Semaphore;
 
 use self::commands::Runner;
 use self::level::{Level, levels};
@@ -53,6 +54,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_MODES: [&str; 2] = ["killed", "stopped"];
 /// The index of the tablet whose address has changed, in the clusters of level 2 and later.
 const MOVED_TABLET: usize = 2;
+
+/// Limits the concurrent checks. Each has a cluster, and all of them together would starve each other and other tests.
+static CHECK_SLOTS: Semaphore = Semaphore::const_new(3);
 
 fn archive_path(level: Level, shutdown: &str) -> PathBuf {
     golden::path(&format!("{}/data-{shutdown}.tar.gz", level.name()))
@@ -92,12 +96,13 @@ pub async fn run() -> Result<Outcome> {
     Ok(directories.into_iter().chain(files).chain(pairs).fold(Outcome::Pass, Outcome::max))
 }
 
-/// Runs one check and prints its result.
+/// Runs one check once a slot is free, and prints its result.
 async fn run_check(
     level: Level,
     label: &str,
     check: impl Future<Output = Result<usize>>,
 ) -> Outcome {
+    let _slot = CHECK_SLOTS.acquire().await;
     let (name, started) = (level.name(), Instant::now());
     match check.await {
         Ok(facts) => {
