@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use stela_client::Client;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Repeats `check` until it succeeds, and returns its result. `condition` completes the sentence "waiting until".
 ///
@@ -24,4 +26,20 @@ pub async fn until_ok<T>(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Waits until the tablet has left every in-sync set, and every partition has a serving leader.
+///
+/// # Errors
+/// Fails if that takes too long.
+pub async fn await_out_of_sync(client: &Client, endpoint: &str) -> Result<()> {
+    until_ok("the tablet has left the in-sync sets", REMOVAL_TIMEOUT, async || {
+        let tables = client.admin().show_table("", "", true).await?.tables;
+        for partition in tables.iter().flat_map(|table| &table.partitions) {
+            let is_member = partition.replicas.iter().any(|r| r.in_sync && r.endpoint == endpoint);
+            ensure!(partition.serving && !is_member, "{partition:?}");
+        }
+        Ok(())
+    })
+    .await
 }

@@ -7,21 +7,20 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use stela_types::schema::Options;
 
 use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
-use crate::drills::wait::until_ok;
+use crate::drills::wait::await_out_of_sync;
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 use crate::workload::{TablePartition, await_supported_level};
 
 /// Covers the timeout of an isolated leader, the lease of a predecessor and the restart of two tablets.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
@@ -76,7 +75,7 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
         Scenario::LastTabletStaysDown => {
             for at in earlier {
                 stage.cluster.stop(*at)?;
-                await_out_of_sync(stage, *at).await?;
+                await_out_of_sync(&stage.client, &stage.cluster.servers[*at].endpoint).await?;
             }
             stage.cluster.stop(last)?;
             earlier.iter().try_for_each(|at| stage.cluster.launch(*at))
@@ -103,21 +102,7 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
 async fn suspend_in_turn(stage: &Stage, tablets: &[usize]) -> Result<()> {
     for at in tablets {
         stage.cluster.pause(*at)?;
-        await_out_of_sync(stage, *at).await?;
+        await_out_of_sync(&stage.client, &stage.cluster.servers[*at].endpoint).await?;
     }
     Ok(())
-}
-
-/// Waits until the tablet has left every in-sync set, and every partition has a serving leader.
-async fn await_out_of_sync(stage: &Stage, at: usize) -> Result<()> {
-    let endpoint = &stage.cluster.servers[at].endpoint;
-    until_ok("the tablet has left the in-sync sets", WAIT_TIMEOUT, async || {
-        let tables = stage.client.admin().show_table("", "", true).await?.tables;
-        for partition in tables.iter().flat_map(|table| &table.partitions) {
-            let is_member = partition.replicas.iter().any(|r| r.in_sync && r.endpoint == *endpoint);
-            ensure!(partition.serving && !is_member, "{partition:?}");
-        }
-        Ok(())
-    })
-    .await
 }

@@ -1,8 +1,9 @@
 //! Creates 1,000 tables, each with 8 partitions and 3 replicas, on three tablets. Then kills a tablet that leads a
 //! third of the partitions.
 //!
-//! Pass: `showtable` lists all tables within 1 s, and every partition has a serving leader within 3 s of the kill. The
-//! drill prints the rate of table creation and the memory use of the nameservers and tablets.
+//! Pass: `showtable` lists all tables within 1 s, and every partition has a serving leader within 3 s of the kill. All
+//! elections and in-sync changes together take only a few Raft entries. The drill prints the rate of table creation and
+//! the memory use of the nameservers and tablets.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use stela_client::Client;
 
 use crate::cluster::{Cluster, Role, Setup};
+use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
+use crate::drills::wait::await_out_of_sync;
 use crate::drills::{Outcome, Plan};
 use crate::workload::{DB, create_table};
 
@@ -21,6 +24,8 @@ const PARTITIONS: u32 = 8;
 const CONCURRENT_CLIENTS: usize = 8;
 /// If recovery takes longer, the machine is too slow for this drill.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The most Raft entries that may be needed to remove a tablet from all in-sync sets.
+const MAX_FAILOVER_ENTRIES: f64 = 50.0;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tables = plan.rounds.unwrap_or(DEFAULT_TABLES);
@@ -70,12 +75,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let victim = busiest(&client).await?;
     let at = cluster.find(&victim.0).context("the leader is not a tablet of this cluster")?;
+    let nameserver = HttpClient::new(&client.leader().await?);
+    let last_raft_index = async || nameserver.metric("stela_raft_last_index", &[]).await;
+    let index_before = last_raft_index().await?;
     cluster.kill(at)?;
     let failover_time = await_served(&client, partitions, RECOVERY_TIMEOUT).await?;
     println!(
         "{} led {} of {partitions} partitions; killed, all are led and serve again {failover_time:.3?} later",
         victim.0, victim.1
     );
+    await_out_of_sync(&client, &victim.0).await?;
+    let entries = last_raft_index().await? - index_before;
+
     let restarted_at = Instant::now();
     cluster.launch(at)?;
     cluster.await_ready(at).await?;
@@ -88,6 +99,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let promises = [
         Promise::within("showtable", command, Duration::from_secs(1)),
         Promise::within("led again after the kill", failover_time, Duration::from_secs(3)),
+        Promise::new(
+            format!("the failover took at most {MAX_FAILOVER_ENTRIES} Raft entries ({entries})"),
+            entries <= MAX_FAILOVER_ENTRIES,
+        ),
     ];
     promises.iter().for_each(|promise| println!("{promise}"));
     Ok(if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
