@@ -26,9 +26,8 @@ nameserver:
     requests: {cpu: 250m, memory: 1Gi}
     limits: {memory: 1Gi}
   # Server flags without the dashes, such as `replace_after: 60`.
-  flags:
-    # New tables acknowledge a write only once a majority of their replicas has it. This only affects a new cluster.
-    default_min_insync: majority
+  # In a new cluster, `default_min_insync` is `majority` unless it is set here.
+  flags: {}
   extraEnv: []
   podAnnotations: {}
   podLabels: {}

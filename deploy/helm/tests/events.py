@@ -26,13 +26,14 @@ class PauseError(Exception):
 
 
 def install(directory: Path) -> Load:
-    """The release is healthy, requires a login, and knows its node and zone."""
+    """The release is healthy, requires a login, defaults to a majority in sync, and knows its node and zone."""
     release = Release("database", directory)
     release.prepare()
     release.install(*SETTINGS)
     release.wait_until_healthy()
     release.helm("test", NAME)
     assert release.query("access", "show")[0] == [{"login": "required", "tls": "required", "users": 1}]
+    assert release.show("confget default_min_insync")[0]["value"] == "majority"
     nameservers, tablets = release.query("cluster", "placement")[:2]
     assert [(server["host"], server["zone"]) for server in nameservers + tablets] == [(NODE_NAME, NODE_ZONE)] * 6
     load = Load(release)

@@ -89,6 +89,10 @@ spec:
             - {name: STELA_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             {{- include "stela.connectionEnv" $ | nindent 12 }}
             {{- include "stela.bootstrappedEnv" $ | nindent 12 }}
+            {{- if eq $role "nameserver" }}
+            {{- /* An older image ignores the variable, but would reject the flag. */}}
+            - {name: STELA_DEFAULT_MIN_INSYNC, value: majority}
+            {{- end }}
             {{- range $values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
