@@ -14,7 +14,9 @@
 //!   outcome is unknown.
 
 mod body;
+mod bulk_pacing;
 mod change;
+mod cpu;
 mod csv;
 mod features;
 mod format;

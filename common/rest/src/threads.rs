@@ -15,10 +15,10 @@ use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use rustix::time::{ClockId, clock_gettime};
 use stela_client::metering::metered;
 use stela_client::{Code, Refusal};
 use stela_common::budget::Account;
+use stela_common::clock::Millis;
 use stela_common::listen::is_bulk_request;
 use stela_common::priority::lower_current_thread;
 use tokio::runtime::{Builder, Runtime};
@@ -26,6 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
+use super::bulk_pacing::BulkPacing;
+use super::cpu::{CORES, thread_cpu_time};
 use super::memory::RequestMemory;
 use super::reply::Failure;
 
@@ -37,10 +39,7 @@ const MAX_SAVED_CPU_TIME: Duration = Duration::from_millis(5);
 const REGULAR_THREADS: usize = 2;
 /// Bulk requests and queries each use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
 /// still have to wait until a running one has used its time slice.
-static BULK_THREADS: LazyLock<usize> = LazyLock::new(|| {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / 2).clamp(1, REGULAR_THREADS)
-});
+static BULK_THREADS: LazyLock<usize> = LazyLock::new(|| (*CORES / 2).clamp(1, REGULAR_THREADS));
 
 /// The class of a request, which selects its threads and its client. Threads inherit their priority, so a bulk request
 /// must not start the regular client.
@@ -56,6 +55,7 @@ pub(crate) struct Threads {
     regular: LazyRuntime,
     bulk: LazyRuntime,
     queries: LazyRuntime,
+    pacing: BulkPacing,
 }
 
 impl Threads {
@@ -77,8 +77,9 @@ impl Gateway {
     ) -> Result<T, Refusal> {
         let mut work = Box::pin(metered(memory.clone(), work));
         if matches!(lane, Lane::Bulk) {
-            return Ok(work.await);
+            return Ok(self.threads.pacing.run(work.as_mut()).await);
         }
+        self.threads.pacing.on_small_request(Millis::now());
 
         // The regular client must not be started at a low priority.
         let may_move = || self.regular.is_connected();
@@ -117,11 +118,6 @@ async fn run_while_small<T>(
         if is_expensive && may_move() { Poll::Ready(None) } else { Poll::Pending }
     })
     .await
-}
-
-/// Returns the CPU time of this thread. Elapsed time would make a small request expensive whenever it is preempted.
-fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 fn threads_error(error: &std::io::Error) -> Refusal {
