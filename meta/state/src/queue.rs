@@ -31,7 +31,9 @@ impl Op {
 
     /// Returns whether this recovery must wait for an operation that was queued before it.
     fn waits_for(&self, earlier: &Self) -> bool {
-        let concerns_same_replica = earlier.is_recovery() && earlier.tablet == self.tablet;
+        // A change to a named leader may be waiting for that replica, and so for this very recovery.
+        let concerns_same_replica =
+            earlier.is_recovery() && earlier.to.is_none() && earlier.tablet == self.tablet;
         let prepares_next_leader = self.to.is_some_and(|target| earlier.brings_in_sync(target));
 
         concerns_same_replica || prepares_next_leader

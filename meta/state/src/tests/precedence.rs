@@ -88,6 +88,18 @@ fn a_leader_change_waits_only_for_the_copy_to_its_own_target() {
 }
 
 #[test]
+fn a_leader_change_that_waits_for_a_copy_does_not_delay_the_recovery_of_its_target() {
+    let (mut world, key, [.., target]) = copying(5);
+    order(&mut world, change_leader(key, "d:1"));
+
+    order(&mut world, Order::OfflineEndpoint { endpoint: "d:1".into(), concurrency: 0 });
+    assert!(world.of(key).is_held(target));
+
+    order(&mut world, recover("d:1", 0));
+    assert!(!world.of(key).is_held(target));
+}
+
+#[test]
 fn commands_about_one_replica_keep_their_order() {
     let (mut world, key, [_, b, ..]) = copying(5);
     world.restart(b);
