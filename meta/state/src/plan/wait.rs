@@ -79,12 +79,12 @@ impl Pass<'_> {
             !self.is_alive(*tablet) || unheard
         };
         let absent: Vec<String> = members().filter(absent).map(|t| self.endpoint(t)).collect();
+        let eligible = partition.eligibility.replicas.iter().copied();
+        let absent_eligible: Vec<String> =
+            eligible.filter(|tablet| !self.is_alive(*tablet)).map(|t| self.endpoint(t)).collect();
         if !absent.is_empty() {
-            let eligible =
-                partition.eligibility.replicas.iter().filter(|tablet| !self.is_alive(**tablet));
-            let alternatives: String =
-                eligible.map(|tablet| format!(" or {}", self.endpoint(*tablet))).collect();
-            return format!("waits for {}{alternatives}", absent.join(", "));
+            let alternatives = [vec![absent.join(", ")], absent_eligible].concat();
+            return format!("waits for {}", alternatives.join(" or "));
         }
         let held = |tablet: &TabletId| partition.is_held(*tablet);
         let candidates = || members().chain(partition.eligibility.replicas.iter().copied());
@@ -96,6 +96,9 @@ impl Pass<'_> {
         let loading: Vec<String> = candidates().filter(loads).map(|t| self.endpoint(t)).collect();
         if !loading.is_empty() {
             return format!("{} is loading its copy", loading.join(", "));
+        }
+        if !absent_eligible.is_empty() {
+            return format!("waits for {}", absent_eligible.join(" or "));
         }
         let doubted = |t| doubt(t).map(|doubt| format!("{}: {}", self.endpoint(t), doubt.text()));
         let doubted: Vec<String> = members().filter_map(doubted).collect();

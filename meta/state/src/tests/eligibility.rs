@@ -205,6 +205,23 @@ fn a_confirmation_ends_with_a_restart_or_a_new_limit() {
 }
 
 #[test]
+fn a_partition_whose_last_member_lost_its_disk_waits_for_an_eligible_replica() {
+    let (mut world, key, [a, b, c]) = lone_leader();
+    world.offline(b);
+    world.offline(c);
+    world.register_as(Register { dir_uuid: "another".into(), ..world.registration("a:1") });
+
+    let mut observed = all_alive(&world);
+    refused(&mut observed, b);
+    refused(&mut observed, c);
+    let incarnation = world.incarnation(a);
+    observed.replicas.insert((key, a), Report { incarnation, ..Report::default() });
+    observed.known.insert(a, (incarnation, world.state.applied));
+
+    assert_eq!(obstacles(&world.state, &observed), [(key, "waits for b:1 or c:1".into())]);
+}
+
+#[test]
 fn a_member_is_preferred_to_an_eligible_replica() {
     let (mut world, key, [_, _, c]) = lone_leader();
     world.done(Command::ChangeInSync(world.change(key, &[], &[c])));
