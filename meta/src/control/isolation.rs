@@ -15,8 +15,9 @@ use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that the first leader gets. A replica that it reaches rejoins in about a second.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of times the timeout is doubled.
-const MAX_DOUBLINGS: u32 = 3;
+/// The maximum number of times the timeout is doubled. A turn must end before the leader stops deferring its commit
+/// limit (R48).
+const MAX_DOUBLINGS: u32 = 2;
 
 /// Tracks the partitions that have had an isolated leader since they last met their minimums.
 #[derive(Debug, Default)]

@@ -67,10 +67,12 @@ impl Pass<'_> {
 
     fn is_leader_isolated(&self, key: PartitionKey, partition: &Partition) -> bool {
         let leader = partition.leader;
-        let is_serving = self
-            .report(key, leader)
-            .is_some_and(|report| report.serving && report.epoch == partition.epoch);
-        if !is_serving || !self.has_leader(key, partition) {
+        let has_started = self.report(key, leader).is_some_and(|report| {
+            // A lone leader may be deferring its commit limit (R48).
+            let is_waiting = report.waits_for_others && !partition.eligibility.awaits_fencing;
+            report.epoch == partition.epoch && (report.serving || is_waiting)
+        });
+        if !has_started || !self.has_leader(key, partition) {
             return false;
         }
 

@@ -239,6 +239,11 @@ fn a_leader_is_isolated_only_if_the_others_would_do_better() {
     let observed = with_serving_leader(&world, key);
     assert_eq!(isolated_partitions(&world.state, &observed), [key]);
 
+    let mut deferring = observed.clone();
+    let report = deferring.replicas.get_mut(&(key, a)).unwrap();
+    *report = Report { serving: false, waits_for_others: true, ..*report };
+    assert_eq!(isolated_partitions(&world.state, &deferring), [key]);
+
     let mut too_few = observed.clone();
     refused(&mut too_few, c);
     assert_eq!(isolated_partitions(&world.state, &too_few), []);

@@ -7,6 +7,7 @@
 //! The leader revokes eligibility only for an entry that it is about to acknowledge, and for a replica that has lost
 //! entries.
 
+use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Offset, TabletId};
 use stela_types::schema::Ack;
@@ -14,7 +15,11 @@ use stela_types::wire::{Member, View};
 
 use super::base::CommonState;
 use super::leader::Leader;
+use super::minimums::Minimums;
 use crate::mutations::Mutations;
+
+/// How long a new leader waits for enough replicas to confirm its last entries: 15 s at default settings.
+const TAIL_TIMEOUT_UNITS: u32 = 15;
 
 impl CommonState {
     /// Returns the eligible replicas of the last view.
@@ -57,6 +62,7 @@ impl Leader {
         in_sync: &[Member],
         view: &View,
         base: &CommonState,
+        now: Millis,
     ) -> EligibilityChange {
         // These replicas are eligible after the proposal, unless it revokes that.
         let members = view.in_sync.iter().map(|member| member.tablet);
@@ -79,7 +85,8 @@ impl Leader {
         EligibilityChange {
             revoked: eligible.into_iter().filter(has_lost_entries).collect(),
             commit_limit: self
-                .missing_commit_limit::<V>(view, base)
+                .missing_commit_limit(view, base)
+                .filter(|limit| *limit <= base.commit || !self.defers_tail(view, base, now))
                 .map(|offset| base.log.entry_at(offset)),
         }
     }
@@ -101,11 +108,7 @@ impl Leader {
 
     /// Returns the commit limit that the leader must record, if any (R48). It proposes one only while eligible replicas
     /// already hold back the commit offset, so that it never commits past a limit whose outcome is unknown.
-    fn missing_commit_limit<V: Mutations>(
-        &self,
-        view: &View,
-        base: &CommonState,
-    ) -> Option<Offset> {
+    fn missing_commit_limit(&self, view: &View, base: &CommonState) -> Option<Offset> {
         let needed = if self.serving { base.commit } else { self.initial_commit(base) };
         if view.eligibility.replicas.is_empty()
             || base.commit_limit().is_some_and(|limit| limit >= needed)
@@ -113,10 +116,30 @@ impl Leader {
             return None;
         }
 
-        // Without a limit, a successor of this leader would have to commit the blocked entries in order to serve reads.
-        let is_required = needed > base.commit
-            || view.eligibility.commit_limit.is_some()
-            || self.has_blocked_entries::<V>(base);
-        is_required.then_some(needed)
+        // Even a limit at the commit offset is useful: it exposes an eligible replica with a stale disk, and spares a
+        // successor from committing later entries. It would only delay a revocation that is imminent.
+        let will_revoke = self.serving && self.minimums.are_met() && base.log.last() > base.commit;
+        let is_useful = base.log.last() > Offset(0) && !will_revoke;
+        (is_useful || view.eligibility.commit_limit.is_some()).then_some(needed)
+    }
+
+    /// Returns whether a new leader waits before it commits entries that too few replicas may have (R48). It could not
+    /// accept writes anyway, and committing them would keep the other replicas from replacing it.
+    fn defers_tail(&self, view: &View, base: &CommonState, now: Millis) -> bool {
+        let options = &base.me.options;
+        let timeout = base.me.timing.backoff_unit() * TAIL_TIMEOUT_UNITS;
+        if options.ack == Ack::Leader || now.since(self.elected_at) >= timeout {
+            return false;
+        }
+
+        // If a successor needs all other replicas, it also needs the one from which the entries came.
+        let minimum = options.min_insync.max(options.min_insync_zones) as usize;
+        if base.has_received_tail && minimum + 1 >= view.replicas.len() {
+            return false;
+        }
+
+        let confirmed = self.followers.iter().filter(|f| f.acked() >= Some(self.barrier_offset));
+        let holders = confirmed.map(|follower| follower.tablet).chain([base.me.tablet]);
+        !Minimums::of_tablets(holders, view, options).are_met()
     }
 }

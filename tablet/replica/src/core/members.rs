@@ -185,7 +185,7 @@ impl Leader {
             .or_else(|| self.slow_removal_proposal(view, base, ctx))
             .or_else(|| self.addition_proposal::<V>(view, base, ctx));
         let in_sync = proposed.as_ref().map_or(&view.in_sync[..], ProposedSet::in_sync);
-        let eligibility = self.eligibility_change::<V>(in_sync, view, base);
+        let eligibility = self.eligibility_change::<V>(in_sync, view, base, ctx.now);
         if proposed.is_none() && eligibility.is_empty() {
             return;
         }

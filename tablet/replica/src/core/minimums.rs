@@ -6,6 +6,7 @@
 //! lost entries. The leader caches the result, and refreshes it whenever the view, the options or its trust in a member
 //! change, so that a write only tests two flags.
 
+use stela_types::ids::TabletId;
 use stela_types::schema::Options;
 use stela_types::wire::{Member, View};
 
@@ -23,6 +24,20 @@ pub(super) struct Minimums {
 }
 
 impl Minimums {
+    /// Returns the minimums that the replicas on `tablets` meet. Their zones are those in `view`.
+    pub(super) fn of_tablets(
+        tablets: impl Iterator<Item = TabletId> + Clone,
+        view: &View,
+        options: &Options,
+    ) -> Self {
+        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
+        Self {
+            has_replicas: reaches(tablets.clone().count(), options.min_insync),
+            has_zones: options.min_insync_zones <= 1
+                || reaches(view.zone_count(tablets), options.min_insync_zones),
+        }
+    }
+
     /// Returns whether the set meets both minimums.
     pub(super) fn are_met(self) -> bool {
         self.has_replicas && self.has_zones
@@ -37,18 +52,12 @@ impl Leader {
         view: &View,
         base: &CommonState,
     ) -> Minimums {
-        let Options { min_insync, min_insync_zones, .. } = base.me.options;
         let is_trusted = |m: &&Member| {
             m.tablet == base.me.tablet
                 || !(m.untrusted || self.follower(m.tablet).is_some_and(|f| f.untrusted))
         };
-        let trusted = || members.iter().filter(is_trusted).map(|m| m.tablet);
-        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
-        Minimums {
-            has_replicas: reaches(trusted().count(), min_insync),
-            has_zones: min_insync_zones <= 1
-                || reaches(view.zone_count(trusted()), min_insync_zones),
-        }
+        let trusted = members.iter().filter(is_trusted).map(|m| m.tablet);
+        Minimums::of_tablets(trusted, view, &base.me.options)
     }
 
     /// Checks the decided in-sync set again.

@@ -215,6 +215,7 @@ impl Leader {
         }
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
+        base.has_received_tail = false;
         Ok(Admitted { offset: base.log.last(), epoch, commit: base.commit, write })
     }
 

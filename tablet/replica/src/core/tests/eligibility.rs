@@ -61,14 +61,17 @@ fn new_limit(limit: EntryId) -> EligibilityChange {
 fn a_member_stays_eligible_until_a_write_is_about_to_be_acknowledged() {
     let mut harness = leader(Options::default());
     assert_eq!(changes(&harness.disconnect(3)), [EligibilityChange::default()]);
-    assert_eq!(changes(&harness.decide(view_with(6, &[1, 2], &[3], None))), []);
+    // The limit lets the nameservers detect a stale disk, whatever they remember from heartbeats.
+    let outputs = harness.decide(view_with(6, &[1, 2], &[3], None));
+    assert_eq!(changes(&outputs), [new_limit(entry(1, 2))]);
+    assert_eq!(changes(&harness.decide(view_with(7, &[1, 2], &[3], Some(entry(1, 2))))), []);
 
     assert_eq!(changes(&harness.write()), [], "the other member lacks the write");
     let outputs = harness.ack(2, 2, 1, 3);
     assert_eq!(changes(&outputs), [revocation(&[3])]);
     assert_eq!(harness.replica.commit(), Offset(2));
 
-    assert_eq!(acknowledged(&harness.decide(view_with(7, &[1, 2], &[], None))), Some(3));
+    assert_eq!(acknowledged(&harness.decide(view_with(8, &[1, 2], &[], None))), Some(3));
 }
 
 #[test]
@@ -100,7 +103,7 @@ fn a_write_below_the_minimum_stays_invisible_and_the_leader_records_a_limit() {
 
 #[test]
 fn a_new_leader_records_its_last_entry_as_the_limit_before_it_serves() {
-    let mut harness = restarted(two_copies());
+    let mut harness = restarted(Options::default());
     harness.decide(view_with(5, &[1], &[2], None));
 
     let outputs = harness.sync();
@@ -109,6 +112,32 @@ fn a_new_leader_records_its_last_entry_as_the_limit_before_it_serves() {
 
     assert!(serves(&harness.decide(view_with(6, &[1], &[2], Some(entry(1, 3))))));
     assert_eq!(harness.replica.commit(), Offset(3));
+}
+
+/// Returns a restarted leader that is below its minimum, and may be the only replica with its last entries.
+fn deferring_leader() -> Harness {
+    let mut harness = restarted(two_copies());
+    harness.decide(view_with(5, &[1], &[2, 3], None));
+    assert_eq!(changes(&harness.sync()), []);
+    assert_eq!(changes(&harness.elapse(10_000)), []);
+    assert!(harness.replica.waits_for_others());
+    harness
+}
+
+#[test]
+fn a_lone_leader_commits_its_own_tail_once_another_replica_has_it() {
+    let mut harness = deferring_leader();
+    harness.connect(2);
+    harness.hello(2, 2, 1, &[1, 1]);
+
+    assert_eq!(changes(&harness.ack(2, 2, 1, 2)), []);
+    assert_eq!(changes(&harness.ack(2, 2, 1, 3)), [new_limit(entry(1, 3))]);
+}
+
+#[test]
+fn a_leader_that_stays_alone_commits_its_own_tail_in_order_to_serve_reads() {
+    let outputs = deferring_leader().elapse(5_100);
+    assert_eq!(changes(&outputs), [new_limit(entry(1, 3))]);
 }
 
 #[test]
@@ -136,7 +165,7 @@ fn a_new_leader_serves_up_to_a_recorded_limit_and_commits_the_rest_with_enough_m
 #[test]
 fn a_limit_is_raised_if_the_log_lacks_it_or_the_table_acknowledges_early() {
     let early = Options { ack: Ack::Leader, ..Options::default() };
-    for (options, limit) in [(two_copies(), entry(1, 4)), (early, entry(1, 2))] {
+    for (options, limit) in [(Options::default(), entry(1, 4)), (early, entry(1, 2))] {
         let mut harness = restarted(options);
         harness.decide(view_with(5, &[1], &[2], Some(limit)));
 
@@ -172,7 +201,7 @@ fn a_leader_does_not_serve_before_its_predecessors_are_fenced() {
 #[test]
 fn an_eligible_replica_gets_a_snapshot_only_after_its_eligibility_is_revoked() {
     let mut harness = leader(Options::default());
-    harness.decide(view_with(6, &[1, 2], &[3], None));
+    harness.decide(view_with(6, &[1, 2], &[3], Some(entry(1, 2))));
     let (history, last) = log(&[1, 1]);
     let hello = ToLeader::Hello { epoch: Epoch(2), nonce: 2, history, last, rebuild: true };
     let offers_snapshot = |outputs: &[Output]| {
@@ -192,7 +221,7 @@ fn an_eligible_replica_gets_a_snapshot_only_after_its_eligibility_is_revoked() {
 #[test]
 fn an_eligible_replica_that_has_lost_entries_is_revoked() {
     let mut harness = leader(Options::default());
-    harness.decide(view_with(6, &[1, 2], &[3], None));
+    harness.decide(view_with(6, &[1, 2], &[3], Some(entry(1, 2))));
 
     assert_eq!(changes(&harness.hello(3, 2, 2, &[1, 1])), []);
     assert_eq!(changes(&harness.hello(3, 2, 3, &[1])), [revocation(&[3])]);
