@@ -2,16 +2,17 @@
 //! `sync=interval` had not synced (R15).
 //!
 //! Invariant: a leader is elected only after all members are back and have reported their logs, and only if each of
-//! them may lack its tail and nothing else. A corrupt or replaced disk needs an operator (R16), and a member that may
-//! come back intact is waited for. After the nameservers were lost, the members are unknown until `stela cluster adopt`
-//! has run.
+//! them may lack its tail and nothing else. A corrupt or replaced disk needs an operator (R16), and a member or an
+//! eligible replica that may come back intact is waited for. After the nameservers were lost, the members are unknown
+//! until `stela cluster adopt` has run.
 //!
 //! A report counts only once its tablet knows the current version of the partition. Until then, the replica may still
 //! follow a leader of an earlier epoch and receive more entries.
 
-use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 
 use super::{Pass, Report};
+use crate::mutations::NoMutations;
 use crate::state::{Doubt, Partition};
 
 impl Pass<'_> {
@@ -51,10 +52,32 @@ impl Pass<'_> {
             logs.push((report.last_epoch, report.offset, member.tablet, report.incarnation));
         }
         let max_end = logs.iter().map(|(epoch, offset, ..)| (*epoch, *offset)).max()?;
+        if self.awaits_eligible_replica(key, partition, max_end) {
+            return None;
+        }
+
         let fit = |tablet: &TabletId| !partition.is_held(*tablet) && self.is_alive(*tablet);
         let longest = logs.iter().filter(|(epoch, offset, ..)| (*epoch, *offset) == max_end);
         longest
             .map(|(.., tablet, incarnation)| (*tablet, *incarnation))
             .find(|(tablet, _)| fit(tablet))
+    }
+
+    /// Returns whether an eligible replica may yet lead with committed entries that a log with this end lacks.
+    fn awaits_eligible_replica(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        log_end: (Epoch, Offset),
+    ) -> bool {
+        let limit = partition.eligibility.commit_limit;
+        let is_complete = limit.is_some_and(|limit| log_end >= (limit.epoch, limit.offset));
+        let may_lead = |tablet: &TabletId| match self.final_report(key, partition, *tablet) {
+            Some(report) if report.quarantined => report.loading,
+            Some(_) => self.has_proven_eligibility::<NoMutations>(key, partition, *tablet),
+            None => true,
+        };
+
+        !is_complete && partition.eligibility.replicas.iter().any(may_lead)
     }
 }

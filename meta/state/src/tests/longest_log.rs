@@ -2,12 +2,13 @@
 //! loss beyond the tail needs an operator (R16).
 
 use stela_types::code::Code;
+use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange, EntryId};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 use stela_types::schema::{Options, Sync, Table};
 
-use super::planning::{all_alive, apply_plan};
+use super::planning::{all_alive, apply_plan, elected};
 use super::{World, table};
-use crate::command::{Command, Elect, Register};
+use crate::command::{ChangeInSync, Command, Elect, Register};
 use crate::op::OpStatus;
 use crate::plan::{Observed, Report, obstacles, plan};
 use crate::state::Doubt;
@@ -241,4 +242,27 @@ fn r21_longest_log_is_not_elected_while_auto_failover_is_off() {
     o.known = all_alive(&w).known;
     apply_plan(&mut w, &o);
     assert_eq!(w.of(key).uncleans, 1);
+}
+
+#[test]
+fn a_member_that_lost_committed_entries_waits_for_the_eligible_replicas() {
+    let (mut world, key, [a, b, c]) = on_interval();
+    world.done(Command::SetLevel { level: ELIGIBILITY_LEVEL });
+    for follower in [b, c] {
+        world.offline(follower);
+        world.shrink(key, &[follower]);
+    }
+    let commit_limit = Some(EntryId { epoch: Epoch(1), offset: Offset(7) });
+    let eligibility = EligibilityChange { revoked: Vec::new(), commit_limit };
+    world.done(Command::ChangeInSync(ChangeInSync { eligibility, ..world.change(key, &[], &[]) }));
+
+    lose_power(&mut world, a);
+    let mut observed = all_alive(&world);
+    observed.tablets.retain(|tablet, _| *tablet == a);
+    report_log_end(&world, &mut observed, key, a, (1, 6));
+    assert_eq!(plan(&world.state, &observed), []);
+    assert_eq!(why(&world, &observed), "waits for b:1 or c:1");
+
+    report_log_end(&world, &mut observed, key, a, (1, 7));
+    assert_eq!(elected(&plan(&world.state, &observed)), [(key, a)]);
 }
