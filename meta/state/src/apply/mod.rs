@@ -33,6 +33,7 @@ mod tablet;
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId, Version};
+use stela_types::level::Level;
 
 pub use self::access::ACCESS;
 pub use self::backup::{
@@ -113,7 +114,14 @@ impl State {
 
 impl Step<'_> {
     fn command<R: Mutations>(&mut self, command: &Command) -> Outcome {
-        self.require_level(command.level())?;
+        // An older leader proposes a setting that it does not know, and the stored rejection must be the same on every
+        // nameserver. Released versions already check the level of their own settings here.
+        let is_newer_setting =
+            matches!(command, Command::SetConfig { .. }) && command.level() > Level(4);
+        if !is_newer_setting {
+            self.require_level(command.level())?;
+        }
+
         self.state.check_replicated_change(command)?;
         let reply = self.dispatch::<R>(command)?;
         if matches!(reply, Reply::Created(_)) || matches!(command, Command::EndRestore { .. }) {

@@ -117,7 +117,8 @@ fn the_default_min_insync_is_a_majority_of_three_or_more_replicas() {
         [1, 2, 3, 4, 5].map(|replicas| world.state.min_insync_of_new_table(replicas))
     };
     world.done(Command::SetLevel { level: Level(4) });
-    world.refused(super::set("default_min_insync", "majority"), Code::LevelTooLow);
+    // Nameservers of level 4 store this rejection.
+    world.refused(super::set("default_min_insync", "majority"), Code::InvalidParameter);
 
     world.done(Command::SetLevel { level: Level(5) });
     world.refused(super::set("default_min_insync", "2"), Code::InvalidParameter);
