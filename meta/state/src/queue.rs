@@ -31,9 +31,10 @@ impl Op {
 
     /// Returns whether this recovery must wait for an operation that was queued before it.
     fn waits_for(&self, earlier: &Self) -> bool {
-        // A change to a named leader may be waiting for that replica, and so for this very recovery.
-        let concerns_same_replica =
-            earlier.is_recovery() && earlier.to.is_none() && earlier.tablet == self.tablet;
+        // A leader change may be waiting for this very recovery, so only holds and releases keep their order.
+        let holds_or_releases =
+            earlier.is_recovery() && (earlier.hold || !earlier.kind.is_switch());
+        let concerns_same_replica = holds_or_releases && earlier.tablet == self.tablet;
         let prepares_next_leader = self.to.is_some_and(|target| earlier.brings_in_sync(target));
 
         concerns_same_replica || prepares_next_leader
@@ -62,12 +63,14 @@ impl State {
         let Some(op) = self.ops.get(&id).filter(|op| op.status == OpStatus::Inited) else {
             return false;
         };
-        // A leader change, wherever it is in the queue, runs alone and ends within seconds.
-        if partition.switch.is_some() {
+        let overtakes = self.level >= RECOVERY_PRECEDENCE_LEVEL && op.is_recovery();
+
+        // A leader change, wherever it is in the queue, ends within seconds. It runs alone, except for the release of a
+        // replica, which may be its only candidate.
+        if partition.switch.is_some() && !(overtakes && op.kind == OpKind::RecoverTable) {
             return false;
         }
 
-        let overtakes = self.level >= RECOVERY_PRECEDENCE_LEVEL && op.is_recovery();
         let mut earlier = self.open_ops(partition).take_while(|(other, _)| *other != id);
         earlier.all(|(_, earlier)| overtakes && !op.waits_for(earlier))
     }

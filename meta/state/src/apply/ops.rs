@@ -218,7 +218,10 @@ impl Step<'_> {
         let single = partition.replicas.len() == 1;
         let child = if led && self.state.is_alive(partition, op.tablet) {
             None
-        } else if !led && self.state.is_electable(partition, op.tablet) {
+        } else if !led
+            && partition.switch.is_none()
+            && self.state.is_electable(partition, op.tablet)
+        {
             Some(if single { OpKind::ReLoadTable } else { OpKind::ChangeLeader })
         } else {
             Some(OpKind::ReAddReplica)

@@ -53,12 +53,13 @@ impl RunningOps {
 
 impl Pass<'_> {
     /// Plans one step for each partition, because a step may invalidate those of the partition's other operations. The
-    /// operations that have overtaken others come first.
+    /// operations that may overtake others come first.
     pub(super) fn advance_ops(&mut self) {
         let mut busy = RunningOps::new(self.state);
         for (key, partition) in &self.state.partitions {
             let ops = self.state.open_ops(partition);
-            let mut ops = ops.clone().skip(1).chain(ops.take(1));
+            let recoveries = ops.clone().filter(|(_, op)| op.is_recovery());
+            let mut ops = recoveries.chain(ops.filter(|(_, op)| !op.is_recovery()));
             let step =
                 ops.find_map(|(id, op)| self.advance_op(*key, partition, (id, op), &mut busy));
             self.commands.extend(step);
@@ -94,12 +95,25 @@ impl Pass<'_> {
         // A replica is not deleted while it may be the only intact one.
         let is_safe = op.kind != OpKind::DelReplica
             || self.reason_to_keep(key, partition, op.tablet).is_none();
-        if !is_target_ready || !is_safe || !busy.has_capacity(op) {
+        let has_capacity = busy.has_capacity(op) || self.is_urgent_recovery(key, partition, op);
+        if !is_target_ready || !is_safe || !has_capacity {
             return None;
         }
 
         busy.add(op);
         Some(Command::StartOp { op: id })
+    }
+
+    /// Returns whether the operation recovers a replica of a partition that rejects writes. It must not wait for the
+    /// recoveries of other partitions, which may be unable to finish (R22b).
+    fn is_urgent_recovery(&self, key: PartitionKey, partition: &Partition, op: &Op) -> bool {
+        let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
+        let accepts_writes = self.has_leader(key, partition)
+            && self.state.meets_minimums(key.tid, trusted.map(|member| member.tablet));
+
+        self.state.level >= RECOVERY_PRECEDENCE_LEVEL
+            && op.kind == OpKind::RecoverTable
+            && !accepts_writes
     }
 
     /// Returns whether a tablet has been offline for so long that operations no longer wait for it (R19c).
@@ -160,17 +174,27 @@ impl Pass<'_> {
                 if partition.replica(op.tablet).is_none() {
                     return gone(op.tablet).then(done).flatten();
                 }
-                if partition.leader == op.tablet {
+                // A mere suspicion may have elected the source, so the cluster's own moves keep their copy (R19c).
+                let is_source_leader = partition.leader == op.tablet;
+                let may_hand_over =
+                    self.state.level >= RECOVERY_PRECEDENCE_LEVEL && op.is_automatic_move();
+                if is_source_leader && (!may_hand_over || timed_out) {
                     return failed("src_endpoint has become the leader");
                 }
                 let led = || self.is_led(key, partition) && partition.switch.is_none();
-                let needed = || self.reason_to_keep(key, partition, op.tablet).is_some();
+                let needed = || {
+                    !is_source_leader && self.reason_to_keep(key, partition, op.tablet).is_some()
+                };
                 // If another replica goes offline in this batch, the next pass decides whether the move is still safe.
                 let is_current =
                     |tablet| self.state.is_healthy(tablet) == self.healthy.contains(&tablet);
                 let is_stable = partition.replicas.iter().all(|replica| is_current(replica.tablet));
                 if self.state.is_alive(partition, to) && is_stable && led() && !needed() {
-                    return Some(Command::RemoveReplica { op: id });
+                    return Some(if is_source_leader {
+                        Command::Switch { key, target: None }
+                    } else {
+                        Command::RemoveReplica { op: id }
+                    });
                 }
                 await_catch_up(to, Task::SendSnapshot)
             }

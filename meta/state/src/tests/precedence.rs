@@ -4,6 +4,7 @@ use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 
+use super::operations::settle;
 use super::planning::{all_alive, apply_plan};
 use super::{World, three};
 use crate::command::Command;
@@ -29,6 +30,10 @@ fn copying(level: u32) -> (World, PartitionKey, [TabletId; 4]) {
 /// Applies an order, and then a few passes of the planner.
 fn order(world: &mut World, order: Order) {
     world.done(Command::Order(order));
+    run_planner(world);
+}
+
+fn run_planner(world: &mut World) {
     for _ in 0..3 {
         let observed = all_alive(world);
         apply_plan(world, &observed);
@@ -97,6 +102,52 @@ fn a_leader_change_that_waits_for_a_copy_does_not_delay_the_recovery_of_its_targ
 
     order(&mut world, recover("d:1", 0));
     assert!(!world.of(key).is_held(target));
+}
+
+#[test]
+fn a_running_leader_change_does_not_delay_the_release_of_a_replica() {
+    let (mut world, key, [_, _, c, _]) = copying(5);
+    world.restart(c);
+    order(&mut world, change_leader(key, "b:1"));
+    assert!(world.of(key).switch.is_some() && world.of(key).is_held(c));
+
+    order(&mut world, recover("c:1", 0));
+    assert!(!world.of(key).is_held(c));
+}
+
+#[test]
+fn only_a_writable_partition_waits_for_the_concurrency_limit() {
+    let (mut world, first, [a, b, c, _]) = copying(5);
+    let second = PartitionKey { tid: world.create("other", &[&[c, b, a]]), pid: 0.into() };
+    order(&mut world, Order::OfflineEndpoint { endpoint: "b:1".into(), concurrency: 0 });
+
+    order(&mut world, recover("b:1", 1));
+    assert!(!world.of(first).is_held(b) && world.of(second).is_held(b));
+
+    world.restart(c);
+    run_planner(&mut world);
+    assert!(!world.of(second).is_held(b));
+}
+
+#[test]
+fn a_job_keeps_its_copy_when_the_source_is_elected() {
+    let (mut world, key, [_, _, source]) = three();
+    world.done(Command::SetLevel { level: Level(5) });
+    let target = world.register("d:1");
+    let endpoints = vec!["c:1".to_owned()];
+    order(
+        &mut world,
+        Order::StartJob { kind: JobKind::ScaleIn, endpoints, allow_single_replica: false },
+    );
+    let (migration, _) = world.state.current_op(world.of(key)).unwrap();
+
+    world.done(Command::Elect(world.elect(key, source)));
+    run_planner(&mut world);
+    assert_eq!(open_ops(&world, key), [(OpKind::Migrate, OpStatus::Doing)]);
+
+    settle(&mut world);
+    assert_eq!(world.state.ops[&migration].status, OpStatus::Done);
+    assert!(world.of(key).replica(source).is_none() && world.of(key).member(target).is_some());
 }
 
 #[test]
