@@ -46,7 +46,9 @@ impl PartitionHealth {
 
     /// Infers the health of a partition from the metadata alone.
     pub(crate) fn from_metadata(state: &State, partition: &Partition) -> Self {
-        match state.is_leader_running(partition) && !partition.copies_unknown {
+        // Clients do not use a leader that is held.
+        let has_leader = state.is_leader_running(partition) && !partition.is_held(partition.leader);
+        match has_leader && !partition.copies_unknown {
             false => Self::Leaderless,
             true if partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet)) => {
                 Self::FullyReplicated
@@ -117,6 +119,10 @@ pub(super) fn partition_health(
     partition: &Partition,
     stats: Option<&PartitionStats>,
 ) -> PartitionHealth {
+    if partition.is_held(partition.leader) {
+        return PartitionHealth::Leaderless;
+    }
+
     let runs = state.is_leader_running(partition) && !partition.copies_unknown;
     let waits = stats.is_some_and(|f| !f.waits.is_empty());
     if !stats.map_or(runs, |f| f.serving) {
@@ -199,6 +205,9 @@ impl<'a> Mapper<'a> {
     }
 
     fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
+        if partition.is_held(partition.leader) {
+            return "its leader is held back: updatetablealive releases it".to_owned();
+        }
         let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|r| {
             let reason = match partition.doubt(r.tablet) {

@@ -64,3 +64,19 @@ fn every_new_table_gets_a_majority_unless_it_specifies_a_minimum() {
         assert_eq!(response["table"]["min_insync"], expected, "{path}");
     }
 }
+
+#[test]
+fn a_held_leader_is_reported_until_it_is_released() {
+    let cluster = Cluster::start(1);
+    cluster.command("create held 0 1 1");
+    cluster.confset("auto_failover", false);
+
+    for (alive, is_reported) in [("yes", false), ("no", true), ("yes", false)] {
+        cluster.command(&format!("updatetablealive held 0 {} {alive}", cluster.tablet_endpoint(0)));
+        wait_until(&format!("the presence of the report is {is_reported}"), || {
+            let leaderless = cluster.nameserver_metric(r#"stela_partitions{state="leaderless"}"#);
+            leaderless == Some(is_reported.into())
+                && cluster.finding("partition-not-served").is_some() == is_reported
+        });
+    }
+}

@@ -291,11 +291,20 @@ fn classify_partition(
             "" => name,
             waits => format!("{name} ({waits})"),
         });
+    } else if is_leader_held(p) {
+        let reason = "its leader is held back: updatetablealive releases it";
+        problems.leaderless.push(format!("{name} ({reason})"));
     } else if p.replicas.iter().filter(|r| r.in_sync).count() < wanted as usize {
         problems.under_replicated.push(name);
     } else if p.replicas.iter().any(|r| r.known && newest - r.offset > MAX_LAG_ENTRIES) {
         problems.lagging.push(name);
     }
+}
+
+/// Returns whether a serving leader is hidden from clients. Former leaders are also marked as leaders that are not alive.
+fn is_leader_held(partition: &PartitionRow) -> bool {
+    let mut leaders = partition.replicas.iter().filter(|replica| replica.leader).peekable();
+    leaders.peek().is_some() && leaders.all(|leader| !leader.alive)
 }
 
 /// Describes a replica's role and log position.
