@@ -246,7 +246,12 @@ impl Context {
     /// Returns a random network latency, in microseconds.
     pub fn latency(&mut self) -> u64 {
         let slow = self.random.chance(30) && !self.healed;
-        let max_latency = if slow { 100 * MS } else { self.profile.latency_ms * MS };
+        let mut max_latency = if slow { 100 * MS } else { self.profile.latency_ms * MS };
+        if self.healed {
+            // More jitter would be a lasting fault, because it keeps making followers straggle (R7c).
+            let lag = self.timeouts.timing.straggler_lag();
+            max_latency = max_latency.min(u64::try_from(lag.as_micros() / 6).unwrap_or(u64::MAX));
+        }
         self.random.between(100, max_latency)
     }
 
