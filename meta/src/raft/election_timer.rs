@@ -1,11 +1,13 @@
 //! Decides how long a nameserver waits for its leader before it may stand for election (O23).
 //!
 //! On a starved machine, heartbeats arrive late although the leader is alive, and an election only adds to the load.
-//! The timeout therefore grows with the recent delays: late heartbeats of the same leader, and stalls of this process.
-//! A leader that has died causes neither, so repeated failovers stay fast.
+//! The timeout therefore grows with the recent delays: late heartbeats, and stalls of this process. A leader that has
+//! died causes neither, so repeated failovers stay fast. All late heartbeats of one term count as a single delay, so a
+//! leader that is the only one to be starved is replaced.
 //!
 //! This module is pure: the time is an input.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -33,8 +35,16 @@ pub(super) struct ElectionTimer {
     term: u64,
     /// The time since the last message or change of the term, excluding the stalls of this process.
     silence: Duration,
-    /// The end and the length of each recent delay, oldest first.
-    delays: VecDeque<(Instant, Duration)>,
+    /// The recent delays, oldest first.
+    delays: VecDeque<Delay>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Delay {
+    ended: Instant,
+    length: Duration,
+    /// The term of a late heartbeat, or `None` for a stall of this process.
+    term: Option<u64>,
 }
 
 impl ElectionTimer {
@@ -52,13 +62,11 @@ impl ElectionTimer {
 
     /// Records a message from the leader of `term`.
     pub(super) fn on_leader_message(&mut self, term: u64, now: Instant) {
-        if let Some((_, previous)) =
-            self.last_message.replace((term, now)).filter(|(known, _)| *known == term)
+        if let Some((previous_term, previous_at)) = self.last_message.replace((term, now))
+            && previous_term == term
         {
-            self.record_delay(
-                now.duration_since(previous).saturating_sub(self.heartbeat_interval),
-                now,
-            );
+            let length = now.duration_since(previous_at).saturating_sub(self.heartbeat_interval);
+            self.record_delay(Delay { ended: now, length, term: Some(term) });
         }
         self.silence = Duration::ZERO;
     }
@@ -66,8 +74,9 @@ impl ElectionTimer {
     /// Advances the time. Returns whether the nameserver may stand for election.
     pub(super) fn tick(&mut self, term: u64, is_leader: bool, now: Instant) -> bool {
         let elapsed = now.duration_since(std::mem::replace(&mut self.last_tick, now));
-        self.record_delay(elapsed.saturating_sub(TICK_INTERVAL), now);
-        self.delays.retain(|(ended, _)| now.duration_since(*ended) < DELAY_WINDOW);
+        let length = elapsed.saturating_sub(TICK_INTERVAL);
+        self.record_delay(Delay { ended: now, length, term: None });
+        self.delays.retain(|delay| now.duration_since(delay.ended) < DELAY_WINDOW);
 
         // On a starved machine, an election that has just begun needs as much time as a heartbeat does.
         let timeout = self.timeout();
@@ -81,23 +90,25 @@ impl ElectionTimer {
     }
 
     /// Records a delay that has just ended. A stall also delays a heartbeat, so overlapping delays count once.
-    fn record_delay(&mut self, delay: Duration, now: Instant) {
-        if delay < MIN_DELAY {
+    fn record_delay(&mut self, delay: Delay) {
+        if delay.length < MIN_DELAY {
             return;
         }
         match self.delays.back_mut() {
-            Some((ended, known)) if now.duration_since(*ended) < delay => {
-                *known = delay.max(*known)
+            Some(last) if delay.ended.duration_since(last.ended) < delay.length => {
+                last.length = last.length.max(delay.length);
+                last.term = last.term.and(delay.term);
             }
-            _ => self.delays.push_back((now, delay)),
+            _ => self.delays.push_back(delay),
         }
     }
 
     fn timeout(&self) -> Duration {
-        let mut delays: Vec<Duration> = self.delays.iter().map(|(_, delay)| *delay).collect();
-        delays.sort_unstable();
+        let mut delays = Vec::from(self.delays.clone());
+        delays.sort_unstable_by_key(|delay| Reverse(delay.length));
+        delays.dedup_by(|next, longer| next.term.is_some() && next.term == longer.term);
 
-        let second_longest = delays.iter().rev().nth(1).copied().unwrap_or_default();
+        let second_longest = delays.get(1).map_or(Duration::ZERO, |delay| delay.length);
         (second_longest * DELAY_FACTOR).min(MAX_TIMEOUT).max(self.min_timeout)
     }
 }
@@ -168,8 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn late_heartbeats_raise_the_timeout_for_a_minute() {
+    fn late_heartbeats_raise_the_timeout_for_a_minute_if_an_election_has_not_helped() {
         let mut follower = Follower::new();
+        follower.follow(ms(5000), ms(500));
+        assert_eq!(follower.wait(), ms(300));
+
+        follower.term += 1;
         follower.follow(ms(5000), ms(500));
         assert_eq!(follower.wait(), ms(2800));
 
