@@ -19,8 +19,10 @@ use crate::slow_followers::FollowerLatencies;
 
 /// The format level from which stragglers leave the in-sync sets.
 const STRAGGLER_LEVEL: Level = Level(5);
-/// The highest count of recent lapses. It limits the backoff to 16 times [`Timing::backoff_unit`].
+/// The highest count of recent lapses.
 const MAX_LAPSES: u32 = 5;
+/// The longest backoff, as a multiple of [`Timing::backoff_unit`].
+const MAX_BACKOFF_UNITS: u32 = 10;
 /// The count of recent lapses from which a follower is reported as flapping.
 const FLAPPING_LAPSES: u32 = 3;
 /// The count of lapses falls by one whenever the follower has kept up for this many backoff units.
@@ -175,8 +177,8 @@ impl FollowerLag {
     }
 
     fn is_in_backoff(&self, clock: Duration, timing: &Timing) -> bool {
-        self.lapses > 1
-            && clock < self.straggled_at + timing.backoff_unit() * (1 << (self.lapses - 1))
+        let units = (1 << self.lapses.saturating_sub(1)).min(MAX_BACKOFF_UNITS);
+        self.lapses > 1 && clock < self.straggled_at + timing.backoff_unit() * units
     }
 }
 
@@ -290,7 +292,7 @@ mod tests {
         assert_eq!(leader.flapping(), []);
 
         (0..20).for_each(|_| leader.stall_once());
-        leader.run(14_000, &[STEADY, SUSPECT]);
+        leader.run(8000, &[STEADY, SUSPECT]);
         assert_eq!(leader.flapping(), [SUSPECT]);
 
         leader.run(1000, &[STEADY, SUSPECT]);
@@ -308,7 +310,7 @@ mod tests {
         (0..20).for_each(|_| leader.stall_once());
         assert!(leader.stragglers.is_in_backoff(SUSPECT, &tolerant));
 
-        leader.run(15_000, &[STEADY, SUSPECT]);
+        leader.run(9000, &[STEADY, SUSPECT]);
         assert!(!leader.stragglers.is_in_backoff(SUSPECT, &tolerant));
     }
 

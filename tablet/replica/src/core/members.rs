@@ -271,7 +271,7 @@ impl Leader {
         }
 
         // Two followers that straggle in turn must not replace each other many times per second.
-        let delay = ctx.env.stragglers.rejoin_delay(&base.me.timing);
+        let delay = ctx.env.stragglers.rejoin_delay(&base.me.timing) / 2;
         let substitutes =
             self.followers.iter().filter(|follower| follower.has_settled(ctx.now, delay));
         let proposed = self.with_substitutes(remaining, substitutes, view, base, ctx);

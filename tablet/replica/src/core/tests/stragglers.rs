@@ -97,6 +97,18 @@ fn a_flapping_follower_returns_after_its_backoff() {
 }
 
 #[test]
+fn followers_that_stall_in_turn_replace_each_other() {
+    let mut harness = leader(Options::default());
+    assert_eq!(run(&mut harness, 250, &[2]), [[1, 2]]);
+    harness.decide(view(6, 2, ME, &[1, 2]));
+    harness.hello(3, 2, 2, &[]);
+    harness.ack(3, 2, 2, 0);
+
+    assert!(run(&mut harness, 450, &[3]).is_empty());
+    assert_eq!(run(&mut harness, 100, &[3]), [[1, 3]]);
+}
+
+#[test]
 fn a_follower_in_backoff_replaces_a_member_that_straggles_or_fails() {
     let mut straggling = leader(Options::default());
     keep_out_follower_3(&mut straggling);
