@@ -205,9 +205,6 @@ impl<'a> Mapper<'a> {
     }
 
     fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
-        if partition.is_held(partition.leader) {
-            return "its leader is held back: updatetablealive releases it".to_owned();
-        }
         let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|r| {
             let reason = match partition.doubt(r.tablet) {
