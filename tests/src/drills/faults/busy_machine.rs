@@ -1,7 +1,7 @@
 //! Runs a heavy load while busy loops oversubscribe every core fourfold. No server fails.
 //!
 //! Pass: no write is lost, the nameservers declare a tablet offline at most once, and no in-sync set falls below a
-//! majority.
+//! majority. The nameservers hold at most one election per minute.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use stela_client::Client;
 
+use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
@@ -47,17 +48,28 @@ impl Drop for BusyLoops {
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let parties = LoadOptions { writers: 32, readers: 16, ..LoadOptions::default() };
     let stage = Stage::start(plan, StageConfig { parties, ..StageConfig::default() }).await?;
-    let until = Instant::now() + Duration::from_secs(plan.seconds.unwrap_or(DEFAULT_SECONDS));
+    let seconds = plan.seconds.unwrap_or(DEFAULT_SECONDS);
+    let first_term = raft_term(&stage.client).await?;
+
+    let until = Instant::now() + Duration::from_secs(seconds);
     let busy_loops = BusyLoops::start(until)?;
     let in_sync_promise = sample_in_sync_sets(&stage.client, until).await;
     drop(busy_loops);
+
+    let elections = raft_term(&stage.client).await? - first_term;
+    let description = format!("the nameservers held at most one election per minute ({elections})");
+    let election_promise = Promise::new(description, elections <= seconds.div_ceil(60) as f64);
 
     let offline = stage.cluster.log_lines_containing("tablet is offline");
     offline.iter().for_each(|line| println!("{line}"));
     let description =
         format!("at most {MAX_WRONG_FAILOVERS} tablet was declared offline ({})", offline.len());
     let offline_promise = Promise::new(description, offline.len() <= MAX_WRONG_FAILOVERS);
-    stage.conclude(&[offline_promise, in_sync_promise]).await
+    stage.conclude(&[offline_promise, in_sync_promise, election_promise]).await
+}
+
+async fn raft_term(client: &Client) -> Result<f64> {
+    HttpClient::new(&client.leader().await?).metric("stela_raft_term", &[]).await
 }
 
 /// Lists the partitions repeatedly, and requires a majority in every in-sync set that it sees.

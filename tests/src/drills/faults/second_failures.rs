@@ -21,6 +21,10 @@ use crate::workload::{TablePartition, await_supported_level};
 
 /// Covers the timeout of an isolated leader, the lease of a predecessor and the restart of two tablets.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
+/// How long a leader appends entries that reach no follower. It removes no follower within this time.
+const CUT_BEFORE_CRASH: Duration = Duration::from_millis(50);
+/// How long the tablet that restarts first runs alone.
+const HEAD_START: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
@@ -30,6 +34,8 @@ enum Scenario {
     LastTabletIsCutOff,
     /// Two tablets are suspended. They resume after the third has lost its disk.
     LastTabletLosesDisk,
+    /// All tablets crash just after one was cut off from the others. That one restarts first, and stays cut off.
+    CutOffTabletRestartsFirst,
     /// The leading nameserver loses its links to the tablets, and a tablet then fails.
     NameserverIsCutOff,
 }
@@ -48,9 +54,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         (0..TABLES.len()).flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
 
     let mut promises = Vec::new();
-    for scenario in
-        [LastTabletStaysDown, LastTabletIsCutOff, LastTabletLosesDisk, NameserverIsCutOff]
-    {
+    for scenario in [
+        LastTabletStaysDown,
+        LastTabletIsCutOff,
+        LastTabletLosesDisk,
+        CutOffTabletRestartsFirst,
+        NameserverIsCutOff,
+    ] {
         let name = format!("{scenario:?}");
         inject(&mut stage, scenario).await?;
 
@@ -90,6 +100,15 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
             stage.cluster.kill(last)?;
             stage.cluster.wipe(last)?;
             earlier.iter().try_for_each(|at| stage.cluster.resume(*at))
+        }
+        Scenario::CutOffTabletRestartsFirst => {
+            stage.cluster.net()?.set(between(&parties(&[last]), &parties(earlier), Flow::Hold));
+            tokio::time::sleep(CUT_BEFORE_CRASH).await;
+            tablets.iter().try_for_each(|at| stage.cluster.kill(*at))?;
+
+            stage.cluster.launch(last)?;
+            tokio::time::sleep(HEAD_START).await;
+            earlier.iter().try_for_each(|at| stage.cluster.launch(*at))
         }
         Scenario::NameserverIsCutOff => {
             let leader = stage.leading_nameserver().await?;
