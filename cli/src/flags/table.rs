@@ -278,7 +278,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "50",
         &[Role::Tablet],
-        "ms that writes may wait for a follower's disk on average; a follower that exceeds this for 5 s leaves the in-sync set; 0 disables this",
+        "ms that writes may wait for a follower's disk on average; a follower that exceeds this for 5 s, or is twice as far behind another follower, leaves the in-sync set; 0 disables this",
     ),
     flag(
         "snapshot_transfer_mb_s",
