@@ -209,7 +209,8 @@ fn a_partition_whose_last_member_lost_its_disk_waits_for_an_eligible_replica() {
     let (mut world, key, [a, b, c]) = lone_leader();
     world.offline(b);
     world.offline(c);
-    world.register_as(Register { dir_uuid: "another".into(), ..world.registration("a:1") });
+    let wiped = Register { dir_uuid: "another".into(), ..world.registration("a:1") };
+    world.register_as(wiped);
 
     let mut observed = all_alive(&world);
     refused(&mut observed, b);
