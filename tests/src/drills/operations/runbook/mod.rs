@@ -182,9 +182,7 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
         "slow-disk" => {
             let disk = Disk { stall_ms: 200, ..Disk::default() };
             site.inject_faults(TABLET_PORT, Faults { disk, ..Faults::default() }).await?;
-            for n in 0..150 {
-                site.ns_client(&format!("put t key{n} {} value", n + 1)).await?;
-            }
+            write_until_reported(site, row).await?;
         }
         "backup-late" => {
             let nameservers = site.nameservers();
@@ -248,6 +246,21 @@ async fn await_failed_copy(site: &Site) -> Result<()> {
         let is_failed_copy =
             |line: &str| line.contains("kAddReplicaOP") && line.contains("kFailed");
         ensure!(operations.lines().any(is_failed_copy), "{operations}");
+        Ok(())
+    })
+    .await
+}
+
+/// Writes until there is a finding for `row`. Writes do not wait for a straggler, so a fixed number of them may cause too
+/// few slow syncs.
+async fn write_until_reported(site: &Site, row: &str) -> Result<()> {
+    until_ok("the writes have caused the finding", site::FINDING_TIMEOUT, async || {
+        for key in 0..20 {
+            site.ns_client(&format!("put t key{key} 1 value")).await?;
+        }
+
+        let findings = site.findings().await?.unwrap_or_default();
+        ensure!(findings.iter().any(|finding| finding.row == row), "{findings:?}");
         Ok(())
     })
     .await

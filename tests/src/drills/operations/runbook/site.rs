@@ -18,7 +18,7 @@ use crate::cluster::{AS_STELA, isolated_command};
 use crate::faults::{self, FaultRequest, Faults};
 
 /// The maximum time for a finding to appear or to clear.
-const FINDING_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const FINDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time for `stela doctor` to determine which servers are down.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
