@@ -117,8 +117,15 @@ impl Setup {
     pub fn with_generous_timeouts(mut self) -> Self {
         let nameserver = ["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"];
         self.nameserver.flags.extend(nameserver.map(String::from));
-        let tablet = ["--replica_lag_ms=5000", "--slow_follower_ms=2500"];
-        self.tablet.flags.extend(tablet.map(String::from));
+        self.tablet.flags.push("--replica_lag_ms=5000".into());
+        self.tolerating_stragglers()
+    }
+
+    /// Keeps followers in sync that a busy machine delays briefly. Use it in drills that expect exact leaders or
+    /// operations.
+    #[must_use]
+    pub fn tolerating_stragglers(mut self) -> Self {
+        self.tablet.flags.push("--slow_follower_ms=2500".into());
         self
     }
 }

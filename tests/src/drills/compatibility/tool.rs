@@ -28,7 +28,8 @@ const ROWS: usize = 200;
 const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
+    let setup = Setup { tablets: 4, ..Setup::default() }.tolerating_stragglers();
+    let mut cluster = Cluster::start(&setup).await?;
     let client = cluster.client().await?;
     // Keep the last tablet down while the tables are created, so that it starts out empty.
     let last = *cluster.servers_with_role(Role::Tablet).last().context("no tablet")?;
