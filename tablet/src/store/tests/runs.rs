@@ -179,6 +179,13 @@ impl<'a> History<'a> {
         }
     }
 
+    /// Reloads the subject, and aborts its merge. The reload revives the rows that a slice has trimmed from the merge's
+    /// inputs. A tablet's merges never see that, because they take their inputs from a manifest.
+    fn restart(&mut self) {
+        self.merge = None;
+        self.reload();
+    }
+
     fn start_merge(&mut self) {
         let index = self.rng.random_range(0..self.subject.runs().len());
         let layers = self.subject.runs()[index].layers();
@@ -227,7 +234,7 @@ impl<'a> History<'a> {
             74..78 => ("advance time", |history| history.now += MINUTE_MS),
             78..85 => ("flush", Self::flush),
             85..87 => ("flush a slice", Self::flush_slice),
-            87 => ("reload", Self::reload),
+            87 => ("restart", Self::restart),
             _ => ("merge", |history| match history.merge.take() {
                 Some(merge) => history.finish_merge(merge),
                 None => history.start_merge(),
