@@ -63,7 +63,12 @@ def check_scheduling(directory: Path) -> None:
     def nodes(role: str) -> list[str]:
         return sorted(pod["spec"].get("nodeName", "") for name, pod in release.pods().items() if role in name)
 
+    def has_anti_affinity_conflict() -> bool:
+        # A pod's condition has the scheduler's latest reason, whereas its events may be merged or dropped.
+        conditions = [condition for pod in release.pods().values() for condition in pod["status"].get("conditions", [])]
+        return any("anti-affinity" in condition.get("message", "") for condition in conditions)
+
     wait_until("five of six tablets have a node each", lambda: nodes("tablet") == ["", *zones], 60)
     wait_until("the nameservers have nodes", lambda: sum(map(bool, nodes("nameserver"))) == 3, 60)
     assert Counter(zones[node] for node in nodes("nameserver")) == Counter("abc"), nodes("nameserver")
-    wait_until("the sixth is rejected", lambda: "anti-affinity" in release.kubectl("get", "events"), 60)
+    wait_until("the sixth is rejected", has_anti_affinity_conflict, 60)
