@@ -83,6 +83,10 @@ fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsTe
     gauges("stela_replication_lag_seconds", help, &|row| {
         has_lag(row).then(|| row.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0))
     });
+    let help = "The tables that a standby has stopped following, because it has rows that the primary lacks.";
+    gauges("stela_replication_diverged_tables", help, &|row| {
+        has_lag(row).then(|| row.diverged_tables().count() as f64)
+    });
     let help = "The estimated size of the data that a standby lacks.";
     gauges("stela_replication_lag_bytes", help, &|row| {
         has_lag(row).then_some(row.lag_bytes as f64)

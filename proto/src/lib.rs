@@ -49,3 +49,10 @@ impl nameserver::ShowReplicationReply {
         self.clusters.iter().filter(move |row| !row.is_primary && row.is_self == is_standby)
     }
 }
+
+impl nameserver::SiteRow {
+    /// Returns the tables in which this standby keeps rows that the primary lacks.
+    pub fn diverged_tables(&self) -> impl Iterator<Item = &nameserver::SiteTableRow> {
+        self.tables.iter().filter(|table| table.diverged)
+    }
+}

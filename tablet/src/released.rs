@@ -191,8 +191,15 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
 fn marker(offset: u64, is_seal: bool) -> MarkerEntry {
     let lineage = Lineage { failovers: 2, first_primary: ClusterId(u64::MAX - 1) };
     let generation = Generation { lineage, switchovers: 300, primary: ClusterId(1 << 60) };
-    let marker = Marker { generation, epoch: Epoch(4), is_seal };
+    let marker = Marker { generation, epoch: Epoch(4), is_seal, nonce: None };
     MarkerEntry { stream: STREAM, offset: Offset(offset), marker }
+}
+
+/// Returns a marker of level 5.
+fn unique_marker(offset: u64) -> MarkerEntry {
+    let mut entry = marker(offset, false);
+    entry.marker.nonce = std::num::NonZeroU64::new(u64::MAX - 5);
+    entry
 }
 
 /// Returns the markers of a partition at offset 9.
@@ -201,6 +208,9 @@ pub(crate) fn markers(level: u32) -> Markers {
     if level >= 4 {
         markers.push(marker(1, false));
         markers.push(marker(7, true));
+    }
+    if level >= 5 {
+        markers.push(unique_marker(8));
     }
     markers
 }
@@ -274,6 +284,7 @@ fn entries() {
             ("seal", Body::Marker(marker(1 << 33, true))),
         ];
         samples.extend((level >= 4).then(|| ("units", expiry_with_units())));
+        samples.extend((level >= 5).then(|| ("unique", Body::Marker(unique_marker(1 << 33)))));
         samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });

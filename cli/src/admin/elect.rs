@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use stela_client::Client;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
+use super::replication::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
@@ -47,6 +48,11 @@ pub(crate) fn run(
         }
         parts.extend(describe_diverged(&candidates).map(AnswerPart::Line));
         parts.push(AnswerPart::Line(describe_losses(&candidates, chosen)));
+        // Nameservers before version 0.4 have no standbys, and reject this request.
+        let replication = admin.show_replication().await.unwrap_or_default();
+        parts.extend(
+            repair::offer(&replication, db, name, pid, chosen.offset).map(AnswerPart::Line),
+        );
         let answer = Answer { parts, ..Answer::default() };
         cluster.print_answer(&answer)?;
         if !confirm(&format!("{endpoint} is to lead {table} {pid}."), yes)? {

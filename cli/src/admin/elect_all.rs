@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
+use super::replication::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
@@ -32,6 +33,8 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
         let admin = client.admin();
         let tables =
             admin.show_table("", "", true).await.map_err(with_prefix("cannot list tables"))?;
+        // Nameservers before version 0.4 have no standbys, and reject this request.
+        let replication = admin.show_replication().await.unwrap_or_default();
         let mut output = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
         let (mut choices, mut others) = (Vec::new(), Vec::new());
         for row in tables.tables {
@@ -47,6 +50,10 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
                     )));
                     continue;
                 };
+                others.extend(
+                    repair::offer(&replication, &db, &name, pid, longest.offset)
+                        .map(AnswerPart::Line),
+                );
                 output.push(vec![
                     Cell::text(title),
                     Cell::number(pid),
@@ -91,7 +98,7 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
 
 /// Returns the replica with the longest log. Returns `None` if any replica is unreachable, unreadable, or able to lead
 /// without data loss.
-fn longest(known: &CandidatesReply) -> Option<&CandidateRow> {
+pub(super) fn longest(known: &CandidatesReply) -> Option<&CandidateRow> {
     let is_complete = |r: &CandidateRow| r.in_sync && !r.untrusted;
     let known = &known.rows;
     if known.iter().any(|r| !r.healthy || !r.known || r.quarantined || is_complete(r)) {

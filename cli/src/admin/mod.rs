@@ -37,6 +37,7 @@ use stela_client::{Client, Options};
 use stela_proto::nameserver::SiteRow;
 use stela_types::code::{Code, Refusal};
 
+use self::doctor::quoting::quoted;
 use crate::print::{Answer, Style, write};
 
 /// The common arguments that select the cluster and the output format.

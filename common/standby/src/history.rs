@@ -3,13 +3,15 @@
 //! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the logs
 //! of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one (X3).
 
+use std::num::NonZeroU64;
+
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, Offset};
 
-use crate::generation::Generation;
+use crate::generation::{Generation, Lineage};
 
 /// A log entry with which a primary's leader opens or seals its log. The derived ordering is the order in which markers
-/// supersede each other.
+/// supersede each other, unless their cluster was rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Marker {
     /// The generation of the cluster that wrote the marker.
@@ -18,6 +20,10 @@ pub struct Marker {
     pub epoch: Epoch,
     /// Whether this is a seal, which only another marker may follow.
     pub is_seal: bool,
+    /// A random number of the leader's process, because generations and epochs repeat after a rollback. It is `None`
+    /// below format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nonce: Option<NonZeroU64>,
 }
 
 /// The markers and the length of a log, including the part that a snapshot has replaced. A message may omit the
@@ -86,6 +92,25 @@ impl History {
         found.map(|(_, marker)| *marker)
     }
 
+    /// Returns the lineage that wrote an entry.
+    #[must_use]
+    pub fn lineage_at(&self, offset: Offset) -> Option<Lineage> {
+        self.marker_at(offset).map(|marker| marker.generation.lineage)
+    }
+
+    /// Returns whether the entry after `offset` is the first of a new lineage.
+    #[must_use]
+    pub fn fails_over_after(&self, offset: Offset) -> bool {
+        self.lineage_at(offset.next()) > self.lineage_at(offset)
+    }
+
+    /// Returns whether any entry after `offset` is not a marker.
+    #[must_use]
+    pub fn has_data_after(&self, offset: Offset) -> bool {
+        let markers = self.markers.iter().filter(|(at, _)| *at > offset).count();
+        self.last.0.saturating_sub(offset.0) > markers as u64
+    }
+
     /// Returns the offset up to which two logs of the same partition are known to be identical. It is 0 unless they
     /// share a marker, because nothing identifies the entries before the first one.
     #[must_use]
@@ -110,14 +135,27 @@ pub(crate) mod tests {
     use super::*;
     use crate::generation::ClusterId;
 
-    /// Builds a history in which a digit is an opening marker with that epoch, `s` is a seal, and
-    /// a dot is any other entry.
+    /// Builds a history in which a digit is an opening marker with that epoch, and `s` is a seal. `f` is the marker of
+    /// a failover, `r` is the marker of epoch 1 after a rollback, and a dot is any other entry.
     pub(crate) fn history(entries: &str) -> History {
-        let (mut history, generation) = (History::default(), Generation::first(ClusterId(1)));
+        let mut history = History::default();
+        let mut generation = Generation::first(ClusterId(1));
         for entry in entries.chars() {
-            let open = |n| Marker { generation, epoch: Epoch(u64::from(n)), is_seal: false };
-            let seal = history.last_marker().map(|last| Marker { is_seal: true, ..last });
-            history.push(entry.to_digit(10).map(open).or(seal.filter(|_| entry == 's')));
+            if entry == 'f' {
+                generation = generation.after_failover(ClusterId(1));
+            }
+            let open = |epoch: u32| Marker {
+                generation,
+                epoch: Epoch(epoch.into()),
+                is_seal: false,
+                nonce: None,
+            };
+            history.push(match entry {
+                's' => history.last_marker().map(|last| Marker { is_seal: true, ..last }),
+                'f' => Some(open(0)),
+                'r' => Some(Marker { nonce: NonZeroU64::new(7), ..open(1) }),
+                _ => entry.to_digit(10).map(open),
+            });
         }
         history
     }
@@ -125,7 +163,7 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn common_offset_is_the_length_of_the_common_prefix(
-            shared in "[.]{0,2}0[.0-2]{0,8}", one in "[.0-2]{0,5}", other in "[.0-2]{0,5}",
+            shared in "[.]{0,2}0[.0-2]{0,8}", one in "[.r0-2]{0,5}", other in "[.0-2]{0,5}",
         ) {
             let (one, other) = (format!("{shared}{one}"), format!("{shared}{other}"));
             let expected = one.chars().zip(other.chars()).take_while(|(a, b)| a == b).count();

@@ -3,10 +3,13 @@
 //! Requests and replies may be delayed, duplicated or answered by a deposed leader. Each decision therefore compares
 //! histories, and never relies on an earlier message.
 
+use std::num::NonZeroU64;
+
 use stela_types::ids::{Epoch, Offset};
 
 use crate::history::{History, Marker};
 use crate::role::{Mode, Role};
+use crate::surplus::{Disposal, Surplus};
 
 /// The metadata that a partition's leader has received from its own nameservers. It may be out of date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +18,23 @@ pub struct LeaderView {
     pub role: Role,
     /// The leader's epoch.
     pub epoch: Epoch,
+    /// The nonce of the leader's markers.
+    pub nonce: Option<NonZeroU64>,
+    /// The permission to replace entries that the other cluster lacks.
+    pub consent: Consent,
+}
+
+/// The permission to replace entries that the other cluster lacks, after saving them (X15, X17).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Consent {
+    /// The leader keeps the entries, unless a failover has abandoned them.
+    None,
+    /// A standby follows any later marker, because its table is dropped or its format level has no repairs.
+    Implied,
+    /// An operator has ordered a repair, which replaces the log if it has diverged.
+    Repair,
+    /// An operator has ordered a repair, which replaces the partition even if its log has not diverged.
+    ForcedRepair,
 }
 
 /// A standby's request for entries.
@@ -49,20 +69,41 @@ pub enum Action {
 }
 
 impl LeaderView {
-    /// Returns the marker that the log must end with, or `None` on a standby.
+    /// Returns whether an operator has ordered a repair of the partition.
+    #[must_use]
+    pub fn is_repairing(&self) -> bool {
+        matches!(self.consent, Consent::Repair | Consent::ForcedRepair)
+    }
+
+    /// Returns the marker that the log must end with, or `None` on a standby and during a repair.
     fn own_marker(&self) -> Option<Marker> {
         let is_seal = match self.role.mode() {
+            _ if self.is_repairing() => return None,
             Mode::Primary => false,
             Mode::Draining { .. } => true,
             Mode::Standby => return None,
         };
-        Some(Marker { generation: self.role.generation(), epoch: self.epoch, is_seal })
+        Some(Marker {
+            generation: self.role.generation(),
+            epoch: self.epoch,
+            is_seal,
+            nonce: self.nonce,
+        })
     }
 
     /// Returns the marker that the leader must append before any other entry, given the last one in its log (X3).
     #[must_use]
     pub fn marker_to_append(&self, last: Option<Marker>) -> Option<Marker> {
-        self.own_marker().filter(|marker| Some(*marker) > last)
+        let own = self.own_marker()?;
+        // After a repair or a recovery of the metadata, the log may end with a higher marker of this cluster.
+        let is_forgotten = |last: Marker| {
+            let is_from_other_leader = (last.epoch, last.nonce) != (own.epoch, own.nonce);
+            let may_have_successor = last.is_seal && last.generation != own.generation;
+            last.generation.primary == own.generation.primary
+                && is_from_other_leader
+                && !may_have_successor
+        };
+        last.is_none_or(|last| own > last || is_forgotten(last)).then_some(own)
     }
 
     /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry, given the last
@@ -97,40 +138,83 @@ impl LeaderView {
     #[must_use]
     pub fn on_entries(&self, log: &History, rewind_limit: Offset, source: &History) -> Action {
         match self.compare(log, source) {
-            Comparison::Stale => Action::Ignore,
+            Comparison::Stale | Comparison::Diverged => Action::Ignore,
+            // Only a snapshot repairs a primary, or rows that the logs cannot tell apart.
+            _ if self.role.mode() != Mode::Standby || self.consent == Consent::ForcedRepair => {
+                Action::Ignore
+            }
             _ if log.common_offset(source) == Offset(0) && !can_start_empty(log, source) => {
                 Action::Ignore
             }
             Comparison::Behind => Action::Append,
-            Comparison::DivergedAfter(common) if common >= rewind_limit => Action::Rewind(common),
+            Comparison::ReplaceAfter(common) if common >= rewind_limit => Action::Rewind(common),
             // The next request asks for a snapshot.
-            Comparison::DivergedAfter(_) => Action::Ignore,
+            Comparison::ReplaceAfter(_) => Action::Ignore,
         }
     }
 
-    /// Decides what to do with a snapshot at `offset` from a primary whose committed history is `source`. Installing it
-    /// must not remove any entry that the primary has (X7).
+    /// Decides what to do with a snapshot at `offset` from a cluster whose committed history is `source`. Installing it
+    /// must not remove any entry that the source has (X7).
     #[must_use]
     pub fn on_snapshot(&self, log: &History, offset: Offset, source: &History) -> Action {
         match self.compare(log, source) {
-            _ if offset < source.first_marker_offset() => Action::Ignore,
+            _ if offset < self.snapshot_must_reach(log, source) => Action::Ignore,
             Comparison::Behind if offset > log.last() => Action::Install(log.last()),
-            Comparison::DivergedAfter(common) if offset >= common => Action::Install(common),
+            Comparison::ReplaceAfter(common) => Action::Install(common),
             _ => Action::Ignore,
         }
     }
 
-    fn compare(&self, log: &History, source: &History) -> Comparison {
-        let (own, other) = (log.last_marker(), source.last_marker());
-        let is_followed = self.role.mode() == Mode::Standby
-            && other.is_some_and(|marker| marker.generation == self.role.generation());
-        // With the same last marker, one log is a prefix of the other, and a shorter one proves no divergence.
-        if !is_followed || (other, source.last()) <= (own, log.last()) {
-            return Comparison::Stale;
+    /// Returns the lowest offset of a snapshot that may replace the log. A primary fetches no entries afterwards.
+    #[must_use]
+    pub fn snapshot_must_reach(&self, log: &History, source: &History) -> Offset {
+        match self.role.mode() {
+            Mode::Standby => log.common_offset(source).max(source.first_marker_offset()),
+            Mode::Primary | Mode::Draining { .. } => source.last(),
         }
-        match log.common_offset(source) {
-            common if common == log.last() => Comparison::Behind,
-            common => Comparison::DivergedAfter(common),
+    }
+
+    /// Compares the log with the committed history of the primary or, on a primary, of the source of its repair.
+    #[must_use]
+    pub fn compare(&self, log: &History, source: &History) -> Comparison {
+        let common = log.common_offset(source);
+        let is_forced = self.consent == Consent::ForcedRepair;
+        if self.role.mode() != Mode::Standby {
+            let undoes_entries = is_forced && common > Offset(0) && log.has_data_after(common);
+            let is_needed =
+                self.is_repairing() && (source.has_data_after(common) || undoes_entries);
+            return if is_needed {
+                self.replace_after(common, log, source)
+            } else {
+                Comparison::Stale
+            };
+        }
+
+        // A leader answers only after its own marker, so a mere prefix of the log is a delayed reply.
+        let is_delayed = common == source.last() && common < log.last();
+        let is_followed =
+            source.last_marker().is_some_and(|marker| marker.generation == self.role.generation());
+        if is_delayed || !is_followed {
+            Comparison::Stale
+        } else if is_forced {
+            self.replace_after(Offset(0), log, source)
+        } else if common == log.last() {
+            Comparison::Behind
+        } else {
+            self.replace_after(common, log, source)
+        }
+    }
+
+    /// Decides whether the entries after `kept` may be replaced (X15).
+    fn replace_after(&self, kept: Offset, log: &History, source: &History) -> Comparison {
+        let has_consent = match self.consent {
+            Consent::None => false,
+            Consent::Implied => source.last_marker() > log.last_marker(),
+            Consent::Repair | Consent::ForcedRepair => true,
+        };
+        match Surplus::of_log(log, source).disposal(has_consent) {
+            Disposal::Discard | Disposal::Save => Comparison::ReplaceAfter(kept),
+            Disposal::Keep => Comparison::Diverged,
         }
     }
 }
@@ -141,14 +225,17 @@ fn can_start_empty(log: &History, source: &History) -> bool {
     log.last() == Offset(0) && source.first_marker_offset() == Offset(1)
 }
 
-/// The relation between a standby's log and the history in a reply.
-enum Comparison {
-    /// The reply is not from the followed generation, or is no newer than the log.
+/// The relation between a leader's log and the history in another cluster's reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Comparison {
+    /// The reply is not from the followed generation, or is older than the log. A primary lacks nothing.
     Stale,
-    /// The log is a prefix of the primary's.
+    /// The log is a prefix of the primary's, or equals it.
     Behind,
-    /// The log has entries after this offset that the primary lacks.
-    DivergedAfter(Offset),
+    /// The entries after this offset are to be saved and replaced.
+    ReplaceAfter(Offset),
+    /// The log has entries that the primary lacks, and must keep them.
+    Diverged,
 }
 
 #[cfg(test)]
@@ -161,7 +248,8 @@ mod tests {
     const STANDBY: ClusterId = ClusterId(2);
 
     fn view(cluster: ClusterId, epoch: u64) -> LeaderView {
-        LeaderView { role: Role::new(cluster, Generation::first(PRIMARY)), epoch: Epoch(epoch) }
+        let role = Role::new(cluster, Generation::first(PRIMARY));
+        LeaderView { role, epoch: Epoch(epoch), nonce: None, consent: Consent::None }
     }
 
     #[test]
@@ -195,8 +283,41 @@ mod tests {
     }
 
     #[test]
-    fn only_a_higher_marker_removes_entries() {
-        let (standby, log) = (view(STANDBY, 0), history("0.1.."));
+    fn standby_keeps_what_the_primary_has_lost_until_a_repair() {
+        let log = history("0.1..");
+        let compare = |consent, source| {
+            LeaderView { consent, ..view(STANDBY, 0) }.compare(&log, &history(source))
+        };
+        for source in ["0.12", "0.r", "0.r.....", "2"] {
+            assert_eq!(compare(Consent::None, source), Comparison::Diverged, "{source}");
+        }
+        assert_eq!(compare(Consent::Repair, "0.r"), Comparison::ReplaceAfter(Offset(2)));
+        assert_eq!(compare(Consent::Repair, "0.1.."), Comparison::Behind);
+        assert_eq!(compare(Consent::ForcedRepair, "0.1.."), Comparison::ReplaceAfter(Offset(0)));
+    }
+
+    #[test]
+    fn repaired_primary_installs_all_that_the_standby_has_and_then_reopens_its_log() {
+        let log = history("0.r.");
+        let primary =
+            |consent| LeaderView { consent, nonce: NonZeroU64::new(7), ..view(PRIMARY, 1) };
+        let install =
+            |consent, source, at| primary(consent).on_snapshot(&log, Offset(at), &history(source));
+        assert_eq!(install(Consent::Repair, "0.2..", 5), Action::Install(Offset(2)));
+        assert_eq!(install(Consent::Repair, "0.2..", 4), Action::Ignore);
+        assert_eq!(install(Consent::None, "0.2..", 5), Action::Ignore);
+        assert_eq!(install(Consent::Repair, "0.", 2), Action::Ignore);
+        assert_eq!(install(Consent::ForcedRepair, "0.", 2), Action::Install(Offset(2)));
+        assert_eq!(install(Consent::ForcedRepair, "", 0), Action::Ignore);
+
+        assert!(!primary(Consent::Repair).is_writable(log.last_marker()));
+        assert!(primary(Consent::None).marker_to_append(history("0.2..").last_marker()).is_some());
+    }
+
+    #[test]
+    fn implied_consent_needs_a_higher_marker() {
+        let standby = LeaderView { consent: Consent::Implied, ..view(STANDBY, 0) };
+        let log = history("0.1..");
         let on_entries = |source, limit| standby.on_entries(&log, Offset(limit), &history(source));
         assert_eq!(on_entries("0.1...", 5), Action::Append);
         assert_eq!(on_entries("0.1", 0), Action::Ignore);

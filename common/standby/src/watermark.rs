@@ -7,7 +7,7 @@ use crate::generation::Generation;
 use crate::history::{History, Marker};
 
 /// The statement that every write which a lineage acknowledged before a time is in the log up to an offset.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermark {
     /// The marker that covers the offset.
     pub marker: Marker,
@@ -46,10 +46,12 @@ impl Completeness {
     /// Records a watermark from the primary, given the standby's committed history.
     pub fn receive(&mut self, watermark: Watermark, committed: &History) {
         if let Some(pending) = self.pending.take_if(|pending| pending.is_reached_by(committed)) {
-            self.reached = self.reached.filter(|w| w.is_reached_by(committed)).max(Some(pending));
+            let reached = self.reached.filter(|reached| reached.is_reached_by(committed));
+            self.reached =
+                reached.into_iter().chain([pending]).max_by_key(|w| (w.offset, w.time_ms));
         }
-        // The entries of a superseded marker may never arrive.
-        if self.pending.is_none_or(|pending| pending.marker < watermark.marker) {
+        // The entries of another marker may never arrive.
+        if self.pending.is_none_or(|pending| pending.marker != watermark.marker) {
             self.pending = Some(watermark);
         }
     }

@@ -1,5 +1,7 @@
 //! Converts generations, roles and histories to and from messages, which are untrusted input.
 
+use std::num::NonZeroU64;
+
 use stela_proto::{common, standby as pb};
 use stela_types::ids::{Epoch, Offset};
 use stela_types::level::Level;
@@ -57,6 +59,7 @@ impl From<&History> for pb::History {
             generation: Some(marker.generation.into()),
             epoch: marker.epoch.0,
             is_seal: marker.is_seal,
+            nonce: marker.nonce.map_or(0, NonZeroU64::get),
         };
         Self { markers: history.markers().iter().map(marker).collect(), last: history.last().0 }
     }
@@ -76,7 +79,8 @@ pub fn history(field: Option<&pb::History>) -> Result<History, Malformed> {
             return Err(Malformed("history.markers"));
         }
         let (generation, epoch) = (generation(marker.generation)?, Epoch(marker.epoch));
-        Ok((Offset(marker.offset), Marker { generation, epoch, is_seal: marker.is_seal }))
+        let nonce = NonZeroU64::new(marker.nonce);
+        Ok((Offset(marker.offset), Marker { generation, epoch, is_seal: marker.is_seal, nonce }))
     };
     let markers: Vec<_> = message.markers.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(History::new(markers, Offset(message.last)))
@@ -91,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn histories_survive_a_round_trip(entries in "[.s0-2]{0,12}") {
+        fn histories_survive_a_round_trip(entries in "[.srf0-2]{0,12}") {
             let log = build(&entries);
             prop_assert_eq!(history(Some(&(&log).into())), Ok(log));
         }

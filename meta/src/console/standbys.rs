@@ -42,7 +42,15 @@ pub(super) fn problems(status: &ShowReplicationReply) -> Vec<String> {
             Some(lag_s) => (lag_s >= LAG_WARNING.as_secs())
                 .then(|| format!("The standby {} lags by {lag_s} seconds.", row.alias)),
         });
-    paused.into_iter().chain(unreachable).chain(lagging).collect()
+    let diverged = status.standbys().filter(|row| row.diverged_tables().next().is_some());
+    let diverged = diverged.map(|row| {
+        format!("The standby {} has rows that the primary lacks, and needs a repair.", row.alias)
+    });
+    let repairing = status
+        .repairs
+        .first()
+        .map(|repair| format!("A table is being repaired from {}.", repair.from));
+    diverged.chain(repairing).chain(paused).chain(unreachable).chain(lagging).collect()
 }
 
 #[cfg(test)]

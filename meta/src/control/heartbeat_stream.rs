@@ -465,6 +465,7 @@ impl HeartbeatSession {
             role: self.role.clone(),
             sources: sources.as_deref().cloned(),
             standbys_complete_until,
+            repairs: self.control.repair_orders(),
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),

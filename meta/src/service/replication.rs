@@ -57,6 +57,7 @@ impl NameserverService {
             Change::Failover(shown) => ReplicationChange::FailOver(shown.into()),
             Change::Detach(_) => ReplicationChange::Leave(None),
             Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
+            Change::Repair(repair) => self.prepare_repair(&repair).await?,
         };
         let reply = self.write(Command::Replication(change.clone()), request.request).await;
         wire::outcome(reply.status.as_ref())?;
@@ -77,6 +78,24 @@ impl NameserverService {
             }
             _ => String::new(),
         })
+    }
+
+    /// Returns the change that starts or cancels a repair, and creates the database of a table that it restores.
+    async fn prepare_repair(
+        &self,
+        request: &pb::RepairTable,
+    ) -> Result<ReplicationChange, Refusal> {
+        let change = self.control().plan_repair(request)?;
+        let restores_table =
+            matches!(change, ReplicationChange::BeginRepair { restored: Some(_), .. });
+        let has_database = request.db.is_empty()
+            || self.read(|state| state.databases.contains_key(&request.db)).await?;
+        if restores_table && !has_database {
+            let reply =
+                self.write(Command::CreateDatabase { name: request.db.clone() }, None).await;
+            wire::outcome(reply.status.as_ref())?;
+        }
+        Ok(change)
     }
 
     /// Makes another cluster a standby, and returns the change that records it.
@@ -265,6 +284,10 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
         _ if !standby.connected => {
             (Code::InvalidParameter, format!("is unreachable ({})", standby.problem))
         }
+        _ if let Some(table) = standby.diverged_tables().next() => (
+            Code::InvalidParameter,
+            format!("has diverged in table {} ({})", table.name, table.problem),
+        ),
         Some(table) => (Code::Behind, format!("has not caught up with table {}", table.name)),
         None => return Ok(()),
     };

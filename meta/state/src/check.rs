@@ -11,6 +11,7 @@ use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
 
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
+use crate::divergence;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
@@ -331,7 +332,8 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
         let is_known =
             [ACCESS, CLUSTER_ID, DEFAULT_MIN_INSYNC, REPLICATION, WATERMARKS, LEADER_MODE]
                 .contains(&&**key);
-        if is_known || key.starts_with(QUOTA_PREFIX) || of_backups {
+        let of_divergence = divergence::SETTINGS.contains(&&**key);
+        if is_known || key.starts_with(QUOTA_PREFIX) || of_backups || of_divergence {
             continue;
         }
         let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];

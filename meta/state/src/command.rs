@@ -329,7 +329,8 @@ impl Command {
                 Level(2).max(table.level()).max(table.options.level())
             }
             Self::SetTable { changes, .. } => changes.level(),
-            Self::SetLocality { .. } | Self::SetQuota { .. } | Self::Replication(_) => Level(4),
+            Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),
+            Self::Replication(change) => change.level(),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
             Self::SetConfig { key, .. } if key == DEFAULT_MIN_INSYNC => Level(5),

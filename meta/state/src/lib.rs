@@ -10,6 +10,7 @@
 pub mod apply;
 pub mod check;
 pub mod command;
+pub mod divergence;
 mod eligibility;
 pub mod job;
 pub mod mirror;

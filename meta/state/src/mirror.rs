@@ -1,16 +1,22 @@
-//! Plans the changes by which a standby's databases and tables follow the primary's catalog (X12, X13).
+//! Plans the changes by which a standby's databases and tables follow the primary's catalog (X12, X13, X16).
 //!
 //! Like the planner, this is level-triggered: the plan is empty once the standby matches the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stela_standby::REPAIR_LEVEL;
+use stela_standby::revisions::Revisions;
+use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
 use stela_types::ids::{StreamId, TableId, TabletId};
 use stela_types::locality::Zone;
-use stela_types::schema::{Hidden, Index, Options, Table};
+use stela_types::schema::{Hidden, Index, Options, Table, Ttl};
 
+use crate::divergence::{CatalogRecord, Divergence};
 use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
 use crate::state::State;
+
+const NAME_IN_USE: &str = "the standby still has an earlier table with this name";
 
 /// The replicated part of a primary's metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,6 +31,10 @@ pub struct Catalog {
     pub tables: BTreeMap<StreamId, Table>,
     /// The users, if they are replicated.
     pub users: Option<BTreeMap<String, User>>,
+    /// The history of the tables.
+    pub revisions: Revisions,
+    /// The tables that the primary is copying from a standby.
+    pub repairing: BTreeSet<StreamId>,
 }
 
 impl Catalog {
@@ -37,12 +47,14 @@ impl Catalog {
         Self {
             version: CatalogVersion {
                 generation: replication.role.generation(),
-                index: state.applied,
+                index: state.catalog_index(),
             },
             databases: state.databases.keys().filter(|db| membership.covers(db)).cloned().collect(),
             tables: state.replicated_tables().map(definition).collect(),
             users: membership.users.then(|| state.access().users),
             membership,
+            revisions: state.catalog_record().revisions,
+            repairing: state.divergence().repairs.into_keys().collect(),
         }
     }
 }
@@ -65,7 +77,9 @@ pub struct MirrorPlan {
     pub followed: BTreeSet<StreamId>,
     /// The tables that must be saved to `lost+found` before they are dropped.
     pub abandoned: BTreeSet<StreamId>,
-    /// The reason why each of these tables cannot be created.
+    /// The tables that stay as they are, because following the catalog would remove their rows.
+    pub held: BTreeMap<StreamId, Conflict>,
+    /// The reason why each of these tables cannot be created or renamed.
     pub problems: BTreeMap<StreamId, String>,
     /// Whether the standby matches the catalog.
     pub is_current: bool,
@@ -90,39 +104,18 @@ pub fn plan(
     let missing = catalog.databases.iter().filter(|db| !state.databases.contains_key(*db));
     plan.changes.extend(missing.cloned().map(MirrorChange::CreateDatabase));
 
-    let has_failed_over = replication.reconciled != catalog.version.generation.lineage;
-    let (mut visible, mut has_extra_tables, mut is_filling) = (Vec::new(), false, false);
+    let known = Known {
+        record: state.catalog_record(),
+        divergence: state.divergence(),
+        has_failed_over: replication.reconciled != catalog.version.generation.lineage,
+        can_repair: state.level >= REPAIR_LEVEL,
+    };
     for (stream, local) in state.replicated_tables() {
-        let ready = readiness(local.tid);
-        let Some(source) = catalog.tables.get(&stream).filter(|source| extends(source, local))
-        else {
-            has_extra_tables = true;
-            if has_failed_over && !ready.is_saved {
-                plan.abandoned.insert(stream);
-            } else {
-                plan.changes.push(MirrorChange::Unlink(stream));
-            }
-            continue;
-        };
-        plan.followed.insert(stream);
-        let mirrored = mirrored(source, local, ready.filled_version);
-        is_filling |= mirrored.indexes != source.indexes;
-        if mirrored == *local {
-            continue;
-        }
-        // Names are released before they are taken, because two tables may have swapped theirs.
-        if mirrored.hidden.is_some() {
-            plan.changes.push(MirrorChange::Redefine(mirrored));
-            continue;
-        }
-        if mirrored.name != local.name && local.hidden.is_none() {
-            let hidden = Some(Hidden::Dropped(now));
-            plan.changes.push(MirrorChange::Redefine(Table { hidden, ..local.clone() }));
-        }
-        visible.push(MirrorChange::Redefine(mirrored));
+        plan.choose_fate(&known, catalog, stream, local, readiness(local.tid));
     }
-    plan.changes.append(&mut visible);
-    if has_failed_over && !has_extra_tables {
+    let is_filling = plan.redefine_followed_tables(state, catalog, readiness, now);
+    let follows_all = plan.followed.len() == state.replicated_tables().count();
+    if known.has_failed_over && follows_all {
         plan.changes.push(MirrorChange::Reconciled);
     }
     plan.add_missing_tables(state, catalog, place);
@@ -132,12 +125,127 @@ pub fn plan(
         catalog.membership.covers(db) && !catalog.databases.contains(*db) && is_unused(db)
     });
     plan.changes.extend(surplus.cloned().map(MirrorChange::DropDatabase));
-    plan.is_current =
-        plan.changes.is_empty() && plan.problems.is_empty() && !has_extra_tables && !is_filling;
+
+    // The record comes first, so that the standby never has a table that is newer than its history.
+    let is_applied = plan.changes.is_empty() && plan.problems.is_empty() && follows_all;
+    let record =
+        CatalogRecord { revisions: catalog.revisions.clone(), is_applied, held: plan.held.clone() };
+    if known.can_repair && record != known.record {
+        plan.changes.insert(0, MirrorChange::Record(record));
+    }
+    plan.is_current = is_applied
+        && plan.changes.is_empty()
+        && !is_filling
+        && known.divergence == Divergence::default();
     plan
 }
 
+/// What a standby has recorded about its own tables.
+struct Known {
+    record: CatalogRecord,
+    divergence: Divergence,
+    has_failed_over: bool,
+    /// Whether the format level has repairs. Without them, nothing could release a held table.
+    can_repair: bool,
+}
+
+impl Known {
+    /// Returns the conflict between a table and the catalog.
+    fn conflict(&self, catalog: &Catalog, stream: StreamId, local: &Table) -> Option<Conflict> {
+        match self.record.held.get(&stream) {
+            // The primary has restored the definition, but not yet the rows.
+            Some(_) if catalog.repairing.contains(&stream) => return Some(Conflict::Definition),
+            // Setting the TTL back does not undo what the primary has expired.
+            Some(Conflict::Ttl) => return Some(Conflict::Ttl),
+            _ => {}
+        }
+        match catalog.tables.get(&stream) {
+            None => Some(Conflict::Missing),
+            Some(source) if !extends(source, local) => Some(Conflict::Definition),
+            Some(source) if has_other_ttl(source, local) => Some(Conflict::Ttl),
+            Some(source) => source.hidden.map(|_| Conflict::Dropped),
+        }
+    }
+}
+
 impl MirrorPlan {
+    /// Decides whether a table follows the catalog, is held, or is dropped (X15).
+    fn choose_fate(
+        &mut self,
+        known: &Known,
+        catalog: &Catalog,
+        stream: StreamId,
+        local: &Table,
+        ready: TableReadiness,
+    ) {
+        let Some(conflict) = known.conflict(catalog, stream, local) else {
+            self.followed.insert(stream);
+            return;
+        };
+
+        let has_diverged = known.record.held.contains_key(&stream)
+            || known.divergence.partitions.contains_key(&stream);
+        let facts = TableFacts {
+            is_dropped: local.hidden.is_some(),
+            was_known: !has_diverged && catalog.revisions.continues(&known.record.revisions),
+            has_failed_over: known.has_failed_over,
+        };
+        let surplus = Surplus::of_table(conflict, facts);
+        if surplus == Surplus::Unexplained {
+            self.held.insert(stream, conflict);
+        }
+
+        let has_consent = !known.can_repair || known.divergence.repairs.contains_key(&stream);
+        match surplus.disposal(has_consent) {
+            Disposal::Keep => {}
+            Disposal::Discard if matches!(conflict, Conflict::Ttl | Conflict::Dropped) => {
+                _ = self.followed.insert(stream)
+            }
+            Disposal::Save if !ready.is_saved => _ = self.abandoned.insert(stream),
+            Disposal::Save | Disposal::Discard => self.changes.push(MirrorChange::Unlink(stream)),
+        }
+    }
+
+    /// Adds the changes to the followed tables. Returns whether one of them lacks the backfill of an index.
+    fn redefine_followed_tables(
+        &mut self,
+        state: &State,
+        catalog: &Catalog,
+        readiness: impl Fn(TableId) -> TableReadiness,
+        now: u64,
+    ) -> bool {
+        let mut visible = Vec::new();
+        let mut is_filling = false;
+        for (stream, local) in
+            state.replicated_tables().filter(|(id, _)| self.followed.contains(id))
+        {
+            let Some(source) = catalog.tables.get(&stream) else { continue };
+            let mirrored = mirrored(source, local, readiness(local.tid).filled_version);
+            is_filling |= mirrored.indexes != source.indexes;
+            if mirrored == *local {
+                continue;
+            }
+
+            // Names are released before they are taken, because two tables may have swapped theirs.
+            if mirrored.hidden.is_some() {
+                self.changes.push(MirrorChange::Redefine(mirrored));
+                continue;
+            }
+            let namesake = state.table(&mirrored.db, &mirrored.name).and_then(|table| table.stream);
+            if namesake.is_some_and(|other| self.held.contains_key(&other)) {
+                self.problems.insert(stream, NAME_IN_USE.to_owned());
+                continue;
+            }
+            if mirrored.name != local.name && local.hidden.is_none() {
+                let hidden = Some(Hidden::Dropped(now));
+                self.changes.push(MirrorChange::Redefine(Table { hidden, ..local.clone() }));
+            }
+            visible.push(MirrorChange::Redefine(mirrored));
+        }
+        self.changes.append(&mut visible);
+        is_filling
+    }
+
     /// Adds the creation of the next missing table. The placement of the others depends on it.
     fn add_missing_tables(
         &mut self,
@@ -146,21 +254,14 @@ impl MirrorPlan {
         place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
     ) {
         let existing: BTreeSet<StreamId> = state.replicated_tables().map(|(id, _)| id).collect();
-        let tablets = state.tablets.values().filter(|tablet| !tablet.leaving).count();
-        let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
         // A table that the primary has dropped is copied only if it is undropped.
         let missing =
             catalog.tables.iter().filter(|(id, t)| !existing.contains(id) && t.hidden.is_none());
         for (stream, source) in missing {
-            let options =
-                Options { min_insync_zones: 1, leader_zone: Zone::NONE, ..source.options };
-            let replica_num = source.replica_num.min(tablets);
-            let empty = Table { replica_num, options, indexes: Vec::new(), ..source.clone() };
-            let table = mirrored(source, &empty, 0);
+            let table = new_copy(state, source, 0);
+            let replica_num = table.replica_num;
             let problem = match place(&table) {
-                _ if state.table(&table.db, &table.name).is_some() => {
-                    "the standby still has an earlier table with this name".to_owned()
-                }
+                _ if state.table(&table.db, &table.name).is_some() => NAME_IN_USE.to_owned(),
                 Some(placement) => {
                     return self.changes.push(MirrorChange::CreateTable(table, placement));
                 }
@@ -171,6 +272,43 @@ impl MirrorPlan {
             self.problems.insert(*stream, problem);
         }
     }
+}
+
+/// Returns the definition with which this cluster creates a copy of another cluster's table. The indexes that were added
+/// after `filled_version` are unreadable at first.
+#[must_use]
+pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
+    let tablets = state.tablets.values().filter(|tablet| !tablet.leaving).count();
+    let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
+    let replica_num = source.replica_num.min(tablets);
+
+    let options = Options { min_insync_zones: 1, leader_zone: Zone::NONE, ..source.options };
+    let empty = Table { replica_num, options, indexes: Vec::new(), ..source.clone() };
+    mirrored(source, &empty, filled_version)
+}
+
+/// Returns the primary's table `own` with the name, the TTLs and all columns and indexes that a standby has held, or
+/// `None` if the two definitions are incompatible.
+#[must_use]
+pub fn restored(held: &Table, own: &Table) -> Option<Table> {
+    let mut table = if extends(held, own) {
+        Table { options: own.options, ..mirrored(held, own, u32::MAX) }
+    } else if extends(own, held) {
+        Table { name: held.name.clone(), hidden: None, ..own.clone() }
+    } else {
+        return None;
+    };
+    for (index, held) in table.indexes.iter_mut().zip(&held.indexes) {
+        index.ttl = held.ttl;
+    }
+    Some(table)
+}
+
+/// Returns whether `source` may expire rows that `local` keeps.
+#[must_use]
+pub fn has_other_ttl(source: &Table, local: &Table) -> bool {
+    let mut indexes = source.indexes.iter().zip(&local.indexes);
+    indexes.any(|(source, local)| source.ttl != local.ttl && source.ttl != Ttl::default())
 }
 
 /// Returns whether `source` can result from changes to `local`. After a failover, the old primary may have columns or

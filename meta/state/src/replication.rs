@@ -6,13 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::{ClusterId, Generation, Lineage};
 use stela_standby::role::{Mode, Role};
 use stela_types::access::User;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Epoch, PartitionKey, StreamId, TableId, TabletId};
+use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId, TabletId};
+use stela_types::level::Level;
 use stela_types::schema::Table;
 
+use crate::divergence::{CatalogRecord, Repair, RestoredTable};
 use crate::state::State;
 
 /// The setting that holds the [`Replication`].
@@ -80,7 +83,7 @@ impl Membership {
 pub struct CatalogVersion {
     /// The generation of the primary.
     pub generation: Generation,
-    /// The primary's Raft index.
+    /// The primary's [catalog index](State::catalog_index).
     pub index: u64,
 }
 
@@ -185,6 +188,41 @@ pub enum ReplicationChange {
     RecordWatermarks(Watermarks),
     /// Starts an epoch in which the leader of this epoch may rewind or replace its log (X7).
     ResetPartition(PartitionKey, Epoch),
+    /// Raises a primary's catalog index above this one, which a standby has seen (X16).
+    AdvanceCatalog(u64),
+    /// Replaces the list of a standby's diverged partitions (X15).
+    RecordDivergence(BTreeMap<StreamId, BTreeSet<PartitionId>>),
+    /// Starts replacing a table of this cluster with that of another one (X17).
+    BeginRepair {
+        /// The table.
+        stream: StreamId,
+        /// The order.
+        repair: Repair,
+        /// The standby's definition, if the primary has lost it.
+        restored: Option<Box<RestoredTable>>,
+    },
+    /// Finishes or cancels a repair for some of its partitions.
+    EndRepair {
+        /// The ID of the repair.
+        id: u64,
+        /// The partitions.
+        partitions: BTreeSet<PartitionId>,
+    },
+}
+
+impl ReplicationChange {
+    /// Returns the format level that the change requires.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Mirror(_, change) if matches!(**change, MirrorChange::Record(_)) => REPAIR_LEVEL,
+            Self::AdvanceCatalog(_)
+            | Self::RecordDivergence(_)
+            | Self::BeginRepair { .. }
+            | Self::EndRepair { .. } => REPAIR_LEVEL,
+            _ => Level(4),
+        }
+    }
 }
 
 /// One step by which a standby's metadata follows the primary's.
@@ -206,6 +244,8 @@ pub enum MirrorChange {
     Unlink(StreamId),
     /// Records that the primary of this lineage has every replicated table of this cluster.
     Reconciled,
+    /// Records the catalog's history, together with the tables that must not follow it (X16).
+    Record(CatalogRecord),
 }
 
 impl State {

@@ -364,9 +364,8 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
         let parked = p.parked.clone().notified_owned();
         return ReadStep::Park(parked, loading.refusal(), about(p, true));
     }
-    if node.sites.awaits_first_copy(p) {
-        let text =
-            "table is loading: this standby has not received its first copy from the primary";
+    if node.sites.awaits_first_copy(p, key.pid) {
+        let text = "table is loading: the partition has not received its first copy from the other cluster";
         return ReadStep::Answer(R::reply(
             Err(Refusal::new(Code::TableLoading, text)),
             about(p, true),

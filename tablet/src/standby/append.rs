@@ -12,7 +12,8 @@ use stela_proto::standby::partition_data::Offer;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
 use stela_standby::history::History;
-use stela_standby::leader::Action;
+use stela_standby::leader::{Action, Comparison, Consent};
+use stela_standby::role::Mode;
 use stela_standby::watermark::Watermark;
 use stela_standby::wire::history;
 use stela_types::code::{Code, Refusal};
@@ -21,6 +22,7 @@ use stela_types::wire::{self, Malformed};
 
 use super::leader::Leader;
 use super::reset::{self, Goal};
+use super::source::ttl_hash;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry};
@@ -42,15 +44,16 @@ struct RemoteEntry {
     marker: Option<MarkerEntry>,
 }
 
-/// Runs `work` on a standby's leader, if this replica still is one.
+/// Runs `work` on a leader that copies its partition from another cluster, if this replica still is one.
 pub(super) fn with_leader<T>(
     node: &Node,
     key: PartitionKey,
     work: impl FnOnce(&mut Leader<'_>, &mut PendingWork<LocalReplica>) -> T,
 ) -> Option<T> {
     node.with_section(key, |Section { shard, work: pending, .. }| {
+        let replica = shard.partitions.get_mut(&key)?;
         let mut leader =
-            Leader::new(shard.partitions.get_mut(&key)?, key, node.sites.standby_role()?)?;
+            Leader::new(node, replica, key, node.sites.role()?).filter(Leader::is_copying)?;
         Some(work(&mut leader, pending))
     })
 }
@@ -91,28 +94,25 @@ async fn try_accept(
     }
     let source = history(data.history.as_ref())?;
     let entries = parse(&data, &source)?;
-    let goal = with_leader(node, key, |leader, _| {
+    let next = with_leader(node, key, |leader, _| {
+        // The cluster may have been promoted since the request.
+        if leader.view.role.mode() != Mode::Standby {
+            return Ok(Next::Wait);
+        }
+        record_comparison(leader, offer, &source);
         check_capacity(node, leader, &data)?;
         record_reply(leader, &data, &source, entries.len());
-        Ok::<_, Refusal>(match *offer {
-            Offer::SnapshotReaching(reaching) => {
-                let (reaching, endpoint) = (Offset(reaching), endpoint.to_owned());
-                let is_useful = leader.view.on_snapshot(&leader.log(), source.last(), &source)
-                    != Action::Ignore;
-                is_useful.then(|| Goal::Copy { endpoint, reaching, source: source.clone() })
-            }
-            Offer::EntriesAfter(_) => {
-                let action =
-                    leader.view.on_entries(&leader.log(), leader.replica.store.base(), &source);
-                matches!(action, Action::Rewind(_)).then(|| Goal::Rewind { source: source.clone() })
-            }
-            Offer::Error(_) | Offer::NeedsAllMarkers(_) => None,
-        })
+        Ok::<_, Refusal>(decide(node, leader, offer, endpoint, &source))
     });
-    if let Some(goal) = goal.transpose()?.flatten() {
-        reset::start(node, key, goal);
-        return Ok(false);
+    match next.transpose()? {
+        Some(Next::Append) => {}
+        Some(Next::Reset(goal)) => {
+            reset::start(node, key, goal);
+            return Ok(false);
+        }
+        Some(Next::Wait) | None => return Ok(false),
     }
+
     for batch in entries.chunks(ENTRIES_PER_SECTION) {
         if with_leader(node, key, |leader, work| append(leader, work, &source, batch))
             .transpose()?
@@ -123,6 +123,67 @@ async fn try_accept(
         tokio::task::yield_now().await;
     }
     Ok(entries.last().is_some_and(|last| last.offset < source.last()))
+}
+
+/// The next step of a standby's leader.
+enum Next {
+    Append,
+    Reset(Goal),
+    Wait,
+}
+
+/// Records whether the log has diverged from the primary's. A repair is finished once it has not.
+fn record_comparison(leader: &mut Leader<'_>, offer: &Offer, source: &History) {
+    let comparison = leader.view.compare(&leader.log(), source);
+    let is_diverged = match comparison {
+        _ if matches!(offer, Offer::NeedsAllMarkers(_)) => return,
+        Comparison::Stale => return,
+        // The repair may still be canceled.
+        Comparison::ReplaceAfter(_) if leader.repair.is_some() => return,
+        Comparison::Behind | Comparison::ReplaceAfter(_) => false,
+        Comparison::Diverged => true,
+    };
+    if comparison == Comparison::Behind {
+        leader.finish_repair();
+    }
+
+    let previous = leader.replica.remote.fetch.is_diverged.replace(is_diverged);
+    if is_diverged && previous != Some(true) {
+        tracing::error!(key = %leader.key, "the primary lacks entries that this standby has; keeping them until the table is repaired");
+    }
+}
+
+/// Decides what to do with the offer of the tablet at `endpoint`.
+fn decide(
+    node: &Node,
+    leader: &Leader<'_>,
+    offer: &Offer,
+    endpoint: &str,
+    source: &History,
+) -> Next {
+    let log = leader.log();
+    let copy = |reaching| match leader.view.on_snapshot(&log, source.last(), source) {
+        Action::Ignore => Next::Wait,
+        _ => Next::Reset(Goal::Copy {
+            endpoint: endpoint.to_owned(),
+            reaching,
+            source: source.clone(),
+        }),
+    };
+
+    match *offer {
+        Offer::Error(_) | Offer::NeedsAllMarkers(_) => Next::Wait,
+        _ if leader.is_paused(&node.sites.sources()) => Next::Wait,
+        _ if leader.view.consent == Consent::ForcedRepair => copy(source.last()),
+        Offer::SnapshotReaching(reaching) => copy(Offset(reaching)),
+        Offer::EntriesAfter(_) => {
+            match leader.view.on_entries(&log, leader.replica.store.base(), source) {
+                Action::Append => Next::Append,
+                Action::Rewind(_) => Next::Reset(Goal::Rewind { source: source.clone() }),
+                Action::Ignore | Action::Install(_) => Next::Wait,
+            }
+        }
+    }
 }
 
 /// Verifies the checksums of the records, and that they match the history and the definition in the reply.
@@ -161,14 +222,16 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
     log::parse(&data.records).map(parse_record).collect()
 }
 
-/// Checks that the replica can store the data: it must know its columns and indexes (X12), and have space for it.
+/// Checks that the replica can store the data: it must know its columns, indexes and TTLs (X12), and have space.
 fn check_capacity(
     node: &Node,
     leader: &Leader<'_>,
     data: &pb::PartitionData,
 ) -> Result<(), Refusal> {
     let table = leader.replica.store.table();
-    if table.columns.len() < data.columns as usize || table.indexes.len() < data.indexes as usize {
+    let lacks_fields =
+        table.columns.len() < data.columns as usize || table.indexes.len() < data.indexes as usize;
+    if lacks_fields || data.ttl_hash.is_some_and(|hash| hash != ttl_hash(table)) {
         Err(Refusal::new(Code::StaleTable, "waiting for the table's new definition"))
     } else if node.disk_low.load(Ordering::Relaxed) {
         Err(Code::DiskFull.into())
@@ -195,7 +258,8 @@ fn record_reply(leader: &mut Leader<'_>, data: &pb::PartitionData, source: &Hist
         (state.entry_bytes, state.last_entries_at) =
             (u32::try_from(average).unwrap_or(u32::MAX), now);
     }
-    if now.since(state.last_entries_at) >= IDLE_AFTER && committed.last() == source.last() {
+    let expects_nothing = committed.last() == source.last() || state.is_diverged == Some(true);
+    if now.since(state.last_entries_at) >= IDLE_AFTER && expects_nothing {
         state.next_request_at = now.plus(IDLE_POLL_INTERVAL);
     }
 }
@@ -211,6 +275,7 @@ fn append(
     if is_resetting || leader.view.on_entries(&leader.log(), Offset(0), source) != Action::Append {
         return Ok(false);
     }
+    leader.replica.remote.fetch.is_saved = false;
     for entry in entries {
         if entry.offset != leader.replica.core.last().next()
             || entry.marker.is_some_and(|m| m.stream != leader.stream)

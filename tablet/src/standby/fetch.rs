@@ -11,11 +11,16 @@ use stela_client::secure::Channel;
 use stela_common::clock::Millis;
 use stela_common::guard::RemoteError;
 use stela_proto::standby as pb;
+use stela_proto::standby::partition_data::Offer;
 use stela_proto::standby::source_client::SourceClient;
+use stela_standby::history::History;
+use stela_standby::wire::history;
+use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
+use stela_types::wire::{self, Malformed};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::append::{self, RETRY_DELAY};
+use super::append::{self, RETRY_DELAY, with_leader};
 use super::compression::{MAX_MESSAGE_BYTES, decompress};
 use super::leader::Leader;
 use crate::node::Node;
@@ -25,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition fetches nothing while this many of its entries are not committed yet.
 const MAX_UNCOMMITTED_ENTRIES: usize = 16_384;
 
-/// Returns a client of one of the primary's tablets.
+/// Returns a client of one of another cluster's tablets.
 pub(super) fn connect(node: &Node, endpoint: &str) -> Result<SourceClient<Channel>, RemoteError> {
     let channel = node.config.guard.remote_channel(endpoint)?;
     Ok(SourceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -82,6 +87,36 @@ async fn fetch(
     decoded.map_err(|_| tonic::Status::unavailable("the tablet stops"))?
 }
 
+/// Asks the other cluster's leader at `endpoint` for its committed history, from the last marker that both logs have.
+pub(super) async fn fetch_history(
+    node: &Node,
+    key: PartitionKey,
+    endpoint: &str,
+) -> Result<History, Refusal> {
+    let partition = with_leader(node, key, |leader, _| pb::PartitionFetch {
+        stream: leader.stream.0,
+        pid: key.pid.0,
+        history: Some((&leader.log()).into()),
+        has_all_markers: true,
+        rewind_limit: 0,
+        history_only: true,
+    });
+    let partitions = vec![partition.ok_or(Code::NotServing)?];
+    let request = pb::FetchRequest { caller: node.sites.caller(node.level()), partitions };
+
+    let unreachable = |error: RemoteError| Refusal::new(Code::RpcFailed, error.to_string());
+    let mut client = connect(node, endpoint).map_err(unreachable)?;
+    let fetched = fetch(&mut client, request).await;
+    let fetched =
+        fetched.map_err(|status| unreachable(node.config.guard.remote_error(endpoint, &status)))?;
+
+    let data = fetched.partitions.first().ok_or(Malformed("partitions"))?;
+    if let Some(Offer::Error(status)) = &data.offer {
+        wire::outcome(Some(status))?;
+    }
+    Ok(history(data.history.as_ref())?)
+}
+
 /// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the first
 /// ones may use up the reply.
 fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
@@ -89,7 +124,7 @@ fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Partition
     let (sources, now, mut requests) = (node.sites.sources(), Millis::now(), Vec::new());
     for mut shard in node.shards() {
         for (key, replica) in &mut shard.partitions {
-            let Some(leader) = Leader::new(replica, *key, role) else { continue };
+            let Some(leader) = Leader::new(node, replica, *key, role) else { continue };
             let state = &leader.replica.remote;
             if state.reset.is_some()
                 || now < state.fetch.next_request_at
@@ -107,6 +142,7 @@ fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Partition
                 history: Some((&history).into()),
                 has_all_markers,
                 rewind_limit: leader.replica.store.base().0,
+                history_only: leader.is_paused(&sources),
             };
             requests.push((*key, request));
         }

@@ -5,16 +5,19 @@
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
+use stela_proto::heartbeat::RepairOrder;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::history::{History, Marker};
-use stela_standby::leader::LeaderView;
-use stela_standby::role::Role;
+use stela_standby::leader::{Consent, LeaderView};
+use stela_standby::role::{Mode, Role};
 use stela_standby::watermark::Completeness;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
 
 use super::reset::Reset;
+use super::sites::Sources;
 use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::store::entry::Writer;
@@ -30,6 +33,8 @@ pub(crate) struct RemoteState {
     pub(super) fetch: FetchState,
     /// The running rewind or copy, which continues into the next epoch.
     pub(super) reset: Option<Reset>,
+    /// The ID of the last repair that this replica has finished, or 0.
+    pub(super) repaired: u64,
 }
 
 /// What a standby's leader has learned from the primary.
@@ -50,6 +55,8 @@ pub(super) struct FetchState {
     pub(super) problem: Option<String>,
     /// Whether the partition of an abandoned table has been saved to `lost+found`.
     pub(super) is_saved: bool,
+    /// Whether the log has entries that the primary lacks, or `None` until the primary has answered (X15).
+    pub(super) is_diverged: Option<bool>,
 }
 
 /// A serving leader of a replicated table, which has applied all entries of its predecessors.
@@ -58,11 +65,14 @@ pub(super) struct Leader<'a> {
     pub(super) key: PartitionKey,
     pub(super) stream: StreamId,
     pub(super) view: LeaderView,
+    /// The order to repair the partition, unless this replica has finished it.
+    pub(super) repair: Option<RepairOrder>,
 }
 
 impl<'a> Leader<'a> {
     /// Returns the replica as a leader, if it is one.
     pub(super) fn new(
+        node: &Node,
         replica: &'a mut LocalReplica,
         key: PartitionKey,
         role: Role,
@@ -83,7 +93,38 @@ impl<'a> Leader<'a> {
         }
         // The log may have rejected the last entries.
         state.appended.1.truncate(last);
-        Some(Self { replica, key, stream, view: LeaderView { role, epoch } })
+
+        // A primary stays closed until the order is withdrawn, because its next leader would repeat the repair.
+        let order = node.sites.repair(stream, key.pid);
+        let is_open = |order: &RepairOrder| order.id != replica.remote.repaired;
+        let consent = match order
+            .as_ref()
+            .filter(|order| is_open(order) || role.mode() != Mode::Standby)
+        {
+            Some(order) if order.forced => Consent::ForcedRepair,
+            Some(_) => Consent::Repair,
+            None if node.level() < REPAIR_LEVEL || !replica.is_table_visible() => Consent::Implied,
+            None => Consent::None,
+        };
+        let repair = order.filter(is_open);
+        Some(Self { replica, key, stream, view: view(node, role, epoch, consent), repair })
+    }
+
+    /// Returns whether this leader copies its partition from another cluster.
+    pub(super) fn is_copying(&self) -> bool {
+        self.view.role.mode() == Mode::Standby || self.view.is_repairing()
+    }
+
+    /// Returns whether this leader only compares its log with the primary's, because its table has diverged (X15).
+    pub(super) fn is_paused(&self, sources: &Sources) -> bool {
+        self.repair.is_none() && sources.paused.contains(&self.stream)
+    }
+
+    /// Records that the partition needs no further repair.
+    pub(super) fn finish_repair(&mut self) {
+        if let Some(order) = self.repair.take() {
+            self.replica.remote.repaired = order.id;
+        }
     }
 
     fn applied_markers(&self) -> &[(Offset, Marker)] {
@@ -139,10 +180,15 @@ impl<'a> Leader<'a> {
     }
 }
 
+fn view(node: &Node, role: Role, epoch: Epoch, consent: Consent) -> LeaderView {
+    let nonce = (node.level() >= REPAIR_LEVEL).then_some(node.sites.nonce);
+    LeaderView { role, epoch, nonce, consent }
+}
+
 /// Checks that a leader may append a client's write or an entry of its own, and first appends its marker if needed (X4).
 ///
 /// # Errors
-/// Fails on a standby, during a switchover, or if the leader cannot append yet.
+/// Fails on a standby, during a switchover or a repair, or if the leader cannot append yet.
 pub(crate) fn admit_write(
     node: &Node,
     replica: &mut LocalReplica,
@@ -153,7 +199,11 @@ pub(crate) fn admit_write(
         return Ok(());
     }
     let mut leader =
-        Leader::new(replica, key, node.sites.writable_role()?).ok_or(Code::NotServing)?;
+        Leader::new(node, replica, key, node.sites.writable_role()?).ok_or(Code::NotServing)?;
+    if leader.view.is_repairing() {
+        let text = "the partition is being repaired from a standby: see stela replication status";
+        return Err(Refusal::new(Code::NotServing, text));
+    }
     leader.append_own_marker(node, work)?;
     if leader.view.is_writable(leader.last_marker()) {
         Ok(())
@@ -167,7 +217,7 @@ pub(crate) fn may_answer_retry(node: &Node, replica: &LocalReplica) -> bool {
     let Some(stream) = replica.store.table().stream else { return true };
     let committed = replica.store.markers().history(stream, replica.visible_position().offset);
     let is_writable = |role| {
-        LeaderView { role, epoch: replica.core.epoch() }.is_writable(committed.last_marker())
+        view(node, role, replica.core.epoch(), Consent::None).is_writable(committed.last_marker())
     };
     node.sites.role().is_some_and(is_writable)
 }

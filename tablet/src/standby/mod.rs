@@ -6,6 +6,7 @@
 //! * On the primary, `source` sends entries and snapshots, and `retention` keeps the log that standbys need.
 //! * On a standby, `fetch` requests entries and `append` stores them. `reset` rewinds a partition or replaces it with the
 //!   primary's snapshot. `progress` reports to the nameserver.
+//! * `repair` replaces a primary's partition with a standby's.
 //! * `verify` compares the rows of both sides. `compression` encodes their messages.
 
 mod append;
@@ -15,6 +16,7 @@ mod leader;
 mod progress;
 #[cfg(test)]
 mod released;
+mod repair;
 mod reset;
 mod retention;
 mod sites;

@@ -1,10 +1,11 @@
-//! Reports the progress of the partitions that a standby's tablet leads.
+//! Reports the progress of the partitions that a standby's tablet leads, or that a primary's tablet repairs.
 
 use std::sync::Arc;
 
 use stela_proto::heartbeat as pb;
 
 use super::leader::Leader;
+use super::repair;
 use super::reset::{self, Goal, Reset};
 use crate::node::Node;
 
@@ -17,21 +18,23 @@ pub(super) struct Reporter {
 
 impl Reporter {
     pub(super) fn report(&mut self, node: &Arc<Node>) {
-        let Some(role) = node.sites.standby_role() else { return self.awaited = (0, 0) };
-        let (sources, mut partitions, mut unsaved) = (node.sites.sources(), Vec::new(), Vec::new());
+        let Some(role) = node.sites.copying_role() else { return self.awaited = (0, 0) };
+        let sources = node.sites.sources();
+        let mut partitions = Vec::new();
+        let mut goals = Vec::new();
         for mut shard in node.shards() {
             let leaders =
-                shard.partitions.iter_mut().filter_map(|(key, p)| Leader::new(p, *key, role));
-            for leader in leaders {
-                if sources.abandoned.contains(&leader.stream)
-                    && !leader.replica.remote.fetch.is_saved
-                {
-                    unsaved.push(leader.key);
-                }
+                shard.partitions.iter_mut().filter_map(|(key, p)| Leader::new(node, p, *key, role));
+            for leader in leaders.filter(Leader::is_copying) {
+                let must_save = sources.abandoned.contains(&leader.stream)
+                    && !leader.replica.remote.fetch.is_saved;
+                let goal = repair::pending_goal(node, &leader).or(must_save.then_some(Goal::Save));
+                goals.extend(goal.map(|goal| (leader.key, goal)));
                 partitions.push(report(&leader));
             }
         }
-        unsaved.into_iter().for_each(|key| reset::start(node, key, Goal::Save));
+        goals.into_iter().for_each(|(key, goal)| reset::start(node, key, goal));
+
         let count = |is_awaited: fn(&&pb::StandbyReport) -> bool| {
             partitions.iter().filter(is_awaited).count()
         };
@@ -56,11 +59,13 @@ fn report(leader: &Leader<'_>) -> pb::StandbyReport {
         commit: committed.last().0,
         complete_until: watermark.map_or(0, |watermark| watermark.time_ms),
         filled_version: watermark.map_or(0, |watermark| watermark.filled_version),
-        sealed: committed.seal() == Some(generation),
+        sealed: committed.seal() == Some(generation) && state.is_diverged != Some(true),
         lag_bytes: missing_entries.saturating_mul(state.entry_bytes.into()),
         entry_bytes: state.entry_bytes,
         wants_reset: matches!(reset, Some(Reset::Requested(..))),
         saved: state.is_saved,
         problem: state.problem.clone().unwrap_or_default(),
+        diverged: state.is_diverged,
+        repaired: leader.replica.remote.repaired,
     }
 }

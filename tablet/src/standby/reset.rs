@@ -1,4 +1,5 @@
-//! Rewinds a standby's partition, or replaces it with the primary's snapshot (X7).
+//! Rewinds a standby's partition, or replaces it with the other cluster's snapshot (X7). The repair of a primary
+//! takes the same steps, with a standby in the place of the primary.
 //!
 //! Both remove committed entries, which needs the nameserver's consent:
 //! 1. The leader fetches the snapshot, if it needs one, while it keeps serving reads.
@@ -31,6 +32,7 @@ use super::append::{record_problem, with_leader};
 use super::compression::decompress;
 use super::fetch::connect;
 use super::leader::Leader;
+use super::repair;
 use crate::node::{Node, PeerLog, Section, SnapshotError};
 use crate::rebuild::{self, Chunks, FileRequest, RebuildError, Sender, Source, blocking};
 use crate::replica::LocalReplica;
@@ -51,6 +53,8 @@ pub(super) enum Goal {
     Copy { endpoint: String, reaching: Offset, source: History },
     /// Saves all entries of an abandoned table, without removing them (X13).
     Save,
+    /// Installs the snapshot of the standby's tablet at `endpoint`, if it has entries that this primary lacks (X17).
+    Repair { endpoint: String },
 }
 
 /// The stage of a partition's reset. The partition fetches no entries meanwhile.
@@ -74,6 +78,8 @@ struct Grant {
     unused_epoch: Epoch,
     epochs: Epochs,
     created_index: u64,
+    /// The ID of the repair that this reset finishes.
+    repair: Option<u64>,
 }
 
 /// Starts a reset in the background, unless one is running.
@@ -98,7 +104,7 @@ pub(super) fn start(node: &Arc<Node>, key: PartitionKey, goal: Goal) {
         match outcome {
             Ok(()) | Err(RebuildError::Unwanted) => {}
             Err(error) => {
-                tracing::warn!(%key, %error, "cannot align the partition with the primary's; will retry");
+                tracing::warn!(%key, %error, "cannot align the partition with the other cluster's; will retry");
                 record_problem(&node, key, error.to_string());
                 sleep(FAILURE_DELAY).await;
             }
@@ -153,16 +159,29 @@ async fn run(
             node.with_snapshot_lock(move |node| rewind(node, key, common)).await.map_err(failed)
         }
         Goal::Copy { endpoint, reaching, source } => {
-            let sender = Primary { node, key, stream, endpoint, reaching };
-            let copied = replace(sender, &source).await;
-            // The files are kept for the next attempt, unless this tablet will not make one.
-            if with_leader(node, key, |_, _| ()).is_none() && node.transfers.progress(key).is_none()
-            {
-                rebuild::remove_incoming_files(node, key)?;
-            }
-            copied
+            copy_partition(RemoteLeader { node, key, stream, endpoint, reaching }, &source).await
+        }
+        Goal::Repair { endpoint } => {
+            let Some(source) = repair::history_to_copy(node, key, &endpoint).await? else {
+                return Ok(());
+            };
+            copy_partition(
+                RemoteLeader { node, key, stream, endpoint, reaching: source.last() },
+                &source,
+            )
+            .await
         }
     }
+}
+
+/// Replaces the partition with the sender's. After a failure, the files are kept if this tablet will try again.
+async fn copy_partition(sender: RemoteLeader<'_>, source: &History) -> Result<(), RebuildError> {
+    let RemoteLeader { node, key, .. } = sender;
+    let copied = replace(sender, source).await;
+    if with_leader(node, key, |_, _| ()).is_none() && node.transfers.progress(key).is_none() {
+        rebuild::remove_incoming_files(node, key)?;
+    }
+    copied
 }
 
 /// Requests the new epoch, if `decide` still removes entries or installs a snapshot, and waits until it has started.
@@ -179,7 +198,8 @@ async fn request_epoch(
         replica.remote.reset = Some(Reset::Requested(epoch, replica.core.last()));
         let (epochs, created_index) =
             (replica.entries.epochs.clone(), replica.store.table().created_index);
-        Some(Grant { common, unused_epoch: epoch.next(), epochs, created_index })
+        let repair = leader.repair.as_ref().map(|order| order.id);
+        Some(Grant { common, unused_epoch: epoch.next(), epochs, created_index, repair })
     };
     let grant = with_leader(node, key, request).flatten().ok_or(RebuildError::Unwanted)?;
     let decided = async {
@@ -220,16 +240,16 @@ fn rewind(node: &Node, key: PartitionKey, common: Offset) -> Result<(), Snapshot
 }
 
 /// Fetches and installs the primary's snapshot. `source` is the history from the reply that offered it.
-async fn replace(primary: Primary<'_>, source: &History) -> Result<(), RebuildError> {
-    let Primary { node, key, stream, reaching, .. } = primary;
+async fn replace(sender: RemoteLeader<'_>, source: &History) -> Result<(), RebuildError> {
+    let RemoteLeader { node, key, stream, reaching, .. } = sender;
     let _permit = node.sites.incoming_copies.acquire().await;
-    let transfer = Source { node, key, created: stream.0, sender: primary };
+    let transfer = Source { node, key, created: stream.0, sender };
     let offered = source.clone();
     let check = move |header: &Header| {
         let history = header.markers.history(stream, header.offset);
         let is_offered = header.offset >= reaching
             && history.common_offset(&offered) == history.last().min(offered.last())
-            && history.last_marker() <= offered.last_marker();
+            && history.last_marker() == offered.marker_at(history.last().min(offered.last()));
         if is_offered && header.key.pid == key.pid && header.corruption.is_none() {
             return Ok(());
         }
@@ -258,6 +278,7 @@ async fn install(
     };
     let grant = request_epoch(node, key, decide).await?;
     let (common, owner, fetched) = (grant.common, node.clone(), path.to_owned());
+    let repair = grant.repair;
     let local = blocking(move || localize(&owner, key, &fetched, grant)).await?;
     let is_granted = |p: &LocalReplica| p.remote.reset == Some(Reset::Granted);
     let installed = node.install_snapshot(key, local.clone(), Some(common), is_granted).await;
@@ -265,14 +286,20 @@ async fn install(
         fs::remove(node.files.disk(), &local)?;
     }
     installed.map_err(|refusal| RebuildError::Refused(refusal.text))?;
-    tracing::info!(%key, %offset, "installed the primary's snapshot");
+
+    if let Some(id) = repair
+        && let Some(replica) = node.shard(key).partitions.get_mut(&key)
+    {
+        replica.remote.repaired = id;
+    }
+    tracing::info!(%key, %offset, "installed the other cluster's snapshot");
     Ok(())
 }
 
 /// Copies a snapshot file with this cluster's IDs and epochs in its header, and returns the copy's path. The entries
 /// after the common offset get the unused epoch, so that followers keep exactly the entries that the primary has.
 fn localize(node: &Node, key: PartitionKey, fetched: &Path, grant: Grant) -> io::Result<PathBuf> {
-    let Grant { common, unused_epoch, mut epochs, created_index } = grant;
+    let Grant { common, unused_epoch, mut epochs, created_index, .. } = grant;
     let (disk, id) = (node.files.disk(), rand::random());
     let (file, path) =
         (SnapshotFile::open(disk, fetched)?, crate::backup::download_path(node, key, id));
@@ -302,8 +329,8 @@ fn localize(node: &Node, key: PartitionKey, fetched: &Path, grant: Grant) -> io:
     copied.inspect_err(|_| _ = disk.remove_file(&path)).map(|()| path)
 }
 
-/// The primary's leader of a partition, from which a standby's leader fetches a snapshot.
-struct Primary<'a> {
+/// The leader of a partition in the other cluster, from which a snapshot is fetched.
+struct RemoteLeader<'a> {
     node: &'a Arc<Node>,
     key: PartitionKey,
     stream: StreamId,
@@ -311,7 +338,7 @@ struct Primary<'a> {
     reaching: Offset,
 }
 
-impl Sender for Primary<'_> {
+impl Sender for RemoteLeader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
         let FileRequest { snapshot_id, run_id, offset } = file;
@@ -327,7 +354,7 @@ impl Sender for Primary<'_> {
 
     fn is_wanted(&self) -> bool {
         let is_source =
-            self.node.sites.sources().leader(self.stream, self.key.pid) == Some(&self.endpoint);
+            self.node.sites.source_of(self.stream, self.key.pid).as_ref() == Some(&self.endpoint);
         is_source
             && with_leader(self.node, self.key, |leader, _| leader.stream) == Some(self.stream)
     }

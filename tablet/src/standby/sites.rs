@@ -1,6 +1,7 @@
 //! What a tablet knows of replication between clusters. Its nameserver resends all of it on every heartbeat stream.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
@@ -24,8 +25,10 @@ pub(super) struct Sources {
     pub(super) endpoints: Vec<String>,
     /// For each table and partition, a position in `endpoints`.
     leaders: BTreeMap<StreamId, Vec<u32>>,
-    /// The tables that the primary lacks after a failover (X13).
+    /// The tables that are saved to `lost+found` and then dropped (X13).
     pub(super) abandoned: BTreeSet<StreamId>,
+    /// The tables that have a diverged partition. Their logs are only compared with the primary's (X15).
+    pub(super) paused: BTreeSet<StreamId>,
 }
 
 impl Sources {
@@ -41,6 +44,9 @@ pub(crate) struct Sites {
     /// The cluster's role, and the message from which it was decoded.
     role: RwLock<Option<(Role, common::ReplicationRole)>>,
     sources: RwLock<Arc<Sources>>,
+    repairs: RwLock<BTreeMap<(StreamId, PartitionId), heartbeat::RepairOrder>>,
+    /// The nonce of the markers that this process writes (X3).
+    pub(super) nonce: NonZeroU64,
     retention: Mutex<LogRetention>,
     /// The reports for the next heartbeat.
     pub(super) reports: Mutex<Option<heartbeat::StandbyReports>>,
@@ -60,6 +66,8 @@ impl Sites {
         Self {
             role: RwLock::default(),
             sources: RwLock::default(),
+            repairs: RwLock::default(),
+            nonce: rand::random(),
             retention: Mutex::default(),
             reports: Mutex::default(),
             limiter: ByteRateLimiter::new(bytes_s),
@@ -72,16 +80,23 @@ impl Sites {
     /// Applies a nameserver's message.
     pub(crate) fn update(&self, down: &heartbeat::HeartbeatDown) -> Result<(), Malformed> {
         let role = down.role.as_ref().map(Role::try_from).transpose()?;
+        let repairs = down
+            .repairs
+            .iter()
+            .map(|order| ((StreamId(order.stream), PartitionId(order.pid)), order.clone()));
+        *self.repairs.write() = repairs.collect();
+
         let previous = std::mem::replace(&mut *self.role.write(), role.zip(down.role.clone()));
         if previous.map(|(role, _)| role) != role {
             tracing::info!(mode = ?role.map(|role| role.mode()), "the cluster's role in replication has changed");
         }
-        if let Some(heartbeat::Sources { routes, abandoned }) = down.sources.clone() {
+        if let Some(heartbeat::Sources { routes, abandoned, paused }) = down.sources.clone() {
             let common::SourceRoutes { endpoints, tables } = routes.unwrap_or_default();
             let leaders =
                 tables.into_iter().map(|route| (StreamId(route.stream), route.leaders)).collect();
             let abandoned = abandoned.into_iter().map(StreamId).collect();
-            *self.sources.write() = Arc::new(Sources { endpoints, leaders, abandoned });
+            let paused = paused.into_iter().map(StreamId).collect();
+            *self.sources.write() = Arc::new(Sources { endpoints, leaders, abandoned, paused });
         }
         let is_primary = role.is_some_and(|role| role.mode() != Mode::Standby);
         self.retention
@@ -101,6 +116,31 @@ impl Sites {
 
     pub(super) fn sources(&self) -> Arc<Sources> {
         self.sources.read().clone()
+    }
+
+    /// Returns the order to repair a partition, if there is one.
+    pub(super) fn repair(
+        &self,
+        stream: StreamId,
+        pid: PartitionId,
+    ) -> Option<heartbeat::RepairOrder> {
+        self.repairs.read().get(&(stream, pid)).cloned()
+    }
+
+    /// Returns the role, if this cluster copies any partition from another one.
+    pub(super) fn copying_role(&self) -> Option<Role> {
+        self.role().filter(|role| role.mode() == Mode::Standby || !self.repairs.read().is_empty())
+    }
+
+    /// Returns the address of the other cluster's leader from which a partition is copied.
+    pub(super) fn source_of(&self, stream: StreamId, pid: PartitionId) -> Option<String> {
+        match self.standby_role() {
+            Some(_) => self.sources().leader(stream, pid).map(str::to_owned),
+            None => self
+                .repair(stream, pid)
+                .map(|order| order.source)
+                .filter(|source| !source.is_empty()),
+        }
     }
 
     /// Returns the role if the cluster accepts writes to replicated tables.
@@ -131,10 +171,11 @@ impl Sites {
         replica.store.table().stream.is_some() && self.standby_role().is_some()
     }
 
-    /// Returns whether a standby's replica has nothing from the primary yet, and must not be served as empty.
-    pub(crate) fn awaits_first_copy(&self, replica: &LocalReplica) -> bool {
-        let has_no_marker = |stream| replica.store.markers().of(stream).is_empty();
-        replica.store.table().stream.is_some_and(has_no_marker) && self.standby_role().is_some()
+    /// Returns whether a replica has nothing yet from the cluster that it copies, and must not be served as empty.
+    pub(crate) fn awaits_first_copy(&self, replica: &LocalReplica, pid: PartitionId) -> bool {
+        let Some(stream) = replica.store.table().stream else { return false };
+        let is_copied = || self.standby_role().is_some() || self.repair(stream, pid).is_some();
+        replica.store.markers().of(stream).is_empty() && is_copied()
     }
 
     /// Takes the reports that no heartbeat has carried yet.

@@ -1,4 +1,5 @@
 //! The primary's side: serves committed entries, snapshots and checksums to the tablets of its standbys (X5, X8).
+//! A standby serves its histories and snapshots to a primary that is being repaired (X17).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use stela_standby::watermark::Watermark;
 use stela_standby::wire::{history, level};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionId, PartitionKey, StreamId, TableId, TabletId};
+use stela_types::route::murmur64;
 use stela_types::schema::Table;
 use stela_types::wire;
 use tonic::codegen::BoxStream;
@@ -51,7 +53,7 @@ fn transfer_id(caller: Option<pb::Caller>) -> TabletId {
 struct SourceService(Arc<Node>);
 
 impl SourceService {
-    /// Checks that this cluster is the caller's primary. Returns its role, and the local ID of each replicated table.
+    /// Checks that this cluster or the caller is the primary. Returns its role, and the local ID of each table.
     fn accept(
         &self,
         caller: Option<&pb::Caller>,
@@ -62,7 +64,14 @@ impl SourceService {
             ));
         }
         self.check_level(caller)?;
-        let role = self.0.sites.role().filter(|role| role.mode() != Mode::Standby);
+        let is_from_primary = |role: &Role| {
+            caller.is_some_and(|caller| caller.cluster == role.generation().primary.0)
+        };
+        let role = self
+            .0
+            .sites
+            .role()
+            .filter(|role| role.mode() != Mode::Standby || is_from_primary(role));
         let role =
             role.ok_or_else(|| Status::unavailable("this tablet's cluster is not the primary"))?;
         let control = self.0.control();
@@ -97,7 +106,7 @@ impl SourceService {
                 .shard(*key)
                 .partitions
                 .get_mut(key)
-                .is_some_and(|p| Leader::new(p, *key, role).is_some())
+                .is_some_and(|p| Leader::new(&self.0, p, *key, role).is_some())
         };
         key.filter(is_led)
             .ok_or_else(|| Status::unavailable("this tablet does not lead the partition"))
@@ -227,7 +236,7 @@ fn read_partition(
     ) {
         node.transfers.on_follower_joined(key, standby);
     }
-    if let Some(located) = located.filter(|_| budget > 0) {
+    if let Some(located) = located.filter(|_| budget > 0 && !request.history_only) {
         let raw = located.read(&node.log, key, budget.min(MAX_PARTITION_BYTES));
         data.records = raw.map_err(|error| Refusal::new(Code::NotServing, error))?.into();
     }
@@ -250,9 +259,13 @@ fn offer(
         .get(&key)
         .is_some_and(|p| p.core.may_read(since, now, &shard.env()).is_ok());
     let replica = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
-    let leader =
-        Leader::new(replica, key, role).filter(|leader| leader.stream == StreamId(request.stream));
+    let leader = Leader::new(node, replica, key, role)
+        .filter(|leader| leader.stream == StreamId(request.stream));
     let mut leader = leader.ok_or(Code::NotServing)?;
+    if role.mode() == Mode::Standby && request.history_only {
+        let history = Some((&leader.committed()).into());
+        return Ok((pb::PartitionData { history, ..Default::default() }, None));
+    }
     leader.append_own_marker(node, work)?;
 
     let (committed, entries) = (leader.committed(), &leader.replica.entries);
@@ -297,11 +310,21 @@ fn offer(
             .filter(|_| has_permits)
             .map_or(0, |w| w.time_ms),
         filled_version: filled_version(table),
+        ttl_hash: Some(ttl_hash(table)),
         columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
         indexes: u32::try_from(table.indexes.len()).unwrap_or(u32::MAX),
         ..Default::default()
     };
     Ok((data, located))
+}
+
+/// Returns a hash of the TTLs. Entries expire rows, so a standby must have accepted a TTL before it stores them (X12).
+pub(super) fn ttl_hash(table: &Table) -> u64 {
+    let fields = table
+        .indexes
+        .iter()
+        .flat_map(|index| [index.ttl.kind as u64, index.ttl.abs, index.ttl.lat]);
+    fields.fold(0, |hash, field| murmur64(&field.to_le_bytes(), hash))
 }
 
 /// Returns the table version up to which all added indexes have been backfilled.

@@ -11,7 +11,7 @@
 //! expiry (kind 6): now u64 | an item is: index u16, from u64, to u64, time to live as above
 //! put (kind 8): now u64 | as kind 3
 //! put of rows that replace earlier ones (kind 9): see `replacing`
-//! marker of replication between clusters (kind 10): see `markers`
+//! marker of replication between clusters (kinds 10 and 12): see `markers`
 //! expiry rules (kind 11): see `rules`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
@@ -54,6 +54,7 @@ const PUT_AT: u8 = 8;
 const REPLACING: u8 = 9;
 const MARKER: u8 = 10;
 const EXPIRY_RULES: u8 = 11;
+const UNIQUE_MARKER: u8 = 12;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 /// The value of `everywhere` in a deletion from format level 4.
@@ -165,10 +166,11 @@ impl Writer {
         writer
     }
 
-    /// Creates a marker at the wall-clock time `now` (ms). Requires format level 4.
+    /// Creates a marker at the wall-clock time `now` (ms). Requires format level 4, or 5 with a nonce.
     #[must_use]
     pub fn marker(now: u64, marker: &MarkerEntry) -> Self {
-        let mut writer = Self::new(MARKER, 0, 0, 0);
+        let kind = if marker.marker.nonce.is_some() { UNIQUE_MARKER } else { MARKER };
+        let mut writer = Self::new(kind, 0, 0, 0);
         writer.bytes.extend(now.to_le_bytes());
         marker.encode(&mut writer.bytes);
         writer
@@ -303,6 +305,7 @@ fn is_timed(kind: u8) -> bool {
             | PUT_AT
             | REPLACING
             | MARKER
+            | UNIQUE_MARKER
             | EXPIRY_RULES
     )
 }
@@ -577,9 +580,11 @@ impl<'a> Entry<'a> {
                 cursor.u64().ok_or(TRUNCATED)?;
                 Content::ExpiryRules(LoggedRules(cursor))
             }
-            MARKER => {
+            MARKER | UNIQUE_MARKER => {
                 cursor.u64().ok_or(TRUNCATED)?;
-                let marker = MarkerEntry::decode(cursor.array().ok_or(TRUNCATED)?);
+                let fields = cursor.array().ok_or(TRUNCATED)?;
+                let nonce = if kind == MARKER { 0 } else { cursor.u64().ok_or(TRUNCATED)? };
+                let marker = MarkerEntry::decode(fields, nonce.try_into().ok());
                 Content::Marker(marker.ok_or(Malformed("the marker is invalid"))?)
             }
             _ => return Err(Malformed("of a kind that this version does not know")),

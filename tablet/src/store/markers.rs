@@ -3,7 +3,10 @@
 //! ```text
 //! marker (kind 10, no items): now u64, stream u64, offset u64, failovers u64, first primary u64, switchovers u64,
 //!                             primary u64, epoch u64, seal u8
+//! unique marker (kind 12):    as kind 10, and nonce u64
 //! ```
+
+use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 use stela_standby::generation::{ClusterId, Generation, Lineage};
@@ -22,11 +25,11 @@ pub struct MarkerEntry {
 }
 
 impl MarkerEntry {
-    /// The encoded length, without the entry's header and time.
+    /// The encoded length, without the entry's header, its time and the nonce.
     pub(super) const BYTES: usize = 7 * 8 + 1;
 
     pub(super) fn encode(&self, to: &mut Vec<u8>) {
-        let Marker { generation, epoch, is_seal } = self.marker;
+        let Marker { generation, epoch, is_seal, nonce } = self.marker;
         let Generation { lineage: Lineage { failovers, first_primary }, switchovers, primary } =
             generation;
         let words = [
@@ -40,15 +43,16 @@ impl MarkerEntry {
         ];
         to.extend(words.map(u64::to_le_bytes).as_flattened());
         to.push(is_seal.into());
+        to.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
     }
 
-    pub(super) fn decode(bytes: [u8; Self::BYTES]) -> Option<Self> {
+    pub(super) fn decode(bytes: [u8; Self::BYTES], nonce: Option<NonZeroU64>) -> Option<Self> {
         let (words, &[seal @ (0 | 1)]) = bytes.as_chunks() else { return None };
         let [stream, offset, failovers, first_primary, switchovers, primary, epoch] =
             <[[u8; 8]; 7]>::try_from(words).ok()?.map(u64::from_le_bytes);
         let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
         let generation = Generation { lineage, switchovers, primary: ClusterId(primary) };
-        let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1 };
+        let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1, nonce };
         (offset != 0).then_some(Self { stream: StreamId(stream), offset: Offset(offset), marker })
     }
 }

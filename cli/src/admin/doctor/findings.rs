@@ -10,6 +10,7 @@
 mod capacity;
 mod cluster;
 mod placement;
+mod repairs;
 mod replication;
 mod servers;
 mod tables;
@@ -69,7 +70,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 48] = [
+const ROWS: [&str; 51] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -110,6 +111,9 @@ const ROWS: [&str; 48] = [
     "site-unreachable",
     "slow-disk",
     "standby-lag",
+    "standby-diverged",
+    "standby-has-rows",
+    "repair-running",
     "switchover-running",
     "tablet-flapping",
     "tablet-offline",
@@ -159,6 +163,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         capacity::check_moves(facts, &reply.moves, &mut found);
     }
     capacity::check_quotas(facts, &mut found);
+    repairs::check(facts, &mut found);
     replication::check(facts, &mut found);
     cluster::cluster(facts, &mut found);
     found.0.sort_by_key(|finding| finding.level);

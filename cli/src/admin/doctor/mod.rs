@@ -8,7 +8,7 @@ mod console;
 mod facts;
 mod findings;
 mod metrics;
-mod quoting;
+pub(super) mod quoting;
 mod survival;
 mod watch;
 

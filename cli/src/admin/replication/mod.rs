@@ -1,20 +1,28 @@
 //! `stela replication`: manages the standby clusters of a primary.
 //!
-//! `status` formats the state, `promote` performs switchovers and failovers, and `verify` compares both sides.
+//! `status` formats the state, `promote` performs switchovers and failovers, `verify` compares both sides, and `repair`
+//! copies a table again.
 
 mod promote;
+pub(crate) mod repair;
 pub(crate) mod status;
 mod verify;
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use stela_client::Admin;
 use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::nameserver::{AddStandby, ShowReplicationReply};
+use stela_types::code::{Code, Refusal};
 
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::Answer;
+
+/// How long a change is retried while the other cluster is not ready for it, and at what interval.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -80,6 +88,15 @@ Example: stela replication failover --nameservers 10.1.0.1:6527")]
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Replace a table with another cluster's version, after a loss or a rollback
+    #[command(after_help = "\
+Run this on the cluster to overwrite; otherwise the command also logs in there. Rows that only that cluster has move to \
+its lost+found. A primary copies only the partitions in which the standby has entries that it lacks, and elects a leader \
+for those that have lost all replicas. A standby copies its diverged partitions, or all of them if none has diverged. \
+The clusters continue if this command is interrupted.
+
+Example: stela replication repair --table shop.orders --from west --nameservers 10.0.0.1:6527")]
+    Repair(repair::Args),
     /// Remove a standby, which keeps its tables and accepts writes from then on
     #[command(after_help = "\
 To add the cluster again later, you have to drop its tables, and they are copied afresh.
@@ -155,6 +172,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 .await
             }
             Command::Failover { yes, cluster } => promote::fail_over(&cluster, yes).await,
+            Command::Repair(args) => repair::run(args).await,
             Command::Remove { alias, yes, cluster, .. } => remove(&cluster, alias, yes).await,
             Command::Verify { alias, table, cluster } => {
                 verify::run(&cluster, alias.as_deref(), table.as_deref()).await
@@ -165,6 +183,19 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 
 async fn fetch_status(admin: &Admin) -> Result<ShowReplicationReply> {
     admin.show_replication().await.map_err(with_prefix("cannot show the replication"))
+}
+
+/// Applies a change, and retries briefly while the other cluster is not ready for it.
+async fn retry_while_behind(admin: &Admin, change: &Change) -> Result<(), Refusal> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        match admin.change_replication(change.clone()).await {
+            Err(error) if error.code == Code::Behind && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await
+            }
+            outcome => return outcome.map(drop),
+        }
+    }
 }
 
 /// Applies a change, and prints `done` and the nameserver's warning. An error starts with `failure`.

@@ -4,20 +4,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use stela_client::Admin;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::ShowReplicationReply;
 use stela_proto::nameserver::change_replication_request::Change;
-use stela_types::code::{Code, Refusal};
 
-use super::{fetch_status, status};
+use super::{fetch_status, retry_while_behind, status};
 use crate::admin::{Cluster, confirm, with_prefix};
 use crate::print::Answer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long the standby has to catch up before writes are paused, and how often that is checked.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The progress of a switchover to one cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,24 +35,11 @@ fn progress(reply: &ShowReplicationReply, successor: &str) -> Progress {
     }
 }
 
-/// Starts a switchover, and retries briefly while the standby lags too far.
-async fn start_switchover(admin: &Admin, alias: &str) -> Result<(), Refusal> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    loop {
-        match admin.change_replication(Change::Switchover(alias.to_owned())).await {
-            Err(error) if error.code == Code::Behind && Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await
-            }
-            outcome => return outcome.map(drop),
-        }
-    }
-}
-
 /// Starts a switchover to `alias`, unless it has started before, and waits for its end.
 pub(super) async fn switch_over(cluster: &Cluster, alias: &str) -> Result<ExitCode> {
     let admin = cluster.connect().await?.admin();
     if progress(&fetch_status(&admin).await?, alias) == Progress::NotRunning {
-        start_switchover(&admin, alias)
+        retry_while_behind(&admin, &Change::Switchover(alias.to_owned()))
             .await
             .map_err(with_prefix("cannot start the switchover"))?;
     }

@@ -1,7 +1,7 @@
 //! Formats the state of replication between clusters.
 
 use stela_proto::common::ReplicationMode;
-use stela_proto::nameserver::{ShowReplicationReply, SiteRow, SiteTableRow};
+use stela_proto::nameserver::{RepairRow, ShowReplicationReply, SiteRow, SiteTableRow};
 
 use crate::admin::placement::table_name;
 use crate::admin::size;
@@ -15,10 +15,20 @@ const TABLE_COLUMNS: [&str; 7] =
 /// Returns a summary, followed by one row per cluster or, with `per_table`, one row per standby and table.
 pub(super) fn answer(reply: &ShowReplicationReply, per_table: bool) -> Answer {
     let table = if per_table { tables(reply) } else { clusters(reply) };
-    Answer {
-        parts: vec![AnswerPart::Line(summary(reply)), AnswerPart::Plain(table)],
-        ..Answer::default()
-    }
+    let mut parts = vec![AnswerPart::Line(summary(reply))];
+    parts.extend(reply.repairs.iter().map(describe_repair).map(AnswerPart::Line));
+    parts.push(AnswerPart::Plain(table));
+    Answer { parts, ..Answer::default() }
+}
+
+fn describe_repair(repair: &RepairRow) -> String {
+    let RepairRow { db, name, from, partitions, problem } = repair;
+    let text = format!(
+        "Table {} is being repaired from {from}; {} partitions remain",
+        table_name(db, name),
+        partitions.len()
+    );
+    if problem.is_empty() { format!("{text}.") } else { format!("{text} ({problem}).") }
 }
 
 fn summary(reply: &ShowReplicationReply) -> String {
@@ -47,6 +57,7 @@ fn clusters(reply: &ShowReplicationReply) -> Table {
         let has_lag = reply.standbys().any(|standby| standby.alias == row.alias);
         let state = match row {
             SiteRow { connected: false, .. } => "unreachable",
+            _ if row.diverged_tables().next().is_some() => "diverged",
             SiteRow { lag_ms: None, .. } if has_lag => "copying",
             SiteRow { is_self: true, .. } => "local",
             _ => "connected",
@@ -95,8 +106,8 @@ pub(crate) fn first_problem(row: &SiteRow) -> String {
         format!("table {}: {}", table_name(&table.db, &table.name), table.problem)
     };
     let of_table = row
-        .tables
-        .iter()
+        .diverged_tables()
+        .chain(&row.tables)
         .find(|table| !table.problem.is_empty())
         .filter(|_| row.problem.is_empty());
     of_table.map_or_else(|| row.problem.clone(), describe)
@@ -135,6 +146,7 @@ mod tests {
             complete_until,
             lag_bytes: 2048,
             problem: problem.into(),
+            ..SiteTableRow::default()
         };
         let site =
             |alias: &str| SiteRow { alias: alias.into(), connected: true, ..SiteRow::default() };

@@ -6,6 +6,7 @@
 //! * `exchange` sends and receives the states, which `wire` converts.
 //! * `primary` publishes the catalog, and ends switchovers.
 //! * `standby` applies the catalog, and `progress` collects the reports of its tablets.
+//! * `repair` copies a table again, in either direction.
 //! * `status` describes the group for operators.
 
 mod exchange;
@@ -13,6 +14,7 @@ mod primary;
 mod progress;
 #[cfg(test)]
 mod released;
+mod repair;
 mod standby;
 mod status;
 pub(crate) mod wire;

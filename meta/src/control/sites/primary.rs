@@ -9,6 +9,7 @@ use stela_meta_state::mirror::Catalog;
 use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::standby as pb;
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::Mode;
 use stela_types::ids::StreamId;
@@ -44,7 +45,7 @@ pub(super) struct PrimaryState {
 impl PrimaryState {
     /// Returns the current catalog and routes.
     pub(super) fn publish(&mut self, state: &State, replication: &Replication) -> &Published {
-        self.published.take_if(|published| published.catalog.index != state.applied);
+        self.published.take_if(|published| published.catalog.index != state.catalog_index());
         self.published.get_or_insert_with(|| Published {
             catalog: encode_catalog(&Catalog::of(state, replication)),
             routes: encode_routes(state),
@@ -112,6 +113,20 @@ impl SitesState {
         }
     }
 
+    /// Returns the highest catalog index that a standby has seen, if it proves that this cluster was rolled back (X16).
+    pub(super) fn index_before_rollback(
+        &self,
+        state: &State,
+        replication: &Replication,
+    ) -> Option<u64> {
+        let standbys = self
+            .peers
+            .values()
+            .filter(|peer| peer.generation() == Some(replication.role.generation()));
+        let seen = standbys.map(|peer| peer.site.catalog_index).max();
+        seen.filter(|seen| *seen > state.catalog_index())
+    }
+
     /// Returns the changes that record new nameservers of any cluster. `own` lists those of this one.
     fn address_changes(
         &self,
@@ -141,13 +156,20 @@ pub(super) async fn pass(control: &Control) {
             .filter(|sources| sources.routes.is_none())
             .or_else(|| Some(Arc::default()));
         sites.primary.complete_until_ms = sites.oldest_watermark(state, replication);
-        match replication.role.mode() {
+        let mut changes = match replication.role.mode() {
             Mode::Draining { successor } => {
                 sites.end_switchover(state, replication, successor).into_iter().collect()
             }
             Mode::Primary => sites.address_changes(replication, &nameservers),
-            Mode::Standby => Vec::new(),
-        }
+            Mode::Standby => return Vec::new(),
+        };
+
+        let seen =
+            sites.index_before_rollback(state, replication).filter(|_| state.level >= REPAIR_LEVEL);
+        changes.extend(seen.map(ReplicationChange::AdvanceCatalog));
+        changes.extend(sites.progress.requested_resets(state, replication));
+        changes.extend(sites.finished_repairs(state, replication));
+        changes
     });
     for change in changes.unwrap_or_default() {
         match (control.change_replication(vec![change.clone()]).await, change) {
@@ -159,6 +181,9 @@ pub(super) async fn pass(control: &Control) {
             }
             (Ok(()), ReplicationChange::AbortSwitchover(_)) => {
                 tracing::warn!("the switchover timed out; accepting writes again")
+            }
+            (Ok(()), ReplicationChange::AdvanceCatalog(_)) => {
+                tracing::warn!("a standby knows newer metadata; this cluster was rolled back")
             }
             (Ok(()), _) => {}
         }

@@ -1,16 +1,16 @@
 //! The progress of a standby's partitions, as their leaders report it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::mirror::TableReadiness;
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::{StandbyReport, StandbyReports};
 use stela_proto::standby::TableProgress;
 use stela_standby::generation::Generation;
-use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId, TabletId};
 
 /// A leader that has not reported for this long is not serving.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,6 +55,7 @@ impl Progress {
             let previous = self.get(state, current, key).map(|entry| &entry.report);
             is_awaited |= report.wants_reset
                 || report.sealed && !previous.is_some_and(|previous| previous.sealed);
+            is_awaited |= report.repaired != previous.map_or(0, |previous| previous.repaired);
             // A new leader starts without a watermark, although it has all committed entries (X8).
             if let Some(previous) = previous {
                 report.complete_until = report.complete_until.max(previous.complete_until);
@@ -76,6 +77,41 @@ impl Progress {
         self.0.get(&key).filter(|entry| {
             entry.rollbacks == rollbacks && entry.generation.lineage == current.lineage
         })
+    }
+
+    /// Returns the report of a partition's serving leader in the current generation.
+    pub(super) fn current_report(
+        &self,
+        state: &State,
+        current: Generation,
+        key: PartitionKey,
+    ) -> Option<&StandbyReport> {
+        let entry = self.get(state, current, key)?;
+        let is_recent = Millis::now().since(entry.received_at) < REPORT_TIMEOUT;
+        (is_recent && entry.generation == current).then_some(&entry.report)
+    }
+
+    /// Returns the diverged partitions of the visible tables (X15). A partition keeps its recorded state until its
+    /// leader has compared the logs.
+    pub(super) fn diverged_partitions(
+        &self,
+        state: &State,
+        current: Generation,
+    ) -> BTreeMap<StreamId, BTreeSet<PartitionId>> {
+        let recorded = state.divergence().partitions;
+        let mut diverged: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (stream, table) in state.replicated_tables().filter(|(_, table)| table.hidden.is_none())
+        {
+            for (pid, _) in state.partitions_of(table.tid) {
+                let report =
+                    self.current_report(state, current, PartitionKey { tid: table.tid, pid });
+                let was_diverged = recorded.get(&stream).is_some_and(|pids| pids.contains(&pid));
+                if report.and_then(|report| report.diverged).unwrap_or(was_diverged) {
+                    diverged.entry(stream).or_default().insert(pid);
+                }
+            }
+        }
+        diverged
     }
 
     fn of_table<'a>(
@@ -137,13 +173,15 @@ impl Progress {
     pub(super) fn requested_resets<'a>(
         &'a self,
         state: &'a State,
+        replication: &'a Replication,
     ) -> impl Iterator<Item = ReplicationChange> + 'a {
         self.0.iter().filter_map(|(key, entry)| {
             let (partition, epoch) = (state.partitions.get(key)?, Epoch(entry.report.epoch));
             let is_possible = partition.epoch == epoch
                 && partition.switch.is_none()
                 && state.is_leader_running(partition);
-            (entry.report.wants_reset && is_possible)
+            let is_permitted = || replication.is_standby() || state.awaits_repair(*key);
+            (entry.report.wants_reset && is_possible && is_permitted())
                 .then_some(ReplicationChange::ResetPartition(*key, epoch))
         })
     }
@@ -154,7 +192,12 @@ impl Progress {
         let summaries = state.replicated_tables().map(|(stream, table)| {
             let complete_until = times.get(&table.tid).copied().unwrap_or(0);
             let mut sum = TableProgress { stream: stream.0, complete_until, ..Default::default() };
-            for (pid, entry) in self.of_table(state, current, table.tid).enumerate() {
+            for (pid, entry) in (0..).zip(self.of_table(state, current, table.tid)) {
+                sum.commits.push(entry.map_or(0, |entry| entry.report.commit));
+                if entry.is_none_or(|entry| now.since(entry.received_at) >= REPORT_TIMEOUT) {
+                    sum.unserved.push(pid);
+                }
+
                 let problem = match entry {
                     Some(entry) if now.since(entry.received_at) >= REPORT_TIMEOUT => {
                         "it has no serving leader on the standby"

@@ -62,6 +62,8 @@ fn catalog(with_users: bool) -> Catalog {
         databases: BTreeSet::from(["db1".into()]),
         tables: BTreeMap::from([(stream, table)]),
         users: with_users.then(|| BTreeMap::from([("ann".into(), admin)])),
+        revisions: Default::default(),
+        repairing: BTreeSet::new(),
     }
 }
 

@@ -10,7 +10,9 @@ use stela_meta_state::mirror::{self, Catalog, MirrorPlan};
 use stela_meta_state::replication::{Replication, ReplicationChange, Watermarks};
 use stela_meta_state::state::State;
 use stela_proto::{heartbeat, standby as pb};
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::Generation;
+use stela_standby::surplus::Conflict;
 use stela_types::code::Code;
 use stela_types::ids::{StreamId, TableId};
 use stela_types::schema::Table;
@@ -74,6 +76,15 @@ impl StandbyState {
     fn routes(&self, generation: Generation) -> Option<&pb::Routes> {
         self.routes.as_ref().filter(|(of, _)| *of == generation).map(|(_, routes)| routes)
     }
+
+    /// Returns the index below which the catalogs or the routes of the current generation are ignored.
+    fn highest_index(&self, replication: &Replication) -> u64 {
+        let generation = replication.role.generation();
+        let received = self.catalog(generation).map(|(catalog, _)| catalog.version.index);
+        let routes = self.routes(generation).map(|routes| routes.index);
+        let mirrored = replication.mirrored.filter(|version| version.generation == generation);
+        received.max(routes).max(mirrored.map(|version| version.index)).unwrap_or(0)
+    }
 }
 
 impl SitesState {
@@ -100,14 +111,68 @@ impl SitesState {
         site.routes_hash = self.standby.routes(generation).map_or(0, |routes| routes.hash);
         site.drained = self.is_drained(state, replication);
         site.problem = self.standby.error.clone().unwrap_or_default();
+        site.catalog_index = self.standby.highest_index(replication);
         site.tables = self.progress.tables(state, generation);
+        self.describe_divergence(state, generation, &mut site.tables);
         site.tables.extend(self.standby.missing_tables.iter().map(|(stream, problem)| {
             pb::TableProgress { stream: stream.0, problem: problem.clone(), ..Default::default() }
         }));
     }
 
+    /// Marks the tables that keep rows which the primary lacks, and adds what the primary needs to copy them.
+    fn describe_divergence(
+        &self,
+        state: &State,
+        generation: Generation,
+        tables: &mut [pb::TableProgress],
+    ) {
+        let held = state.catalog_record().held;
+        let repairs = state.divergence().repairs;
+        let diverged = self.progress.diverged_partitions(state, generation);
+        let catalog = self.standby.catalog(generation).map(|(catalog, _)| catalog);
+
+        for (progress, (stream, table)) in tables.iter_mut().zip(state.replicated_tables()) {
+            progress.repairing = repairs.contains_key(&stream);
+            if let Some(conflict) = held.get(&stream) {
+                let source = catalog.and_then(|catalog| catalog.tables.get(&stream));
+                progress.has_other_ttl = *conflict == Conflict::Ttl
+                    || source.is_some_and(|source| mirror::has_other_ttl(source, table));
+                progress.held = Some((&Table { before: Vec::new(), ..table.clone() }).into());
+                progress.problem = describe_conflict(*conflict).to_owned();
+                progress.diverged = true;
+            } else if let Some(pids) = diverged.get(&stream) {
+                let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
+                progress.problem = format!(
+                    "the primary lacks entries that the standby has in partition {}",
+                    pids.join(", ")
+                );
+                progress.diverged = true;
+            }
+
+            if catalog.is_some_and(|catalog| catalog.repairing.contains(&stream)) {
+                let leaders = state
+                    .partitions_of(table.tid)
+                    .map(|(_, partition)| state.tablets.get(&partition.leader));
+                progress.leaders = leaders
+                    .map(|tablet| tablet.map(|tablet| tablet.endpoint.clone()).unwrap_or_default())
+                    .collect();
+            }
+        }
+    }
+
+    /// Returns the change that stores the diverged partitions, if they have changed.
+    fn divergence_change(
+        &self,
+        state: &State,
+        generation: Generation,
+    ) -> Option<ReplicationChange> {
+        let diverged = self.progress.diverged_partitions(state, generation);
+        let has_changed = state.level >= REPAIR_LEVEL && diverged != state.divergence().partitions;
+        has_changed.then_some(ReplicationChange::RecordDivergence(diverged))
+    }
+
     /// Records the outcome of planning with the catalog that has this hash, and updates the routes for the tablets.
-    fn adopt_plan(&mut self, generation: Generation, hash: u64, plan: &MirrorPlan) {
+    fn adopt_plan(&mut self, state: &State, generation: Generation, hash: u64, plan: &MirrorPlan) {
         self.standby.applied_hash = plan.is_current.then_some(hash);
         self.standby.missing_tables.clone_from(&plan.problems);
         let Some(mut routes) =
@@ -119,6 +184,7 @@ impl SitesState {
         let sources = heartbeat::Sources {
             routes: Some(routes),
             abandoned: plan.abandoned.iter().map(|stream| stream.0).collect(),
+            paused: state.divergence().partitions.keys().map(|stream| stream.0).collect(),
         };
         if self.sources.as_deref() != Some(&sources) {
             self.sources = Some(Arc::new(sources));
@@ -149,6 +215,17 @@ impl SitesState {
     }
 }
 
+fn describe_conflict(conflict: Conflict) -> &'static str {
+    match conflict {
+        Conflict::Missing => "the primary lacks the table, and the standby keeps it",
+        Conflict::Definition => "the primary lacks changes that the standby's table has",
+        Conflict::Ttl => "the primary's TTL may expire rows that only the standby has",
+        Conflict::Dropped => {
+            "the table is dropped on the primary, but the standby may have a later version"
+        }
+    }
+}
+
 /// Returns the next changes from the catalog.
 fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
     let mut sites = control.sites.state.lock();
@@ -159,7 +236,7 @@ fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
         let place = |table: &Table| volatile.place_table(state, table);
         let (plan, version, hash) =
             (mirror::plan(state, catalog, readiness, place, wall_ms()), catalog.version, *hash);
-        sites.adopt_plan(generation, hash, &plan);
+        sites.adopt_plan(state, generation, hash, &plan);
         Some(
             plan.changes
                 .into_iter()
@@ -172,12 +249,16 @@ fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
 /// Runs one pass on a standby.
 pub(super) async fn pass(control: &Control) {
     let own_changes = control.with_sites(|sites, state, replication| {
-        let watermarks = sites.watermark_change(state, replication.role.generation());
-        sites.progress.requested_resets(state).chain(watermarks).collect::<Vec<_>>()
+        let generation = replication.role.generation();
+        let mut changes: Vec<_> = sites.progress.requested_resets(state, replication).collect();
+        changes.extend(sites.watermark_change(state, generation));
+        changes.extend(sites.divergence_change(state, generation));
+        changes.extend(sites.finished_repairs(state, replication));
+        changes
     });
     for batch in own_changes.unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
         if let Err(error) = control.change_replication(batch.to_vec()).await {
-            tracing::debug!(%error, "a reset or the watermarks were not recorded");
+            tracing::debug!(%error, "the progress of the partitions was not recorded");
         }
     }
     let mut error = None;

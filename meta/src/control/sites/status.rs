@@ -69,6 +69,7 @@ impl Control {
                 users: membership.users,
                 clusters,
                 successor,
+                repairs: sites.repair_rows(state, replication),
                 ..Default::default()
             }
         });
@@ -136,8 +137,28 @@ impl SitesState {
             let size = |table: &Table| sizes.get(&table.tid).copied().unwrap_or_default();
             let tables = state.replicated_tables().map(|(id, table)| (id, table, size(table)));
             add_tables(&mut row, tables, &self.reported_progress(replication, id), time);
+            if row.problem.is_empty() && self.index_before_rollback(state, replication).is_some() {
+                row.problem = "the primary's metadata is older than the standby's".to_owned();
+            }
         }
         row
+    }
+}
+
+fn table_row(
+    db: &str,
+    name: &str,
+    progress: &TableProgress,
+    missing_bytes: u64,
+) -> pb::SiteTableRow {
+    pb::SiteTableRow {
+        db: db.to_owned(),
+        name: name.to_owned(),
+        complete_until: progress.complete_until,
+        lag_bytes: progress.lag_bytes.max(missing_bytes),
+        problem: progress.problem.clone(),
+        diverged: progress.diverged,
+        commits: progress.commits.clone(),
     }
 }
 
@@ -151,6 +172,10 @@ fn add_tables<'a>(
     let unknown = TableProgress::default();
     for (stream, table, size) in tables.filter(|(_, table, _)| table.hidden.is_none()) {
         let progress = progress.get(&stream).copied().unwrap_or(&unknown);
+        if progress.held.is_some() {
+            continue;
+        }
+
         // The standby's own estimate stops growing while it cannot reach the primary.
         let (recent, average) = (u64::from(progress.entry_bytes), size.bytes / size.entries.max(1));
         let is_current = time.saturating_sub(progress.complete_until) < ENTRY_SIZE_MAX_AGE_MS;
@@ -159,14 +184,16 @@ fn add_tables<'a>(
             0 => size.bytes,
             _ => size.entries.saturating_sub(progress.entries).saturating_mul(entry_bytes),
         };
-        row.tables.push(pb::SiteTableRow {
-            db: table.db.clone(),
-            name: table.name.clone(),
-            complete_until: progress.complete_until,
-            lag_bytes: progress.lag_bytes.max(missing_bytes),
-            problem: progress.problem.clone(),
-        });
+        row.tables.push(table_row(&table.db, &table.name, progress, missing_bytes));
     }
+
+    // The primary may lack a held table, or know it by another name.
+    for progress in progress.values() {
+        row.tables.extend(
+            progress.held.iter().map(|table| table_row(&table.db, &table.name, progress, 0)),
+        );
+    }
+
     row.tables.sort_by(|a, b| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
     row.lag_bytes = row.tables.iter().map(|table| table.lag_bytes).fold(0, u64::saturating_add);
     let oldest = row.tables.iter().map(|table| table.complete_until).min().unwrap_or(time);

@@ -8,7 +8,9 @@ use stela_meta_state::replication::{CatalogVersion, Membership, Replication, Sit
 use stela_meta_state::state::State;
 use stela_proto::{common, standby as pb};
 use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::revisions::Revisions;
 use stela_standby::role::Mode;
+use stela_types::ids::StreamId;
 use stela_types::route::murmur64;
 use stela_types::schema::Table;
 use stela_types::wire::Malformed;
@@ -72,6 +74,8 @@ pub(super) fn encode_catalog(catalog: &Catalog) -> pb::Catalog {
             .as_ref()
             .and_then(|users| serde_json::to_string(users).ok())
             .unwrap_or_default(),
+        revisions: catalog.revisions.ids().to_vec(),
+        repairing: catalog.repairing.iter().map(|stream| stream.0).collect(),
         ..Default::default()
     };
     pb::Catalog { index: catalog.version.index, hash: hash(&content.encode_to_vec()), ..content }
@@ -94,13 +98,15 @@ pub(super) fn decode_catalog(
         tables: message.tables.iter().map(decode_table).collect::<Result<_, _>>()?,
         users: users.transpose().map_err(|_| Malformed("catalog.users"))?,
         membership,
+        revisions: Revisions::new(&message.revisions),
+        repairing: message.repairing.into_iter().map(StreamId).collect(),
     })
 }
 
 /// Returns the leaders of a primary's replicated partitions.
 pub(super) fn encode_routes(state: &State) -> pb::Routes {
     let positions: BTreeMap<_, u32> = state.tablets.keys().copied().zip(0..).collect();
-    let route = |(stream, table): (stela_types::ids::StreamId, &Table)| {
+    let route = |(stream, table): (StreamId, &Table)| {
         let leaders = state
             .partitions_of(table.tid)
             .map(|(_, p)| positions.get(&p.leader).copied().unwrap_or(u32::MAX));
@@ -110,5 +116,9 @@ pub(super) fn encode_routes(state: &State) -> pb::Routes {
         endpoints: state.tablets.values().map(|tablet| tablet.endpoint.clone()).collect(),
         tables: state.replicated_tables().map(route).collect(),
     };
-    pb::Routes { index: state.applied, hash: hash(&routes.encode_to_vec()), routes: Some(routes) }
+    pb::Routes {
+        index: state.catalog_index(),
+        hash: hash(&routes.encode_to_vec()),
+        routes: Some(routes),
+    }
 }

@@ -12,6 +12,7 @@ mod adopt;
 mod backup;
 mod catalog;
 mod config;
+mod divergence;
 mod elect;
 mod eligibility;
 mod evidence;
@@ -122,10 +123,15 @@ impl Step<'_> {
             self.require_level(command.level())?;
         }
 
-        self.state.check_replicated_change(command)?;
+        let changes_catalog = self.state.check_replicated_change(command)?;
         let reply = self.dispatch::<R>(command)?;
-        if matches!(reply, Reply::Created(_)) || matches!(command, Command::EndRestore { .. }) {
+        let adds_table =
+            matches!(reply, Reply::Created(_)) || matches!(command, Command::EndRestore { .. });
+        if adds_table {
             self.link_tables();
+        }
+        if changes_catalog || adds_table || matches!(command, Command::SetLevel { .. }) {
+            self.revise_catalog();
         }
         Ok(reply)
     }

@@ -4,6 +4,7 @@
 //! a replicated database has one. Only the primary's users can change such tables, and only while it is not draining.
 
 use serde::Serialize;
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::{Mode, Role, RoleError};
 use stela_types::code::{Code, Refusal};
@@ -13,6 +14,7 @@ use stela_types::schema::{OptionChanges, check_name};
 
 use super::{Outcome, Step};
 use crate::command::{AccessChange, Command, Reply};
+use crate::divergence;
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
@@ -24,11 +26,11 @@ use crate::state::{Setting, State};
 /// The maximum number of clusters in a group.
 const MAX_SITES: usize = 16;
 
-fn invalid(text: impl Into<String>) -> Refusal {
+pub(super) fn invalid(text: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidParameter, text)
 }
 
-fn not_replicating() -> Refusal {
+pub(super) fn not_replicating() -> Refusal {
     invalid(
         "this cluster is neither a primary nor a standby: add a standby with stela replication add",
     )
@@ -88,21 +90,25 @@ impl State {
         }
     }
 
-    /// Rejects a change to replicated databases, tables or users, unless this cluster accepts writes.
-    pub(super) fn check_replicated_change(&self, command: &Command) -> Result<(), Refusal> {
+    /// Rejects a change to replicated databases, tables or users, unless this cluster accepts writes. Returns whether
+    /// the command changes a replicated database or table.
+    pub(super) fn check_replicated_change(&self, command: &Command) -> Result<bool, Refusal> {
         let databases = self.changed_databases(command);
         let changes_users = matches!(
             command,
             Command::ChangeAccess(change) if !matches!(change, AccessChange::Switch { .. } | AccessChange::ServersTls(_))
         );
         if databases.is_empty() && !changes_users {
-            return Ok(());
+            return Ok(false);
         }
-        let Some(replication) = self.replication() else { return Ok(()) };
+        let Some(replication) = self.replication() else { return Ok(false) };
+
         let membership = &replication.membership;
-        let is_replicated =
-            changes_users && membership.users || databases.iter().any(|db| membership.covers(db));
-        if is_replicated { replication.check_writable() } else { Ok(()) }
+        let changes_tables = databases.iter().any(|db| membership.covers(db));
+        if changes_tables || (changes_users && membership.users) {
+            replication.check_writable()?;
+        }
+        Ok(changes_tables)
     }
 }
 
@@ -138,6 +144,13 @@ impl Step<'_> {
                     Ok(())
                 })?
             }
+            ReplicationChange::BeginSwitchover(_)
+                if !self.state.divergence().repairs.is_empty() =>
+            {
+                return Err(invalid(
+                    "a table is being repaired: wait for the repair, or cancel it",
+                ));
+            }
             ReplicationChange::BeginSwitchover(alias) => self.update_replication(|r| {
                 let (successor, _) =
                     r.membership.find(alias).ok_or_else(|| unknown_alias(alias))?;
@@ -161,6 +174,14 @@ impl Step<'_> {
                 self.store_setting(WATERMARKS, watermarks);
             }
             ReplicationChange::ResetPartition(key, epoch) => self.reset_partition(*key, *epoch)?,
+            ReplicationChange::AdvanceCatalog(seen) => self.advance_catalog(*seen)?,
+            ReplicationChange::RecordDivergence(partitions) => {
+                self.record_divergence(partitions)?
+            }
+            ReplicationChange::BeginRepair { stream, repair, restored } => {
+                self.begin_repair(*stream, repair, restored.as_deref())?
+            }
+            ReplicationChange::EndRepair { id, partitions } => self.end_repair(*id, partitions),
         }
         Ok(Reply::Done)
     }
@@ -179,7 +200,7 @@ impl Step<'_> {
         self.changed.insert(Key::Config(key.to_owned()));
     }
 
-    fn remove_setting(&mut self, key: &str) {
+    pub(super) fn remove_setting(&mut self, key: &str) {
         if self.state.config.remove(key).is_some() {
             self.changed.insert(Key::Config(key.to_owned()));
         }
@@ -192,7 +213,12 @@ impl Step<'_> {
     ) -> Result<(), Refusal> {
         let mut replication = self.state.replication().ok_or_else(not_replicating)?;
         let was_standby = replication.is_standby();
+        let generation = replication.role.generation();
         change(&mut replication)?;
+
+        if replication.role.generation() != generation {
+            self.cancel_repairs(|_| true);
+        }
         if !replication.is_standby() {
             replication.reconciled = replication.role.generation().lineage;
         }
@@ -202,6 +228,7 @@ impl Step<'_> {
             (true, false) => {
                 self.remove_setting(WATERMARKS);
                 self.link_tables();
+                self.take_over_catalog();
             }
             (false, true) => self.cancel_backfills(),
             _ => {}
@@ -258,6 +285,7 @@ impl Step<'_> {
         replication.membership.sites.insert(cluster, site.clone());
         self.store_setting(REPLICATION, &replication);
         self.link_tables();
+        self.revise_catalog();
         Ok(())
     }
 
@@ -268,6 +296,7 @@ impl Step<'_> {
             replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
         let (cluster, _) = found.ok_or_else(|| unknown_alias(alias))?;
         replication.membership.sites.remove(&cluster);
+        self.cancel_repairs(|from| from == cluster);
         if replication.membership.sites.len() > 1 {
             self.store_setting(REPLICATION, &replication);
         } else {
@@ -344,6 +373,7 @@ impl Step<'_> {
     fn end_replication(&mut self) {
         self.remove_setting(REPLICATION);
         self.remove_setting(WATERMARKS);
+        divergence::SETTINGS.into_iter().for_each(|key| self.remove_setting(key));
         self.resume_backfills();
         for table in self.state.tables.values_mut() {
             if table.stream.take().is_some() {
@@ -358,11 +388,14 @@ impl Step<'_> {
         else {
             return;
         };
+        // The Raft index and the table ID repeat after a rollback, but not together with the time.
+        let salt = if self.state.level >= REPAIR_LEVEL { self.now } else { 0 };
         let unlinked =
             self.state.tables.values_mut().filter(|t| t.stream.is_none() && t.hidden.is_none());
         for table in unlinked.filter(|table| replication.membership.covers(&table.db)) {
             let origin = [replication.role.cluster().0, self.index, table.tid.0.into()];
-            let hash = murmur64(origin.map(u64::to_le_bytes).as_flattened(), replication.group);
+            let hash =
+                murmur64(origin.map(u64::to_le_bytes).as_flattened(), replication.group ^ salt);
             table.stream = Some(StreamId(hash.max(1)));
             self.changed.insert(Key::Table(table.tid));
         }
@@ -371,7 +404,7 @@ impl Step<'_> {
     }
 
     /// Starts the backfills that a former primary has not finished.
-    fn resume_backfills(&mut self) {
+    pub(super) fn resume_backfills(&mut self) {
         let unfinished = self
             .state
             .replicated_tables()

@@ -38,6 +38,9 @@ impl Step<'_> {
             MirrorChange::Redefine(table) => self.redefine_mirror(table)?,
             MirrorChange::Unlink(stream) => self.unlink(*stream)?,
             MirrorChange::Reconciled => replication.reconciled = version.generation.lineage,
+            MirrorChange::Record(record) => {
+                self.update_catalog_record(|stored| stored.clone_from(record))
+            }
         }
         replication.mirrored = Some(version);
         self.store_setting(REPLICATION, &replication);
@@ -49,7 +52,7 @@ impl Step<'_> {
         found.map(|(_, table)| table).ok_or_else(|| Code::TableNotFound.into())
     }
 
-    fn create_mirror(
+    pub(super) fn create_mirror(
         &mut self,
         source: &Table,
         placement: &[Vec<TabletId>],
@@ -66,7 +69,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn redefine_mirror(&mut self, table: &Table) -> Result<(), Refusal> {
+    pub(super) fn redefine_mirror(&mut self, table: &Table) -> Result<(), Refusal> {
         let local = self.replicated_table(table.stream)?;
         if table.columns.len() < local.columns.len()
             || table.indexes.len() < local.indexes.len()
@@ -96,6 +99,7 @@ impl Step<'_> {
         }
         self.state.tables.entry(tid).and_modify(|table| table.stream = None);
         self.changed.insert(Key::Table(tid));
+        self.forget_divergence(stream);
         Ok(())
     }
 
@@ -107,7 +111,10 @@ impl Step<'_> {
         key: PartitionKey,
         epoch: Epoch,
     ) -> Result<(), Refusal> {
-        self.standby()?;
+        let is_repair = self.state.awaits_repair(key);
+        if !is_repair {
+            self.standby()?;
+        }
         let (partition, version) = (self.partition(key)?, self.version());
         let leader = partition.leader;
         if partition.epoch != epoch
@@ -133,7 +140,11 @@ impl Step<'_> {
         });
         partition.history.drain(..partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS));
         self.changed.insert(Key::Partition(key));
-        let remark = "the partition is aligned with the primary's";
+        let remark = if is_repair {
+            "the partition is repaired from another cluster"
+        } else {
+            "the partition is aligned with the primary's"
+        };
         self.record_with_remark(OpKind::ChangeLeader, key, leader, true, remark);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use stela_standby::generation::{ClusterId, Generation};
-use stela_standby::leader::LeaderView;
+use stela_standby::leader::{Consent, LeaderView};
 use stela_standby::role::{Mode, Role};
 use stela_types::ids::{Epoch, Offset};
 
@@ -79,7 +79,10 @@ impl World {
             let writes = if role.mode() == Mode::Primary { earlier_writes } else { 0 };
             let partition = |at| {
                 let log = (0..writes).map(|n| Entry::Write(n * partitions + at)).collect();
-                Partition::new(LeaderView { role, epoch: Epoch(1) }, log)
+                Partition::new(
+                    LeaderView { role, epoch: Epoch(1), nonce: None, consent: Consent::Implied },
+                    log,
+                )
             };
             let partitions = (0..partitions).map(partition).collect();
             Cluster { role, partitions, seals: BTreeMap::new(), preview: None }
@@ -278,7 +281,7 @@ impl World {
             follower
         });
         let epoch = Epoch(state.leader.view.epoch.0 + u64::from(has_new_epoch));
-        leader.view = LeaderView { role, epoch };
+        leader.view = LeaderView { role, epoch, ..leader.view };
         // After an unclean election, the leader is the only member of the in-sync set.
         if is_unclean {
             leader.committed = leader.log.len();

@@ -166,6 +166,7 @@ fn record(level: u32) -> String {
     }
     if level >= 5 {
         text += &from_snapshot(State::default(), &level_5::history().log);
+        text += &from_snapshot(State::default(), &standbys::repair_history().log);
     }
     text
 }

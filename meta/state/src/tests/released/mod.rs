@@ -60,12 +60,14 @@ fn replication_changes() -> Variants<ReplicationChange> {
     variants!(ReplicationChange {
         4: SetLeaderMode AddStandby RemoveStandby Join Leave Observe SetNameservers BeginSwitchover CompleteSwitchover
            AbortSwitchover FailOver Mirror RecordWatermarks ResetPartition;
+        5: AdvanceCatalog RecordDivergence BeginRepair EndRepair;
     })
 }
 
 fn mirror_changes() -> Variants<MirrorChange> {
     variants!(MirrorChange {
         4: Membership Users CreateDatabase DropDatabase CreateTable Redefine Unlink Reconciled;
+        5: Record;
     })
 }
 

@@ -3,19 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::revisions::Revisions;
 use stela_standby::role::Role;
-use stela_types::ids::{Epoch, PartitionKey, StreamId, TableId};
+use stela_standby::surplus::Conflict;
+use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId};
+use stela_types::level::Level;
 use stela_types::schema::Table;
 
 use super::history::world_at;
 use super::{key, level_2, objects, tablet};
 use crate::command::Command;
+use crate::divergence::{CatalogRecord, Repair, RestoredTable};
 use crate::replication::{
     CatalogVersion, Membership, MirrorChange, Replication, ReplicationChange, Site, Watermarks,
 };
 use crate::state::CLUSTER_ID;
 use crate::tests::{World, set, table};
 
+const STREAM: StreamId = StreamId(u64::MAX - 2);
 const GROUP: u64 = u64::MAX - 7;
 const EAST: ClusterId = ClusterId(u64::MAX - 1);
 const WEST: ClusterId = ClusterId(2);
@@ -67,6 +72,7 @@ pub(super) fn watermarks() -> Watermarks {
 pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
     use ReplicationChange::*;
     let version = CatalogVersion { generation: generation(), index: 1 << 33 };
+    let restored = RestoredTable { table: objects::table(5), placement: vec![vec![tablet(1)]] };
     vec![
         ("", SetLeaderMode(true)),
         (
@@ -92,7 +98,47 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
         ("", Mirror(version, Box::new(MirrorChange::Reconciled))),
         ("", RecordWatermarks(watermarks())),
         ("", ResetPartition(key(), Epoch(4))),
+        ("", AdvanceCatalog(1 << 33)),
+        ("", RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)]))),
+        ("", BeginRepair { stream: STREAM, repair: repair(), restored: Some(Box::new(restored)) }),
+        ("", EndRepair { id: 7, partitions: repair().partitions }),
     ]
+}
+
+fn repair() -> Repair {
+    Repair { id: 7, from: EAST, partitions: BTreeSet::from([PartitionId(0)]), is_forced: true }
+}
+
+fn catalog_record() -> CatalogRecord {
+    let conflicts = [Conflict::Missing, Conflict::Definition, Conflict::Ttl, Conflict::Dropped];
+    CatalogRecord {
+        revisions: Revisions::new(&[u64::MAX, 3]),
+        is_applied: true,
+        held: (1..).map(StreamId).zip(conflicts).collect(),
+    }
+}
+
+/// A standby that diverges, is repaired, and is promoted.
+pub(super) fn repair_history() -> World {
+    use ReplicationChange::*;
+    let mut world = cluster(WEST);
+    world.done(Command::SetLevel { level: Level(5) });
+    apply(&mut world, Join { group: GROUP, generation: generation(), membership: membership() });
+
+    let version = CatalogVersion { generation: generation(), index: 9 };
+    let copy = Table { stream: Some(STREAM), ..table("t", 1, 1) };
+    for change in [
+        Mirror(version, Box::new(MirrorChange::Record(catalog_record()))),
+        Mirror(version, Box::new(MirrorChange::CreateTable(copy, vec![vec![tablet(1)]]))),
+        RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)])),
+        BeginRepair { stream: STREAM, repair: repair(), restored: None },
+        EndRepair { id: 7, partitions: repair().partitions },
+        FailOver(generation()),
+        AdvanceCatalog(1 << 33),
+    ] {
+        apply(&mut world, change);
+    }
+    world
 }
 
 pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, MirrorChange)> {
@@ -105,6 +151,7 @@ pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, MirrorChange)> {
         ("", MirrorChange::Redefine(objects::table(level))),
         ("", MirrorChange::Unlink(StreamId(u64::MAX - 2))),
         ("", MirrorChange::Reconciled),
+        ("", MirrorChange::Record(catalog_record())),
     ]
 }
 

@@ -45,9 +45,12 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 28] = [
+const COVERED_ELSEWHERE: [(&str, &str); 31] = [
     ("site-unreachable", "drill standbys"),
     ("standby-lag", "cli, doctor/findings"),
+    ("standby-diverged", "drill standby-disasters"),
+    ("standby-has-rows", "drill standby-disasters"),
+    ("repair-running", "cli, doctor/findings"),
     ("switchover-running", "cli, doctor/findings"),
     ("copies-set-aside", "drill old-image"),
     ("nameservers-apart", "drill far-apart"),

@@ -1,0 +1,339 @@
+//! `stela replication repair`: replaces a table, or some of its partitions, with the version of another cluster.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use stela_client::{Admin, Client};
+use stela_proto::common::ReplicationMode;
+use stela_proto::nameserver::change_replication_request::Change;
+use stela_proto::nameserver::{
+    RepairRow, RepairTable, ShowReplicationReply, SiteRow, SiteTableRow,
+};
+
+use super::{fetch_status, retry_while_behind};
+use crate::admin::elect_all::longest;
+use crate::admin::placement::table_name;
+use crate::admin::{Cluster, confirm, quoted, with_prefix};
+use crate::print::Answer;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The arguments of the command.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Args {
+    /// The table to repair
+    #[arg(long, value_name = "DB.TABLE")]
+    table: String,
+    /// The cluster whose version is kept
+    #[arg(long, value_name = "ALIAS", required_unless_present = "cancel")]
+    from: Option<String>,
+    /// Repair only these partitions
+    #[arg(long, value_name = "PID,...", value_delimiter = ',')]
+    partition: Vec<u32>,
+    /// Cancel the repair that is overwriting this cluster's table
+    #[arg(long, conflicts_with_all = ["from", "partition"])]
+    cancel: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// The unclean election of a replica that will receive the standby's rows.
+struct Election {
+    pid: u32,
+    endpoint: String,
+    version: u64,
+}
+
+/// Returns the arguments of `stela` that repair a table from the cluster `from`.
+pub(crate) fn repair_arguments(db: &str, name: &str, from: &str) -> String {
+    format!("replication repair --table {} --from {}", quoted(&table_name(db, name)), quoted(from))
+}
+
+/// On a primary, returns the standby with the most entries of a partition, and their number.
+pub(crate) fn best_standby<'a>(
+    status: &'a ShowReplicationReply,
+    db: &str,
+    name: &str,
+    pid: u32,
+) -> Option<(&'a SiteRow, u64)> {
+    let copies = status.standbys().filter(|standby| !standby.is_self).filter_map(|standby| {
+        let table = standby.tables.iter().find(|table| table.db == db && table.name == name)?;
+        let entries = table.commits.get(pid as usize).copied().unwrap_or(0);
+        // An unreachable standby may have entries that this cluster has not heard of.
+        (entries > 0 || !standby.connected).then_some((standby, entries))
+    });
+    copies.max_by_key(|(standby, entries)| (*entries, standby.connected))
+}
+
+/// Returns the sentence with which an unclean election offers a repair instead, if a standby may have more than the
+/// `own_entries` of the elected replica.
+pub(crate) fn offer(
+    status: &ShowReplicationReply,
+    db: &str,
+    name: &str,
+    pid: u32,
+    own_entries: u64,
+) -> Option<String> {
+    let (standby, entries) = best_standby(status, db, name, pid)?;
+    let state = match standby.connected {
+        true if entries <= own_entries => return None,
+        true => format!("has {entries} entries"),
+        false => "is unreachable, and may have more entries".to_owned(),
+    };
+    Some(format!(
+        "The standby {} {state} of {} {pid}. To get them back, run: stela {}",
+        standby.alias,
+        table_name(db, name),
+        repair_arguments(db, name, &standby.alias)
+    ))
+}
+
+/// Starts a repair, unless it is running, and waits for its end.
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let Args { table, from, partition, cancel, yes, cluster } = args;
+    let client = cluster.connect().await?;
+    let status = fetch_status(&client.admin()).await?;
+    let (db, name) = find_table(&status, &table)?;
+    let request =
+        RepairTable { db, name, from: from.unwrap_or_default(), partitions: partition, cancel };
+    if cancel {
+        let done = format!("the repair of {table} was canceled");
+        return super::apply(&cluster, Change::Repair(request), "cannot cancel the repair", done)
+            .await;
+    }
+
+    let target = find_target(&status, &request)?;
+    let client = if target.is_self { client } else { cluster.connect_to(target).await? };
+    let admin = client.admin();
+    let status = fetch_status(&admin).await?;
+    let elections = plan_elections(&admin, &status, &request).await?;
+    if !confirm(&prompt(&request, target, &elections), yes)? {
+        bail!("nothing was changed");
+    }
+
+    // The order comes before the elections, so that an elected replica accepts no write before it has the rows.
+    if running_repair(&status, &request).is_none_or(|repair| repair.from != request.from) {
+        let started = retry_while_behind(&admin, &Change::Repair(request.clone())).await;
+        started.map_err(with_prefix("cannot start the repair"))?;
+    }
+    for Election { pid, endpoint, version } in &elections {
+        let elected = admin.elect(&request.db, &request.name, *pid, endpoint, *version).await;
+        elected
+            .map_err(with_prefix("the repair is waiting for a leader, so repeat this command"))?;
+    }
+
+    wait(&admin, &request, Duration::from_secs(cluster.timeout)).await?;
+    cluster.print_answer(&Answer::done(conclusion(&client, &request, target).await))
+}
+
+/// Returns the database and the name of a table that any of the clusters has.
+fn find_table(status: &ShowReplicationReply, given: &str) -> Result<(String, String)> {
+    let listed =
+        status.clusters.iter().flat_map(|row| &row.tables).map(|table| (&table.db, &table.name));
+    let mut tables = listed.chain(status.repairs.iter().map(|repair| (&repair.db, &repair.name)));
+    let exact = tables.clone().find(|(db, name)| table_name(db, name) == given);
+    let found = exact.or_else(|| tables.find(|(db, name)| format!("{db}.{name}") == given));
+    let (db, name) = found.with_context(|| {
+        format!("{given} is not a replicated table: stela replication status --tables lists them")
+    })?;
+    Ok((db.clone(), name.clone()))
+}
+
+/// Returns the cluster that the repair overwrites.
+fn find_target<'a>(status: &'a ShowReplicationReply, request: &RepairTable) -> Result<&'a SiteRow> {
+    let from = &request.from;
+    let source = status.clusters.iter().find(|row| row.alias == *from);
+    let source = source.with_context(|| {
+        format!("there is no cluster {from}: stela replication status lists the aliases")
+    })?;
+
+    let is_target = |row: &&SiteRow| match source.is_self {
+        true => row.is_primary != source.is_primary,
+        false => row.is_self,
+    };
+    match status.clusters.iter().filter(is_target).collect::<Vec<_>>()[..] {
+        [target] => Ok(target),
+        _ => bail!(
+            "{from} has several standbys: run this command with the nameservers of the one to repair"
+        ),
+    }
+}
+
+/// Chooses a replica for each requested partition that has lost all complete ones.
+async fn plan_elections(
+    admin: &Admin,
+    status: &ShowReplicationReply,
+    request: &RepairTable,
+) -> Result<Vec<Election>> {
+    let RepairTable { db, name, partitions, from, .. } = request;
+    let tables = admin.show_table(db, name, false).await.map_err(with_prefix(name))?.tables;
+    let leaderless =
+        tables.iter().flat_map(|table| &table.partitions).filter(|row| !row.waits.is_empty());
+    let requested = leaderless
+        .map(|row| row.pid)
+        .filter(|pid| partitions.is_empty() || partitions.contains(pid));
+
+    let mut elections = Vec::new();
+    for pid in requested {
+        let has_copy = |table: &SiteTableRow| {
+            table.commits.get(pid as usize).is_some_and(|commit| *commit > 0)
+        };
+        ensure!(
+            status.mode() == ReplicationMode::Standby
+                || standby_rows(status, request).any(has_copy),
+            "{from} is not known to have a copy of partition {pid}: see stela replication status --tables"
+        );
+
+        let candidates = admin.candidates(db, name, pid).await.map_err(with_prefix(name))?;
+        let Some(replica) = longest(&candidates) else {
+            bail!(
+                "partition {pid} has no leader ({}): start its tablets, with empty directories if their disks are lost, or elect one with stela ops elect --unclean",
+                candidates.waits
+            );
+        };
+        elections.push(Election {
+            pid,
+            endpoint: replica.endpoint.clone(),
+            version: candidates.version,
+        });
+    }
+    Ok(elections)
+}
+
+fn prompt(request: &RepairTable, target: &SiteRow, elections: &[Election]) -> String {
+    let table = table_name(&request.db, &request.name);
+    let mut text = format!(
+        "Table {table} on {0} will be replaced with the version of {1}. Rows that only {0} has move to its lost+found.",
+        target.alias, request.from
+    );
+    if target.is_primary {
+        text.push_str(" A partition rejects writes while it is copied.");
+    }
+    if !elections.is_empty() {
+        text.push_str(&format!(
+            " {} partitions without a complete replica get a leader by an unclean election.",
+            elections.len()
+        ));
+    }
+    text
+}
+
+fn running_repair<'a>(
+    status: &'a ShowReplicationReply,
+    request: &RepairTable,
+) -> Option<&'a RepairRow> {
+    status.repairs.iter().find(|repair| repair.db == request.db && repair.name == request.name)
+}
+
+/// Returns what the standby that takes part in the repair reports about the table.
+fn standby_rows<'a>(
+    status: &'a ShowReplicationReply,
+    request: &'a RepairTable,
+) -> impl Iterator<Item = &'a SiteTableRow> {
+    let standby = status.standbys().filter(|row| row.is_self || row.alias == request.from);
+    standby
+        .flat_map(|row| &row.tables)
+        .filter(|table| table.db == request.db && table.name == request.name)
+}
+
+/// Waits until the partitions are repaired, and the standby follows the table again. A copy may take any time, but a
+/// problem may last only for `timeout`.
+async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result<()> {
+    let started_at_ms = fetch_status(admin).await?.time;
+    let mut deadline = Instant::now() + timeout;
+    loop {
+        let status = fetch_status(admin).await?;
+        let is_unfinished = |table: &&SiteTableRow| {
+            request.partitions.is_empty()
+                && (table.diverged || table.complete_until < started_at_ms)
+        };
+        let unfinished = standby_rows(&status, request).find(is_unfinished);
+        let problem = match (running_repair(&status, request), unfinished) {
+            (Some(repair), _) => &repair.problem,
+            (None, Some(table)) => &table.problem,
+            (None, None) => return Ok(()),
+        };
+
+        let unreachable =
+            status.clusters.iter().find(|row| row.alias == request.from && !row.connected);
+        let problem = unreachable.map_or(problem, |source| &source.problem);
+        if problem.is_empty() {
+            deadline = Instant::now() + timeout;
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "the repair has not finished ({problem}): remove the cause and repeat this command, or give --cancel"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the message that ends a repair, with the steps that remain.
+async fn conclusion(client: &Client, request: &RepairTable, target: &SiteRow) -> String {
+    let table = table_name(&request.db, &request.name);
+    let mut text = format!(
+        "{table} on {0} was repaired from {1}; stela lost list on {0} shows any rows that were replaced",
+        target.alias, request.from
+    );
+
+    let handle = client.table(&request.db, &request.name).await;
+    if target.is_primary && handle.is_ok_and(|handle| handle.schema().indexes.len() > 1) {
+        text.push_str(&format!(
+            ", and stela table check-indexes {} finds rows that an index lacks",
+            quoted(&table)
+        ));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status on the cluster `own`. The first alias is that of the primary.
+    fn status(own: &str, aliases: &[&str]) -> ShowReplicationReply {
+        let row = |alias: &&str| SiteRow {
+            alias: (*alias).into(),
+            is_self: *alias == own,
+            is_primary: *alias == aliases[0],
+            connected: true,
+            ..SiteRow::default()
+        };
+        ShowReplicationReply { clusters: aliases.iter().map(row).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn repair_overwrites_the_other_cluster_if_that_is_unambiguous() {
+        let target = |own, from: &str, aliases| {
+            let request = RepairTable { from: from.into(), ..RepairTable::default() };
+            find_target(&status(own, aliases), &request).map(|row| row.alias.clone()).ok()
+        };
+        let all = ["east", "west", "north"];
+        assert_eq!(target("east", "west", &all).as_deref(), Some("east"));
+        assert_eq!(target("west", "west", &all).as_deref(), Some("east"));
+        assert_eq!(target("north", "east", &all).as_deref(), Some("north"));
+        assert_eq!(target("east", "east", &all[..2]).as_deref(), Some("west"));
+        assert_eq!(target("east", "east", &all), None);
+        assert_eq!(target("east", "south", &all), None);
+    }
+
+    #[test]
+    fn election_offers_the_standby_that_may_have_the_most_entries() {
+        let mut status = status("east", &["east", "west", "north"]);
+        for (row, commit) in status.clusters[1..].iter_mut().zip([9, 7]) {
+            row.tables = vec![SiteTableRow {
+                name: "t".into(),
+                commits: vec![commit],
+                ..SiteTableRow::default()
+            }];
+        }
+        assert!(offer(&status, "", "t", 0, 8).unwrap().ends_with("--table t --from west"));
+        assert_eq!(offer(&status, "", "t", 0, 9), None);
+        status.clusters[1].connected = false;
+        assert!(offer(&status, "", "t", 0, 9).unwrap().contains("unreachable"));
+    }
+}

@@ -1,0 +1,313 @@
+//! Starts and tracks the repairs that replace this cluster's partitions with those of another cluster (X17).
+
+use std::collections::BTreeSet;
+
+use stela_common::clock::Millis;
+use stela_meta_state::divergence::{Repair, RestoredTable};
+use stela_meta_state::mirror;
+use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::state::State;
+use stela_proto::standby::TableProgress;
+use stela_proto::{heartbeat, nameserver as pb};
+use stela_standby::generation::ClusterId;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionId, PartitionKey, StreamId, TabletId};
+use stela_types::schema::Table;
+
+use super::{Control, SitesState};
+
+fn invalid(text: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidParameter, text)
+}
+
+impl Control {
+    /// Returns the change that starts or cancels a repair of this cluster.
+    pub(crate) fn plan_repair(
+        &self,
+        request: &pb::RepairTable,
+    ) -> Result<ReplicationChange, Refusal> {
+        let sites = self.sites.state.lock();
+        self.read_state(|volatile, state| {
+            let replication = state
+                .replication()
+                .ok_or_else(|| invalid("this cluster is neither a primary nor a standby"))?;
+            if request.cancel {
+                return cancel(state, &replication, request);
+            }
+
+            let from = sites.connected_source(&replication, &request.from)?;
+            if replication.is_standby() {
+                return repair_standby(state, from, request);
+            }
+            let place = |table: &Table| volatile.place_table(state, table);
+            sites.repair_primary(state, &replication, from, request, place)
+        })
+    }
+
+    /// Returns the running repairs for the tablets. They are read from the metadata, so that no tablet learns of a
+    /// later election, or of a restored table, before them.
+    pub(in crate::control) fn repair_orders(&self) -> Vec<heartbeat::RepairOrder> {
+        let repairs = self.group.store().read(State::divergence).repairs;
+        let mut orders = Vec::new();
+        for (stream, repair) in repairs {
+            let sites = self.sites.state.lock();
+            let mut tables =
+                sites.peers.get(&repair.from).into_iter().flat_map(|peer| &peer.site.tables);
+            let source = tables.find(|table| table.stream == stream.0);
+            let leader_of = |pid: &PartitionId| source?.leaders.get(pid.0 as usize).cloned();
+
+            orders.extend(repair.partitions.iter().map(|pid| heartbeat::RepairOrder {
+                id: repair.id,
+                stream: stream.0,
+                pid: pid.0,
+                forced: repair.is_forced,
+                source: leader_of(pid).unwrap_or_default(),
+            }));
+        }
+        orders
+    }
+}
+
+impl SitesState {
+    /// Returns the cluster with this alias, if this cluster can copy from it now.
+    fn connected_source(
+        &self,
+        replication: &Replication,
+        alias: &str,
+    ) -> Result<ClusterId, Refusal> {
+        let generation = replication.role.generation();
+        let found =
+            replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
+        let Some((from, _)) = found else {
+            return Err(invalid(format!(
+                "there is no other cluster {alias}: see stela replication status"
+            )));
+        };
+        if replication.is_standby() && from != generation.primary {
+            return Err(invalid(format!(
+                "a standby copies only from the primary: repair the primary from {alias} first"
+            )));
+        }
+
+        let peer = self.peers.get(&from).filter(|peer| peer.is_connected(Millis::now()));
+        match peer.is_some_and(|peer| peer.generation() == Some(generation)) {
+            true => Ok(from),
+            false => Err(Refusal::new(
+                Code::Behind,
+                format!("cluster {alias} is unreachable: see stela replication status"),
+            )),
+        }
+    }
+
+    fn repair_primary(
+        &self,
+        state: &State,
+        replication: &Replication,
+        from: ClusterId,
+        request: &pb::RepairTable,
+        place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
+    ) -> Result<ReplicationChange, Refusal> {
+        let reported = self.reported_progress(replication, from);
+        let is_requested = |progress: &&&TableProgress| {
+            progress
+                .held
+                .as_ref()
+                .is_some_and(|table| table.db == request.db && table.name == request.name)
+        };
+        let source = match reported.values().find(is_requested) {
+            Some(held) => held,
+            None => {
+                let (stream, _) = replicated_table(state, request)?;
+                let missing = || {
+                    invalid(format!(
+                        "standby {} has no copy of the table: choose another standby, or restore a backup",
+                        request.from
+                    ))
+                };
+                reported
+                    .get(&stream)
+                    .filter(|progress| !progress.commits.is_empty())
+                    .ok_or_else(missing)?
+            }
+        };
+        if source.repairing {
+            return Err(invalid(format!(
+                "the table is being repaired in the other direction: cancel that repair on {}",
+                request.from
+            )));
+        }
+
+        let held = source.held.as_ref().map(Table::try_from).transpose()?;
+        let partitions = requested_partitions(request, source.commits.len(), held.is_some())?;
+        if let Some(pid) = partitions.iter().find(|pid| source.unserved.contains(&pid.0)) {
+            let text = format!(
+                "partition {pid} has no serving leader on {}: run stela doctor there, or name the other partitions",
+                request.from
+            );
+            return Err(Refusal::new(Code::Behind, text));
+        }
+
+        let stream = StreamId(source.stream);
+        let restored = held.map(|held| restored_table(state, stream, &held, place)).transpose()?;
+        // Under its own TTL, the primary may have expired rows without its log having diverged.
+        let repair = new_repair(from, partitions, source.has_other_ttl);
+        Ok(ReplicationChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
+    }
+
+    /// Returns the changes that record the partitions whose leaders have finished their repair.
+    pub(super) fn finished_repairs(
+        &self,
+        state: &State,
+        replication: &Replication,
+    ) -> Vec<ReplicationChange> {
+        let mut changes = Vec::new();
+        for (stream, repair) in state.divergence().repairs {
+            let Repair { id, mut partitions, .. } = repair;
+            if let Some(table) = state.table_of_stream(stream) {
+                partitions.retain(|pid| {
+                    let key = PartitionKey { tid: table.tid, pid: *pid };
+                    let report =
+                        self.progress.current_report(state, replication.role.generation(), key);
+                    report.is_some_and(|report| report.repaired == id)
+                });
+            }
+            if !partitions.is_empty() {
+                changes.push(ReplicationChange::EndRepair { id, partitions });
+            }
+        }
+        changes
+    }
+
+    /// Describes the running repairs.
+    pub(super) fn repair_rows(
+        &self,
+        state: &State,
+        replication: &Replication,
+    ) -> Vec<pb::RepairRow> {
+        let describe = |(stream, repair): (StreamId, Repair)| {
+            let table = state.table_of_stream(stream)?;
+            let problem = repair.partitions.iter().find_map(|pid| {
+                let key = PartitionKey { tid: table.tid, pid: *pid };
+                let report =
+                    self.progress.current_report(state, replication.role.generation(), key);
+                let problem = report.map_or("it has no serving leader", |report| &report.problem);
+                (!problem.is_empty()).then(|| format!("partition {pid}: {problem}"))
+            });
+            Some(pb::RepairRow {
+                db: table.db.clone(),
+                name: table.name.clone(),
+                from: replication.membership.alias_of(repair.from),
+                partitions: repair.partitions.iter().map(|pid| pid.0).collect(),
+                problem: problem.unwrap_or_default(),
+            })
+        };
+        state.divergence().repairs.into_iter().filter_map(describe).collect()
+    }
+}
+
+fn new_repair(from: ClusterId, partitions: BTreeSet<PartitionId>, is_forced: bool) -> Repair {
+    Repair { id: rand::random::<u64>().max(1), from, partitions, is_forced }
+}
+
+fn replicated_table<'a>(
+    state: &'a State,
+    request: &pb::RepairTable,
+) -> Result<(StreamId, &'a Table), Refusal> {
+    let found =
+        state.table(&request.db, &request.name).and_then(|table| Some((table.stream?, table)));
+    let text = "there is no such replicated table: stela replication status --tables lists them";
+    found.ok_or_else(|| Refusal::new(Code::TableNotFound, text))
+}
+
+/// Returns the partitions that a request names, or all `count` of them. A held table is repaired only as a whole.
+fn requested_partitions(
+    request: &pb::RepairTable,
+    count: usize,
+    is_held: bool,
+) -> Result<BTreeSet<PartitionId>, Refusal> {
+    if request.partitions.is_empty() {
+        return Ok((0..).take(count).map(PartitionId).collect());
+    }
+    if is_held {
+        return Err(invalid(
+            "the clusters disagree on the table's definition: repair the entire table",
+        ));
+    }
+    match request.partitions.iter().find(|pid| **pid as usize >= count) {
+        Some(pid) => {
+            Err(invalid(format!("the table has no partition {pid}: give a number below {count}")))
+        }
+        None => Ok(request.partitions.iter().copied().map(PartitionId).collect()),
+    }
+}
+
+fn repair_standby(
+    state: &State,
+    from: ClusterId,
+    request: &pb::RepairTable,
+) -> Result<ReplicationChange, Refusal> {
+    let (stream, table) = replicated_table(state, request)?;
+    let is_held = state.catalog_record().held.contains_key(&stream);
+    let partitions = requested_partitions(request, table.partition_num as usize, is_held)?;
+
+    // Without a known divergence, the operator distrusts rows that the logs cannot tell apart.
+    let is_forced = !is_held && !state.divergence().partitions.contains_key(&stream);
+    Ok(ReplicationChange::BeginRepair {
+        stream,
+        repair: new_repair(from, partitions, is_forced),
+        restored: None,
+    })
+}
+
+/// Returns the definition with which the primary can store all rows of a table that a standby holds.
+fn restored_table(
+    state: &State,
+    stream: StreamId,
+    held: &Table,
+    place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
+) -> Result<RestoredTable, Refusal> {
+    if state.table(&held.db, &held.name).is_some_and(|other| other.stream != Some(stream)) {
+        let name = &held.name;
+        let text = format!(
+            "this cluster has another table named {name}: rename it first, with the commands 'drop {name}' and 'undrop {name} NEW_NAME'"
+        );
+        return Err(Refusal::new(Code::TableExists, text));
+    }
+    if let Some(own) = state.table_of_stream(stream) {
+        let text = "the clusters have made incompatible changes to the table's columns or indexes: export the table on the standby, repair the standby from the primary, and import the rows";
+        let table = mirror::restored(held, own).ok_or_else(|| invalid(text))?;
+        return Ok(RestoredTable { table, placement: Vec::new() });
+    }
+
+    let table = mirror::new_copy(state, held, u32::MAX);
+    let placement = place(&table).ok_or_else(|| {
+        invalid(format!(
+            "this cluster needs {} healthy tablets to create the table: start its tablets",
+            table.replica_num
+        ))
+    })?;
+    Ok(RestoredTable { table, placement })
+}
+
+fn cancel(
+    state: &State,
+    replication: &Replication,
+    request: &pb::RepairTable,
+) -> Result<ReplicationChange, Refusal> {
+    let is_requested = |(stream, _): &(StreamId, Repair)| {
+        state
+            .table_of_stream(*stream)
+            .is_some_and(|table| table.db == request.db && table.name == request.name)
+    };
+    let Some((_, repair)) = state.divergence().repairs.into_iter().find(is_requested) else {
+        return Err(invalid(
+            "the table is not being repaired in this cluster: stela replication status lists the repairs",
+        ));
+    };
+    if repair.is_forced && !replication.is_standby() {
+        return Err(invalid(
+            "the standby would then expire the rows that this repair restores: let the repair finish, or remove the standby",
+        ));
+    }
+    Ok(ReplicationChange::EndRepair { id: repair.id, partitions: repair.partitions })
+}

@@ -1,0 +1,160 @@
+//! Records the history of the catalog, the diverged partitions of a standby, and repairs (X15 to X17).
+//!
+//! Invariants: none of this is stored below format level 5. A repair lasts only for the generation in which it was
+//! ordered, and no switchover starts meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stela_standby::REPAIR_LEVEL;
+use stela_standby::generation::ClusterId;
+use stela_standby::revisions::Revisions;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionId, StreamId};
+use stela_types::route::murmur64;
+
+use super::Step;
+use super::replication::{invalid, not_replicating};
+use crate::divergence::{
+    CATALOG, CatalogRecord, DIVERGENCE, Divergence, PEERS, PeerRecord, Repair, RestoredTable,
+};
+
+impl Step<'_> {
+    pub(super) fn update_catalog_record(&mut self, change: impl FnOnce(&mut CatalogRecord)) {
+        if self.state.level >= REPAIR_LEVEL {
+            let mut record = self.state.catalog_record();
+            change(&mut record);
+            self.store_setting(CATALOG, &record);
+        }
+    }
+
+    pub(super) fn update_peer_record(&mut self, change: impl FnOnce(&mut PeerRecord)) {
+        if self.state.level >= REPAIR_LEVEL {
+            let mut record = self.state.peer_record();
+            change(&mut record);
+            self.store_setting(PEERS, &record);
+        }
+    }
+
+    fn update_divergence(&mut self, change: impl FnOnce(&mut Divergence)) {
+        let mut divergence = self.state.divergence();
+        change(&mut divergence);
+        if divergence == Divergence::default() {
+            self.remove_setting(DIVERGENCE);
+        } else {
+            self.store_setting(DIVERGENCE, &divergence);
+        }
+    }
+
+    /// On a primary, records that the catalog has changed. A Raft index repeats after a rollback, but not together
+    /// with the time.
+    pub(super) fn revise_catalog(&mut self) {
+        let Some(replication) = self.state.replication().filter(|r| !r.is_standby()) else {
+            return;
+        };
+        let origin = [replication.role.cluster().0, self.index, self.now].map(u64::to_le_bytes);
+        self.update_catalog_record(|record| {
+            let previous = record.revisions.ids().last().copied().unwrap_or(0);
+            record.revisions.push(murmur64(origin.as_flattened(), previous));
+        });
+    }
+
+    /// Makes the tables of a promoted standby the catalog.
+    pub(super) fn take_over_catalog(&mut self) {
+        self.remove_setting(DIVERGENCE);
+        self.update_catalog_record(|record| {
+            if !record.is_applied {
+                record.revisions = Revisions::default();
+            }
+            record.is_applied = true;
+            record.held.clear();
+        });
+        self.revise_catalog();
+    }
+
+    /// Raises the index of the catalog above one that a standby received before this cluster was rolled back.
+    pub(super) fn advance_catalog(&mut self, seen: u64) -> Result<(), Refusal> {
+        self.state.replication().ok_or_else(not_replicating)?;
+        let offset = seen.saturating_add(1).saturating_sub(self.index);
+        self.update_peer_record(|record| record.index_offset = record.index_offset.max(offset));
+        Ok(())
+    }
+
+    pub(super) fn record_divergence(
+        &mut self,
+        partitions: &BTreeMap<StreamId, BTreeSet<PartitionId>>,
+    ) -> Result<(), Refusal> {
+        self.standby()?;
+        self.update_divergence(|divergence| divergence.partitions.clone_from(partitions));
+        Ok(())
+    }
+
+    pub(super) fn begin_repair(
+        &mut self,
+        stream: StreamId,
+        repair: &Repair,
+        restored: Option<&RestoredTable>,
+    ) -> Result<(), Refusal> {
+        let replication = self.state.replication().ok_or_else(not_replicating)?;
+        if !replication.is_standby() {
+            replication.check_writable()?;
+        } else if repair.from != replication.role.generation().primary || restored.is_some() {
+            return Err(invalid("the primary has changed: check the status and repeat the repair"));
+        }
+        if self.state.divergence().repairs.contains_key(&stream) {
+            return Err(invalid(
+                "the table is already being repaired: wait for that repair, or cancel it",
+            ));
+        }
+
+        match restored {
+            Some(restored) => self.restore_table(stream, restored)?,
+            None => drop(self.state.table_of_stream(stream).ok_or(Code::TableNotFound)?),
+        }
+        self.count_failovers(replication.role.generation());
+        self.update_divergence(|divergence| {
+            drop(divergence.repairs.insert(stream, repair.clone()))
+        });
+        Ok(())
+    }
+
+    /// Gives the primary a table as a standby has kept it.
+    fn restore_table(&mut self, stream: StreamId, restored: &RestoredTable) -> Result<(), Refusal> {
+        let RestoredTable { table, placement } = restored;
+        if table.stream != Some(stream) || table.hidden.is_some() {
+            return Err(Code::InvalidParameter.into());
+        }
+        if self.state.table_of_stream(stream).is_some() {
+            self.redefine_mirror(table)?;
+        } else {
+            self.create_mirror(table, placement)?;
+        }
+        self.resume_backfills();
+        self.revise_catalog();
+        Ok(())
+    }
+
+    /// Removes partitions from a repair, which ends with its last one.
+    pub(super) fn end_repair(&mut self, id: u64, partitions: &BTreeSet<PartitionId>) {
+        self.update_divergence(|divergence| {
+            for repair in divergence.repairs.values_mut().filter(|repair| repair.id == id) {
+                repair.partitions.retain(|pid| !partitions.contains(pid));
+            }
+            divergence.repairs.retain(|_, repair| !repair.partitions.is_empty());
+        });
+    }
+
+    /// Cancels the repairs whose source is no longer valid.
+    pub(super) fn cancel_repairs(&mut self, is_invalid: impl Fn(ClusterId) -> bool) {
+        self.update_divergence(|divergence| {
+            divergence.repairs.retain(|_, repair| !is_invalid(repair.from))
+        });
+    }
+
+    /// Forgets the divergence and the repair of a table that is no longer replicated.
+    pub(super) fn forget_divergence(&mut self, stream: StreamId) {
+        self.update_divergence(|divergence| {
+            divergence.partitions.remove(&stream);
+            divergence.repairs.remove(&stream);
+        });
+    }
+}
