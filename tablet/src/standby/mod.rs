@@ -52,6 +52,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         node.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
+        retention::release_after_demotion(&node);
         let sources = node.sites.sources();
         fetchers.retain(|endpoint, fetcher| {
             let is_needed = sources.endpoints.contains(endpoint);

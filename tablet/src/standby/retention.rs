@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 
 use stela_common::log::Position;
 
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
 /// The minimum time between two samples, in milliseconds.
 const SAMPLE_INTERVAL_MS: u64 = 1000;
 /// Entries that were appended this long before the announced time are kept, because they may have been committed later.
@@ -54,6 +57,25 @@ impl LogRetention {
         let safe_time = self.complete_until_ms?.saturating_sub(COMMIT_DELAY_MS);
         let earlier = self.samples.partition_point(|(time, _)| *time < safe_time);
         Some(earlier.checked_sub(1).map_or(Position(0), |last| self.samples[last].1))
+    }
+}
+
+/// On a standby, releases the log once no replica ends with writes that this cluster has accepted as the primary. Until
+/// then, the log tells exactly which writes the new primary lacks.
+pub(super) fn release_after_demotion(node: &Node) {
+    let Some(role) = node.sites.standby_role() else { return };
+    if node.sites.needed_log_position().is_none() {
+        return;
+    }
+
+    let may_have_own_writes = |replica: &LocalReplica| {
+        let Some(stream) = replica.store.table().stream else { return false };
+        let last = replica.store.markers().of(stream).last();
+        replica.loading().is_some()
+            || last.is_some_and(|(_, marker)| marker.generation.primary == role.cluster())
+    };
+    if !node.shards().any(|shard| shard.partitions.values().any(may_have_own_writes)) {
+        node.sites.release_log();
     }
 }
 

@@ -98,10 +98,10 @@ impl Sites {
             let paused = paused.into_iter().map(StreamId).collect();
             *self.sources.write() = Arc::new(Sources { endpoints, leaders, abandoned, paused });
         }
-        let is_primary = role.is_some_and(|role| role.mode() != Mode::Standby);
-        self.retention
-            .lock()
-            .set_complete_until(is_primary.then_some(down.standbys_complete_until));
+        // A demoted primary keeps its log until it has saved what the new one lacks.
+        if role.is_none_or(|role| role.mode() != Mode::Standby) {
+            self.retention.lock().set_complete_until(role.map(|_| down.standbys_complete_until));
+        }
         Ok(())
     }
 
@@ -186,6 +186,11 @@ impl Sites {
     /// Records where the log starts and ends at the cluster time `now`.
     pub(super) fn sample_log(&self, now: u64, start: Position, end: Position) {
         self.retention.lock().sample(now, start, end);
+    }
+
+    /// Stops retaining the log for other clusters.
+    pub(super) fn release_log(&self) {
+        self.retention.lock().set_complete_until(None);
     }
 
     /// Returns the position from which standbys may need the log, or `None` if the cluster has no standbys.
