@@ -1,7 +1,8 @@
 //! Compares the rows of a standby's partition with the primary's, while writes continue.
 //!
 //! Each side builds a separate store from its snapshot and its log up to the standby's commit offset, and reads all of
-//! its rows. Only log entries remove rows, so the result depends neither on clocks nor on flushes and merges.
+//! its rows. Only log entries remove rows, so the result depends neither on clocks nor on flushes and merges. That offset
+//! must include everything that the primary had committed when the comparison started.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +12,14 @@ use stela_proto::standby as pb;
 use stela_proto::tablet::{IndexComparison, VerifyStandbyReply};
 use stela_standby::history::History;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey, StreamId};
 use stela_types::route::murmur64;
 use stela_types::schema::{Table, Ttl};
 use stela_types::wire;
+use tokio::time::Instant;
 
 use super::append::with_leader;
-use super::fetch::connect;
+use super::fetch::{connect, fetch_history};
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::replica::loading::StoreRebuild;
@@ -27,9 +29,16 @@ use crate::store::traverse::PageRequest;
 /// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
 const MAX_ATTEMPTS: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long a standby has to reach the primary's offset, and how often that is checked.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Compares a partition that this standby's tablet leads with the primary's.
 pub(crate) async fn verify(node: &Arc<Node>, key: PartitionKey) -> VerifyStandbyReply {
+    if let Err(refusal) = catch_up(node, key).await {
+        return VerifyStandbyReply { status: wire::refused(&refusal), ..Default::default() };
+    }
+
     let mut outcome = compare(node, key).await;
     for _ in 1..MAX_ATTEMPTS {
         if !outcome.as_ref().is_err_and(|refusal| refusal.code == Code::Behind) {
@@ -44,22 +53,48 @@ pub(crate) async fn verify(node: &Arc<Node>, key: PartitionKey) -> VerifyStandby
     })
 }
 
+fn not_led() -> Refusal {
+    Refusal::new(Code::TableIsFollower, "this tablet does not lead the partition on a standby")
+}
+
+fn source_of(node: &Node, stream: StreamId, key: PartitionKey) -> Result<String, Refusal> {
+    let text = "the standby does not know the primary's leader of the partition";
+    node.sites.source_of(stream, key.pid).ok_or_else(|| Refusal::new(Code::NotServing, text))
+}
+
+/// Waits until this standby has committed every entry that the primary has now.
+async fn catch_up(node: &Node, key: PartitionKey) -> Result<(), Refusal> {
+    let stream = with_leader(node, key, |leader, _| leader.stream).ok_or_else(not_led)?;
+    let primary = fetch_history(node, key, &source_of(node, stream, key)?).await?;
+
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        let state = with_leader(node, key, |leader, _| {
+            (leader.committed(), leader.replica.remote.fetch.problem.clone())
+        });
+        let (committed, problem) = state.ok_or_else(not_led)?;
+        let shared = committed.common_offset(&primary);
+        if shared == primary.last() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let cause = problem.as_deref().unwrap_or("see stela replication status --tables");
+            let text = format!(
+                "the standby lags: it has {shared} of the primary's {} entries ({cause})",
+                primary.last()
+            );
+            return Err(Refusal::new(Code::Behind, text));
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+}
+
 async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyReply, Refusal> {
     let found = with_leader(node, key, |leader, _| {
         (leader.stream, leader.committed(), leader.replica.store.table().clone())
     });
-    let not_led = || {
-        Refusal::new(Code::TableIsFollower, "this tablet does not lead the partition on a standby")
-    };
     let (stream, history, table) = found.ok_or_else(not_led)?;
-    let sources = node.sites.sources();
-    let unknown = || {
-        Refusal::new(
-            Code::Behind,
-            "the standby does not know the primary's leader of the partition",
-        )
-    };
-    let endpoint = sources.leader(stream, key.pid).ok_or_else(unknown)?;
+    let endpoint = &source_of(node, stream, key)?;
     let unreachable =
         |error: &dyn std::fmt::Display| Refusal::new(Code::RpcFailed, error.to_string());
     let remote = async {

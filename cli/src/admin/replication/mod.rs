@@ -117,8 +117,9 @@ Example: stela replication remove west --nameservers 10.0.0.1:6527")]
     },
     /// Compare the rows of the standbys with those of the primary, while writes continue
     #[command(after_help = "\
-Both sides read all rows of one partition at a time, as of a common offset. On a primary, the command also logs in to \
-the standbys. The exit status is 1 if a partition differs or could not be compared.
+Both sides read all rows of one partition at a time, as of a common offset that includes every write before the \
+command. On a primary, the command also logs in to the standbys. The exit status is 1 if a partition differs, does not \
+catch up within 10 s, or could not be compared.
 
 Example: stela replication verify west --table shop.orders --nameservers 10.0.0.1:6527")]
     Verify {

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use stela_client::{Client, TableHandle};
-use stela_proto::nameserver::SiteRow;
+use stela_proto::nameserver::{SiteRow, SiteTableRow};
 use stela_proto::tablet::{ReplicaRequest, VerifyStandbyReply};
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use super::fetch_status;
-use crate::admin::placement::table_name;
-use crate::admin::{Cluster, lost, resolve_table, with_prefix};
+use crate::admin::{Cluster, lost, resolve_table};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 const COLUMNS: [&str; 9] =
@@ -63,7 +62,7 @@ pub(super) async fn run(
         for table in
             standby.tables.iter().filter(|t| only.is_none_or(|name| name == (&t.db, &t.name)))
         {
-            report.compare_table(&client, [&standby.alias, &table.db, &table.name]).await?;
+            report.compare_table(&client, &standby.alias, table).await;
         }
     }
     let Report { table: rows, partitions, failures } = report;
@@ -90,41 +89,47 @@ pub(super) async fn run(
 
 impl Report {
     /// Compares the partitions of a table one at a time, which limits the load on both clusters.
-    async fn compare_table(
-        &mut self,
-        standby: &Client,
-        names @ [alias, db, name]: [&str; 3],
-    ) -> Result<()> {
-        let failure = format!("cannot find table {} on standby {alias}", table_name(db, name));
-        let table = standby.table(db, name).await.map_err(with_prefix(&failure))?;
+    async fn compare_table(&mut self, standby: &Client, alias: &str, row: &SiteTableRow) {
+        let names = [alias, &row.db, &row.name];
+        if row.diverged {
+            return self.add_failure(names, None, &row.problem);
+        }
+        let table = match standby.table(&row.db, &row.name).await {
+            Ok(table) => table,
+            Err(error) => return self.add_failure(names, None, &error.text),
+        };
+
         for pid in 0..table.schema().partition_num {
-            let start = || names.map(Cell::text).into_iter().chain([Cell::number(pid)]);
-            let compared = compare_with_retries(&table, standby, pid).await;
-            self.partitions += 1;
-            self.failures += usize::from(
-                !compared.as_ref().is_ok_and(|reply| reply.indexes.iter().all(|index| index.equal)),
-            );
-            match compared {
-                Ok(reply) => self.table.rows.extend(reply.indexes.into_iter().map(|index| {
-                    let result = Cell::text(if index.equal { "equal" } else { "DIFFERENT" });
-                    let [offset, primary, standby] =
-                        [reply.offset, index.primary_rows, index.standby_rows].map(Cell::number);
-                    start()
-                        .chain([offset, Cell::text(index.name), primary, standby, result])
-                        .collect()
-                })),
-                Err(error) => {
-                    let unknown = std::iter::repeat_n(Cell::none(), 4);
-                    self.table.push(
-                        start()
-                            .chain(unknown)
-                            .chain([Cell::text(format!("failed: {}", error.text))])
-                            .collect(),
-                    );
-                }
+            match compare_with_retries(&table, standby, pid).await {
+                Ok(reply) => self.add_comparison(names, pid, reply),
+                Err(error) => self.add_failure(names, Some(pid), &error.text),
             }
         }
-        Ok(())
+    }
+
+    fn add_comparison(&mut self, names: [&str; 3], pid: u32, reply: VerifyStandbyReply) {
+        self.partitions += 1;
+        self.failures += usize::from(reply.indexes.iter().any(|index| !index.equal));
+
+        for index in reply.indexes {
+            let mut cells = names.map(Cell::text).to_vec();
+            cells.extend([Cell::number(pid), Cell::number(reply.offset), Cell::text(index.name)]);
+            cells.extend([index.primary_rows, index.standby_rows].map(Cell::number));
+            cells.push(Cell::text(if index.equal { "equal" } else { "DIFFERENT" }));
+            self.table.push(cells);
+        }
+    }
+
+    /// Records that a partition, or an entire table, could not be compared.
+    fn add_failure(&mut self, names: [&str; 3], pid: Option<u32>, reason: &str) {
+        self.partitions += 1;
+        self.failures += 1;
+
+        let mut cells = names.map(Cell::text).to_vec();
+        cells.push(pid.map_or_else(Cell::none, Cell::number));
+        cells.extend(std::iter::repeat_n(Cell::none(), 4));
+        cells.push(Cell::text(format!("failed: {reason}")));
+        self.table.push(cells);
     }
 }
 
