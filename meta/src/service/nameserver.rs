@@ -709,11 +709,21 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ChangeReplicationRequest>,
     ) -> Result<Response<pb::ChangeReplicationReply>, Status> {
-        // A new standby receives the password hashes if the group replicates users.
-        if let Some(pb::change_replication_request::Change::Add(add)) = &request.get_ref().change
+        let needs_admin = match &request.get_ref().change {
+            // A new standby receives the password hashes if the group replicates users.
+            Some(pb::change_replication_request::Change::Add(add)) => {
+                add.users
+                    || self
+                        .group
+                        .store()
+                        .read(State::replication)
+                        .is_some_and(|r| r.membership.users)
+            }
+            Some(pb::change_replication_request::Change::Allow(_)) => true,
+            _ => false,
+        };
+        if needs_admin
             && let Some(caller) = request.extensions().get::<Caller>()
-            && (add.users
-                || self.group.store().read(State::replication).is_some_and(|r| r.membership.users))
             && let Err(refusal) = caller.require_role(Role::Admin, None)
         {
             return Ok(read_response(Err(refusal), |r: &mut pb::ChangeReplicationReply| {

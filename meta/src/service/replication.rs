@@ -57,6 +57,10 @@ impl NameserverService {
             Change::Failover(shown) => ReplicationChange::FailOver(shown.into()),
             Change::Detach(_) => ReplicationChange::Leave(None),
             Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
+            Change::Allow(consent) => {
+                self.control().allow_join(consent);
+                return Ok(String::new());
+            }
             Change::Repair(repair) => self.prepare_repair(&repair).await?,
         };
         let reply = self.write(Command::Replication(change.clone()), request.request).await;

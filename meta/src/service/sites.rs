@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use stela_meta_state::command::Command;
 use stela_meta_state::replication::ReplicationChange;
+use stela_proto::nameserver::nameserver_server::Nameserver as _;
+use stela_proto::nameserver::{JoinConsent, ShowReplicationRequest};
 use stela_proto::standby as pb;
 use stela_proto::standby::sites_server::Sites;
 use stela_standby::generation::ClusterId;
@@ -40,8 +42,45 @@ impl SitesService {
         let mut membership = decode_membership(request.membership)?;
         membership.sites.insert(own, site.clone());
         let (group, generation) = (request.group, generation(request.generation)?);
+        self.check_consent(
+            group,
+            JoinConsent { primary: generation.primary.0, users: membership.users },
+        )
+        .await?;
         self.propose(ReplicationChange::Join { group, generation, membership }).await?;
         Ok(encode_site(own, &site))
+    }
+
+    /// Checks that an admin has agreed to joining this group. Without authentication, every caller is an admin.
+    async fn check_consent(&self, group: u64, needed: JoinConsent) -> Result<(), Refusal> {
+        if !self.0.read(|state| state.access().on).await? {
+            return Ok(());
+        }
+        let status = self.0.show_replication(Request::new(ShowReplicationRequest {})).await;
+        let status = status.map_err(|_| Code::NotLeader)?.into_inner();
+        wire::outcome(status.status.as_ref())?;
+        let is_given = status
+            .consent
+            .is_some_and(|given| given.primary == needed.primary && (given.users || !needed.users));
+
+        // The primary asks all nameservers, and another one may have used up the consent.
+        let has_joined = self
+            .0
+            .read(|state| {
+                state
+                    .replication()
+                    .is_some_and(|r| r.group == group && r.membership.users == needed.users)
+            })
+            .await?;
+        if is_given || has_joined {
+            return Ok(());
+        }
+        let text = format!(
+            "the other cluster has not consented to becoming a standby: one of its admins must run stela replication allow {}{} there",
+            ClusterId(needed.primary),
+            if needed.users { " --users" } else { "" }
+        );
+        Err(Refusal::new(Code::NotAllowed, text))
     }
 
     async fn try_leave(&self, request: pb::LeaveRequest) -> Result<(), Refusal> {

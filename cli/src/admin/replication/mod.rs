@@ -1,8 +1,9 @@
 //! `stela replication`: manages the standby clusters of a primary.
 //!
-//! `status` formats the state, `promote` performs switchovers and failovers, `verify` compares both sides, and `repair`
-//! copies a table again.
+//! `add` adds standbys, `status` formats the state, `promote` performs switchovers and failovers, `verify` compares both
+//! sides, and `repair` copies a table again.
 
+mod add;
 mod promote;
 pub(crate) mod repair;
 pub(crate) mod status;
@@ -30,7 +31,8 @@ pub(crate) enum Command {
     /// Make another cluster a standby of this one
     #[command(after_help = "\
 The standby must have no tables in the replicated databases. The command returns immediately, and the tables are copied \
-in the background. All standbys of a primary replicate the same databases.
+in the background. All standbys of a primary replicate the same databases. A standby that requires authentication \
+must consent with stela replication allow, unless your credentials are those of an admin there too.
 
 Example: stela replication add west --standby 10.1.0.1:6527 --primary-alias east --nameservers 10.0.0.1:6527")]
     Add {
@@ -48,6 +50,22 @@ Example: stela replication add west --standby 10.1.0.1:6527 --primary-alias east
         /// With the first standby, the alias of this cluster (default: its cluster name)
         #[arg(long, alias = "primary_alias", value_name = "ALIAS")]
         primary_alias: Option<String>,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Let a primary add this cluster as its standby
+    #[command(after_help = "\
+A cluster that requires authentication becomes a standby only with the consent of one of its admins. The consent is \
+valid once, for an hour, and until another nameserver leads. A rejected stela replication add prints this command.
+
+Example: stela replication allow 5f3a9c1e7b2d4068 --nameservers 10.1.0.1:6527")]
+    Allow {
+        /// The primary's cluster ID, which confget cluster_id shows there; its first 16 digits are enough
+        #[arg(value_name = "CLUSTER_ID")]
+        primary: String,
+        /// Also let the primary's users replace those of this cluster, which gives its admins access to all databases
+        #[arg(long)]
+        users: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -141,9 +159,6 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
             Command::Add { alias, standby, databases, users, primary_alias, cluster } => {
-                let done = format!(
-                    "standby {alias} was added; stela replication status shows the progress of the first copy"
-                );
                 let primary_alias = primary_alias.unwrap_or_default();
                 let add = AddStandby {
                     alias,
@@ -153,7 +168,10 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     users,
                     primary_alias,
                 };
-                apply(&cluster, Change::Add(add), "cannot add the standby", done).await
+                add::add(&cluster, add).await
+            }
+            Command::Allow { primary, users, cluster } => {
+                add::allow(&cluster, &primary, users).await
             }
             Command::Status { tables, cluster } => {
                 let reply = fetch_status(&cluster.connect().await?.admin()).await?;

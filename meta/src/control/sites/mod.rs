@@ -29,6 +29,7 @@ use stela_meta_state::command::Command;
 use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat;
+use stela_proto::nameserver::JoinConsent;
 use stela_standby::generation::ClusterId;
 use stela_standby::role::Role;
 use stela_standby::wire::level;
@@ -49,6 +50,8 @@ use super::level::Process;
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest time between two passes, which coalesces bursts of metadata changes.
 const MIN_PASS_INTERVAL: Duration = Duration::from_millis(10);
+/// How long an admin's consent to become a standby is valid.
+const CONSENT_DURATION: Duration = Duration::from_secs(3600);
 
 /// The controller's state of replication between clusters. Its lock is taken before the volatile and the replicated state.
 #[derive(Default)]
@@ -71,6 +74,8 @@ struct SitesState {
     primary: PrimaryState,
     standby: StandbyState,
     progress: Progress,
+    /// An admin's consent to become a standby, and when it expires. Joining a group uses it up.
+    consent: Option<(JoinConsent, Millis)>,
     /// The routes for the tablets, or `None` if they should keep those that they have.
     sources: Option<Arc<heartbeat::Sources>>,
 }
@@ -107,6 +112,18 @@ impl Control {
             }
             Some(work(&mut sites, state, &replication?))
         })
+    }
+
+    /// Records an admin's consent that a primary makes this cluster its standby.
+    pub(crate) fn allow_join(&self, consent: JoinConsent) {
+        // The state of a group that the cluster has just left is cleared first.
+        self.with_sites(|_, _, _| ());
+        self.sites.state.lock().consent = Some((consent, Millis::now().plus(CONSENT_DURATION)));
+    }
+
+    fn join_consent(&self) -> Option<JoinConsent> {
+        let (consent, expires_at) = self.sites.state.lock().consent?;
+        (Millis::now() < expires_at).then_some(consent)
     }
 
     /// Stores the reports in a standby tablet's heartbeat.

@@ -52,7 +52,13 @@ impl StandbyState {
         let generation = replication.role.generation();
         if let Some(message) = catalog {
             let (hash, catalog) = (message.hash, decode_catalog(message, generation)?);
-            if !catalog.membership.sites.contains_key(&replication.role.cluster()) {
+            // The standby has consented to one scope, which the primary must not widen.
+            let agreed = &replication.membership;
+            let has_same_scope = catalog.membership.users == agreed.users
+                && catalog.membership.databases == agreed.databases;
+            if !has_same_scope
+                || !catalog.membership.sites.contains_key(&replication.role.cluster())
+            {
                 return Err(Malformed("catalog.membership"));
             }
             if Some(catalog.version)

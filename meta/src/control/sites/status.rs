@@ -76,6 +76,7 @@ impl Control {
         pb::ShowReplicationReply {
             status: wire::ok(),
             leader_mode,
+            consent: self.join_consent(),
             time,
             ..status.unwrap_or_default()
         }

@@ -7,7 +7,7 @@ use stela_client::Client;
 use stela_client::secure::{Credentials, Security};
 use stela_common::fs;
 use stela_proto::nameserver::change_replication_request::Change;
-use stela_proto::nameserver::{AddStandby, ChangeUserRequest};
+use stela_proto::nameserver::{AddStandby, ChangeUserRequest, JoinConsent};
 
 use super::{TABLE, await_rows, put_once, small_setup};
 use crate::cluster::{Cluster, stela};
@@ -103,10 +103,23 @@ pub(super) async fn run() -> Result<()> {
     println!("{error}");
     // The standby's servers reload the file.
     fs::write(dir.join("west.replication"), SECRET)?;
-    until_ok("the standby is added", WAIT_TIMEOUT, async || {
-        Ok(primary.admin().change_replication(add.clone()).await?)
-    })
-    .await?;
+    let lacks_consent = async || {
+        let outcome = primary.admin().change_replication(add.clone()).await;
+        ensure!(
+            outcome.as_ref().is_err_and(|error| error.text.contains("has not consented")),
+            "{outcome:?}"
+        );
+        Ok(())
+    };
+    until_ok("the secret alone is not enough", WAIT_TIMEOUT, lacks_consent).await?;
+
+    // Only the consent for this primary and its users is valid.
+    let id = u64::from_str_radix(&primary.cluster_id()[..16], 16)?;
+    for (primary, users) in [(id ^ 1, true), (id, false), (id, true)] {
+        lacks_consent().await?;
+        standby.admin().change_replication(Change::Allow(JoinConsent { primary, users })).await?;
+    }
+    primary.admin().change_replication(add).await?;
 
     let replicated_admin =
         until_ok("the primary's user can log in to the standby", WAIT_TIMEOUT, async || {
