@@ -10,7 +10,7 @@ use stela_standby::generation::ClusterId;
 use stela_standby::revisions::Revisions;
 use stela_standby::surplus::Conflict;
 use stela_types::ids::{PartitionId, PartitionKey, StreamId, TabletId};
-use stela_types::schema::Table;
+use stela_types::schema::{Ack, Table};
 
 use crate::state::State;
 
@@ -32,6 +32,39 @@ pub struct CatalogRecord {
     pub is_applied: bool,
     /// The tables that a standby keeps unchanged, because following the catalog would remove rows.
     pub held: BTreeMap<StreamId, Conflict>,
+    /// The declared durability of the tables for which this cluster uses another one.
+    pub declared: BTreeMap<StreamId, Durability>,
+}
+
+/// The settings of a table that a cluster adapts to its own tablets and zones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Durability {
+    /// The number of replicas.
+    pub replica_num: u32,
+    /// The option `min_insync`.
+    pub min_insync: u32,
+    /// The option `ack`.
+    pub ack: Ack,
+}
+
+impl Durability {
+    /// Returns the durability of a table.
+    #[must_use]
+    pub fn of(table: &Table) -> Self {
+        Self {
+            replica_num: table.replica_num,
+            min_insync: table.options.min_insync,
+            ack: table.options.ack,
+        }
+    }
+
+    /// Gives a table this durability, for the other clusters, which have their own zones.
+    pub fn apply_to(self, table: &mut Table) {
+        table.replica_num = table.replica_num.max(self.replica_num);
+        table.options.min_insync = self.min_insync.min(table.replica_num);
+        table.options.ack = self.ack;
+        table.options.min_insync_zones = 1;
+    }
 }
 
 /// The partitions whose logs differ between the clusters, and the repairs that overwrite this cluster.

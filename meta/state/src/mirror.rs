@@ -12,7 +12,7 @@ use stela_types::ids::{StreamId, TableId, TabletId};
 use stela_types::locality::Zone;
 use stela_types::schema::{Hidden, Index, Options, Table, Ttl};
 
-use crate::divergence::{CatalogRecord, Divergence};
+use crate::divergence::{CatalogRecord, Divergence, Durability};
 use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
 use crate::state::State;
 
@@ -42,8 +42,15 @@ impl Catalog {
     #[must_use]
     pub fn of(state: &State, replication: &Replication) -> Self {
         let membership = replication.membership.clone();
-        let definition =
-            |(stream, table): (_, &Table)| (stream, Table { before: Vec::new(), ..table.clone() });
+        let CatalogRecord { revisions, declared, .. } = state.catalog_record();
+        let definition = |(stream, table): (StreamId, &Table)| {
+            let mut table = Table { before: Vec::new(), ..table.clone() };
+            if let Some(durability) = declared.get(&stream) {
+                durability.apply_to(&mut table);
+            }
+            (stream, table)
+        };
+
         Self {
             version: CatalogVersion {
                 generation: replication.role.generation(),
@@ -53,7 +60,7 @@ impl Catalog {
             tables: state.replicated_tables().map(definition).collect(),
             users: membership.users.then(|| state.access().users),
             membership,
-            revisions: state.catalog_record().revisions,
+            revisions,
             repairing: state.divergence().repairs.into_keys().collect(),
         }
     }
@@ -128,8 +135,12 @@ pub fn plan(
 
     // The record comes first, so that the standby never has a table that is newer than its history.
     let is_applied = plan.changes.is_empty() && plan.problems.is_empty() && follows_all;
-    let record =
-        CatalogRecord { revisions: catalog.revisions.clone(), is_applied, held: plan.held.clone() };
+    let record = CatalogRecord {
+        revisions: catalog.revisions.clone(),
+        is_applied,
+        held: plan.held.clone(),
+        declared: declared_durability(state, catalog),
+    };
     if known.can_repair && record != known.record {
         plan.changes.insert(0, MirrorChange::Record(record));
     }
@@ -138,6 +149,14 @@ pub fn plan(
         && !is_filling
         && known.divergence == Divergence::default();
     plan
+}
+
+/// Returns the catalog's durability for the tables that have another one here, or that do not exist yet.
+fn declared_durability(state: &State, catalog: &Catalog) -> BTreeMap<StreamId, Durability> {
+    let own: BTreeMap<_, _> =
+        state.replicated_tables().map(|(stream, table)| (stream, Durability::of(table))).collect();
+    let declared = catalog.tables.iter().map(|(stream, table)| (*stream, Durability::of(table)));
+    declared.filter(|(stream, durability)| own.get(stream) != Some(durability)).collect()
 }
 
 /// What a standby has recorded about its own tables.

@@ -11,6 +11,7 @@ use stela_standby::revisions::Revisions;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
 use stela_types::route::murmur64;
+use stela_types::schema::OptionChanges;
 
 use super::Step;
 use super::replication::{invalid, not_replicating};
@@ -55,6 +56,19 @@ impl Step<'_> {
         self.update_catalog_record(|record| {
             let previous = record.revisions.ids().last().copied().unwrap_or(0);
             record.revisions.push(murmur64(origin.as_flattened(), previous));
+        });
+    }
+
+    /// Records the options that a user has set on a table whose durability this cluster has adapted.
+    pub(super) fn declare_options(&mut self, db: &str, name: &str, changes: &OptionChanges) {
+        let Some(stream) = self.state.table(db, name).and_then(|table| table.stream) else {
+            return;
+        };
+        self.update_catalog_record(|record| {
+            if let Some(declared) = record.declared.get_mut(&stream) {
+                declared.min_insync = changes.min_insync.unwrap_or(declared.min_insync);
+                declared.ack = changes.ack.unwrap_or(declared.ack);
+            }
         });
     }
 

@@ -155,7 +155,9 @@ impl Step<'_> {
             Command::Elect(it) => self.elect::<R>(it),
             Command::Switch { key, target } => self.switch(*key, *target),
             Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
-            Command::SetTable { db, name, changes } => self.set_table(db, name, changes),
+            Command::SetTable { db, name, changes } => self
+                .set_table(db, name, changes)
+                .inspect(|_| self.declare_options(db, name, changes)),
             Command::ChangeInSync(it) => self.change_in_sync::<R>(it),
             Command::Started { key, epoch, start } => self.record_epoch_start(*key, *epoch, *start),
             Command::Order(order) => self.order(order),

@@ -13,7 +13,7 @@ use stela_types::schema::Table;
 use super::history::world_at;
 use super::{key, level_2, objects, tablet};
 use crate::command::Command;
-use crate::divergence::{CatalogRecord, Repair, RestoredTable};
+use crate::divergence::{CatalogRecord, Durability, Repair, RestoredTable};
 use crate::replication::{
     CatalogVersion, Membership, MirrorChange, Replication, ReplicationChange, Site, Watermarks,
 };
@@ -115,6 +115,7 @@ fn catalog_record() -> CatalogRecord {
         revisions: Revisions::new(&[u64::MAX, 3]),
         is_applied: true,
         held: (1..).map(StreamId).zip(conflicts).collect(),
+        declared: BTreeMap::from([(STREAM, Durability::of(&table("t", 1, 3)))]),
     }
 }
 
