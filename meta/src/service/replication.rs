@@ -51,6 +51,11 @@ impl NameserverService {
             Change::Remove(alias) => ReplicationChange::RemoveStandby(alias),
             Change::Switchover(alias) => {
                 check_switchover(&self.control().replication_status(), &alias)?;
+                if let Some(obstacle) = self.control().switchover_obstacle(&alias) {
+                    let text =
+                        format!("{obstacle}, so the switchover was not started: see stela doctor");
+                    return Err(Refusal::new(Code::Behind, text));
+                }
                 ReplicationChange::BeginSwitchover(alias)
             }
             Change::AbortSwitchover(_) => ReplicationChange::AbortSwitchover(None),
@@ -281,19 +286,25 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
     };
     let oldest = status.time.saturating_sub(MAX_SWITCHOVER_LAG.as_millis() as u64);
     let lags = |table: &&pb::SiteTableRow| match table.complete_until {
-        0 => table.lag_bytes > MAX_UNCOPIED_BYTES || !table.problem.is_empty(),
+        0 => table.lag_bytes > MAX_UNCOPIED_BYTES,
         time => time < oldest,
     };
-    let (code, reason) = match standby.tables.iter().find(lags) {
-        _ if !standby.connected => {
-            (Code::InvalidParameter, format!("is unreachable ({})", standby.problem))
-        }
-        _ if let Some(table) = standby.diverged_tables().next() => (
+
+    let (code, reason) = if !standby.connected {
+        (Code::InvalidParameter, format!("is unreachable ({})", standby.problem))
+    } else if let Some(table) = standby.diverged_tables().next() {
+        (
             Code::InvalidParameter,
             format!("has diverged in table {} ({})", table.name, table.problem),
-        ),
-        Some(table) => (Code::Behind, format!("has not caught up with table {}", table.name)),
-        None => return Ok(()),
+        )
+    } else if let Some(table) = standby.tables.iter().find(|table| !table.problem.is_empty()) {
+        (Code::Behind, format!("has not caught up with table {} ({})", table.name, table.problem))
+    } else if let Some(table) = standby.tables.iter().find(lags) {
+        (Code::Behind, format!("has not caught up with table {}", table.name))
+    } else if !standby.problem.is_empty() {
+        (Code::Behind, format!("is not ready ({})", standby.problem))
+    } else {
+        return Ok(());
     };
     Err(Refusal::new(
         code,

@@ -225,7 +225,7 @@ impl MirrorPlan {
         }
     }
 
-    /// Adds the changes to the followed tables. Returns whether one of them lacks the backfill of an index.
+    /// Adds the changes to the followed tables. Returns whether a visible one lacks the backfill of an index.
     fn redefine_followed_tables(
         &mut self,
         state: &State,
@@ -240,7 +240,7 @@ impl MirrorPlan {
         {
             let Some(source) = catalog.tables.get(&stream) else { continue };
             let mirrored = mirrored(source, local, readiness(local.tid).filled_version);
-            is_filling |= mirrored.indexes != source.indexes;
+            is_filling |= source.hidden.is_none() && mirrored.indexes != source.indexes;
             if mirrored == *local {
                 continue;
             }

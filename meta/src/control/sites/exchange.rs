@@ -160,6 +160,7 @@ impl Control {
             nameservers: self.nameservers(),
             level: self.group.store().read(|state| state.level.0),
             permitted_level: self.permitted_level().0,
+            obstacle: self.promotion_obstacle().unwrap_or_default(),
             ..site
         })
     }

@@ -4,12 +4,13 @@
 //! here is level-triggered and volatile, so a new controller continues any step from the metadata and the next exchange.
 //!
 //! * `exchange` sends and receives the states, which `wire` converts.
-//! * `primary` publishes the catalog, and ends switchovers.
+//! * `primary` publishes the catalog, and ends switchovers, whose preconditions `obstacles` checks.
 //! * `standby` applies the catalog, and `progress` collects the reports of its tablets.
 //! * `repair` copies a table again, in either direction.
 //! * `status` describes the group for operators.
 
 mod exchange;
+mod obstacles;
 mod primary;
 mod progress;
 #[cfg(test)]

@@ -19,6 +19,8 @@ use super::{Control, SitesState};
 
 /// A switchover is aborted, and writes resume, if the successor has not caught up within this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A switchover waits this long for the dropped tables, whose tablets may be gone for good.
+const DROPPED_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The catalog and the routes as of one Raft index.
 pub(super) struct Published {
@@ -97,14 +99,16 @@ impl SitesState {
         successor: ClusterId,
     ) -> Option<ReplicationChange> {
         let (generation, now) = (replication.role.generation(), Millis::now());
+        self.primary.draining.take_if(|(draining, _)| *draining != generation);
+        let (_, since) = *self.primary.draining.get_or_insert((generation, now));
+
+        let skips_dropped = now.since(since) >= DROPPED_DRAIN_TIMEOUT;
         let catalog_hash = self.primary.publish(state, replication).catalog.hash;
         let is_drained = self.peers.get(&successor).is_some_and(|peer| {
-            peer.site.drained
+            (peer.site.drained || (peer.site.visible_drained && skips_dropped))
                 && peer.generation() == Some(generation)
                 && peer.site.catalog_hash == catalog_hash
         });
-        self.primary.draining.take_if(|(draining, _)| *draining != generation);
-        let (_, since) = *self.primary.draining.get_or_insert((generation, now));
         if is_drained {
             Some(ReplicationChange::CompleteSwitchover(generation))
         } else {

@@ -96,13 +96,20 @@ impl StandbyState {
 impl SitesState {
     /// Returns whether the standby has the primary's catalog, and all entries up to the seals (X9).
     pub(super) fn is_drained(&self, state: &State, replication: &Replication) -> bool {
-        let generation = replication.role.generation();
-        self.standby
-            .catalog(generation)
-            .is_some_and(|(_, hash)| Some(*hash) == self.standby.applied_hash)
-            && state
-                .replicated_tables()
-                .all(|(_, table)| self.progress.is_sealed(state, generation, table.tid))
+        self.has_drained(state, replication.role.generation(), |_| true)
+    }
+
+    fn has_drained(
+        &self,
+        state: &State,
+        generation: Generation,
+        is_needed: fn(&Table) -> bool,
+    ) -> bool {
+        let catalog = self.standby.catalog(generation);
+        let has_catalog = catalog.is_some_and(|(_, hash)| Some(*hash) == self.standby.applied_hash);
+        let mut tables = state.replicated_tables().filter(|(_, table)| is_needed(table));
+        has_catalog
+            && tables.all(|(_, table)| self.progress.is_sealed(state, generation, table.tid))
     }
 
     /// Adds a standby's part to its state for another cluster.
@@ -116,6 +123,7 @@ impl SitesState {
         site.catalog_hash = self.standby.catalog(generation).map_or(0, |(_, hash)| *hash);
         site.routes_hash = self.standby.routes(generation).map_or(0, |routes| routes.hash);
         site.drained = self.is_drained(state, replication);
+        site.visible_drained = self.has_drained(state, generation, |table| table.hidden.is_none());
         site.problem = self.standby.error.clone().unwrap_or_default();
         site.catalog_index = self.standby.highest_index(replication);
         site.tables = self.progress.tables(state, generation);

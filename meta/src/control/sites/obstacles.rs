@@ -1,0 +1,61 @@
+//! Finds what would stall a switchover, or make the new primary reject writes, before any write is paused.
+
+use stela_meta_state::state::State;
+use stela_types::ids::PartitionId;
+use stela_types::schema::Table;
+
+use super::Control;
+use crate::control::quotas::stored_bytes;
+
+impl Control {
+    /// On a primary, returns why it cannot hand over to this standby now.
+    pub(crate) fn switchover_obstacle(&self, alias: &str) -> Option<String> {
+        let obstacle = self.with_sites(|sites, state, replication| {
+            replication.check_writable().ok()?;
+            let (successor, _) = replication.membership.find(alias)?;
+            let reported = &sites.peers.get(&successor)?.site.obstacle;
+            match unwritable_partition(state) {
+                Some(problem) => Some(format!("on this cluster, {problem}")),
+                None => (!reported.is_empty()).then(|| format!("on standby {alias}, {reported}")),
+            }
+        });
+        obstacle.flatten()
+    }
+
+    /// On a standby, returns why it would reject writes to a replicated table as the primary.
+    pub(super) fn promotion_obstacle(&self) -> Option<String> {
+        self.read_state(|volatile, state| {
+            let replication = state.replication().filter(|replication| replication.is_standby())?;
+            let stored = stored_bytes(state, volatile.observed());
+            let full = state.quotas().find(|(db, quota)| {
+                let is_full = quota.max_bytes != 0
+                    && stored.get(db).is_some_and(|bytes| *bytes >= quota.max_bytes);
+                is_full && replication.membership.covers(db)
+            });
+            match full {
+                Some((db, _)) => Some(format!("database {db} has reached its storage quota")),
+                None => unwritable_partition(state),
+            }
+        })
+    }
+}
+
+/// Describes a partition of a visible, replicated table that cannot commit a write.
+fn unwritable_partition(state: &State) -> Option<String> {
+    let describe = |table: &Table, pid: PartitionId, problem: &str| {
+        Some(format!("partition {pid} of table {} {problem}", table.full_name()))
+    };
+    for (_, table) in state.replicated_tables().filter(|(_, table)| table.hidden.is_none()) {
+        for (pid, partition) in state.partitions_of(table.tid) {
+            if !state.is_leader_running(partition) {
+                return describe(table, pid, "has no leader");
+            }
+            if !state
+                .meets_minimums(table.tid, partition.in_sync.iter().map(|member| member.tablet))
+            {
+                return describe(table, pid, "has too few in-sync replicas");
+            }
+        }
+    }
+    None
+}
