@@ -103,6 +103,8 @@ pub struct RestoredTable {
 pub struct PeerRecord {
     /// The number that a primary adds to its Raft index, to exceed the catalogs from before a rollback.
     pub index_offset: u64,
+    /// The clusters that have been removed from the group. They may not know that, and must not become its primary.
+    pub removed: BTreeSet<ClusterId>,
 }
 
 impl State {

@@ -12,6 +12,7 @@ use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::standby as pb;
 use stela_proto::standby::sites_client::SitesClient;
+use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::wire::generation;
 use stela_types::code::{Code, Refusal};
@@ -129,26 +130,34 @@ impl SitesState {
 }
 
 /// Checks that a state comes from another cluster of this group, and is meant for this cluster.
-fn check_sender(
-    replication: Option<&Replication>,
-    own: Option<ClusterId>,
-    site: &pb::Site,
-) -> Result<(), Refusal> {
-    let text = match replication {
-        _ if own != Some(ClusterId(site.to_cluster)) => {
+fn check_sender(state: &State, site: &pb::Site) -> Result<(), Refusal> {
+    let text = match state.replication().filter(|replication| replication.group == site.group) {
+        _ if state.site_id().ok() != Some(ClusterId(site.to_cluster)) => {
             "another cluster is at this address now, for example one that was restored from a backup: remove the standby, drop its tables, and add it again"
         }
-        Some(r)
-            if r.group == site.group
-                && r.membership.sites.contains_key(&ClusterId(site.cluster)) =>
-        {
-            return Ok(());
-        }
-        _ => {
+        None => {
             "the other cluster no longer replicates with this one: run stela replication remove on this cluster"
+        }
+        Some(replication) if is_member(state, &replication, site)? => return Ok(()),
+        Some(_) => {
+            "the other cluster no longer replicates with this one: to resume without a new copy, run stela replication add on the primary; otherwise, run stela replication remove on this cluster"
         }
     };
     Err(Refusal::new(Code::WrongCluster, text))
+}
+
+/// Returns whether the sender and its primary belong to the group. A cluster with a higher generation may have joined
+/// while this one was unreachable. Below format level 5, nothing would tell it from one that was removed.
+fn is_member(state: &State, replication: &Replication, site: &pb::Site) -> Result<bool, Malformed> {
+    let sender = ClusterId(site.cluster);
+    let generation = generation(site.generation)?;
+    let is_listed = |id: ClusterId| replication.membership.sites.contains_key(&id);
+    if generation <= replication.role.generation() || state.level < REPAIR_LEVEL {
+        return Ok(is_listed(sender));
+    }
+
+    let removed = state.peer_record().removed;
+    Ok([sender, generation.primary].iter().all(|id| is_listed(*id) || !removed.contains(id)))
 }
 
 impl Control {
@@ -172,9 +181,10 @@ impl Control {
 
     /// Adopts a higher generation from another cluster's state (X2), and stores the rest.
     async fn receive(&self, site: pb::Site) -> Result<(), Refusal> {
-        let (replication, own) =
-            self.group.store().read(|state| (state.replication(), state.site_id().ok()));
-        check_sender(replication.as_ref(), own, &site)?;
+        let replication = self
+            .group
+            .store()
+            .read(|state| check_sender(state, &site).map(|()| state.replication()))?;
         let generation = generation(site.generation)?;
         if replication.is_some_and(|known| known.role.generation() < generation) {
             let (_, primary) = decode_site(site.primary.clone().ok_or(Malformed("primary"))?);

@@ -297,6 +297,7 @@ impl Step<'_> {
         let (cluster, _) = found.ok_or_else(|| unknown_alias(alias))?;
         replication.membership.sites.remove(&cluster);
         self.cancel_repairs(|from| from == cluster);
+        self.update_peer_record(|record| _ = record.removed.insert(cluster));
         if replication.membership.sites.len() > 1 {
             self.store_setting(REPLICATION, &replication);
         } else {

@@ -27,7 +27,12 @@ impl Step<'_> {
             return Err(stale("the standby has a newer catalog"));
         }
         match change {
-            MirrorChange::Membership(membership) => replication.membership = membership.clone(),
+            MirrorChange::Membership(membership) => {
+                let previous = std::mem::replace(&mut replication.membership, membership.clone());
+                let removed =
+                    previous.sites.into_keys().filter(|id| !membership.sites.contains_key(id));
+                self.update_peer_record(|record| record.removed.extend(removed));
+            }
             MirrorChange::Users(users) => self.replace_users(users)?,
             MirrorChange::CreateDatabase(name) => drop(self.create_database(name)?),
             MirrorChange::DropDatabase(name) => drop(self.drop_database(name)?),
