@@ -7,9 +7,10 @@
 //! * [`history`] finds the entries that the logs of two clusters have in common.
 //! * [`leader`] decides what a partition's leader writes, sends and accepts.
 //! * [`surplus`] decides what happens to data that only one cluster has, and [`revisions`] is the catalog's history.
-//! * [`watermark`] tracks the time up to which a standby's partition is complete.
+//! * [`watermark`] tracks the time up to which a standby's partition is complete, and [`clock`] converts it.
 //! * [`wire`] converts these types to and from messages.
 
+pub mod clock;
 pub mod generation;
 pub mod history;
 pub mod leader;

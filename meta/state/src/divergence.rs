@@ -105,6 +105,8 @@ pub struct PeerRecord {
     pub index_offset: u64,
     /// The clusters that have been removed from the group. They may not know that, and must not become its primary.
     pub removed: BTreeSet<ClusterId>,
+    /// How far the clock of each primary was ahead of this standby's, in milliseconds.
+    pub clock_skews_ms: BTreeMap<ClusterId, i64>,
 }
 
 impl State {

@@ -190,6 +190,8 @@ pub enum ReplicationChange {
     ResetPartition(PartitionKey, Epoch),
     /// Raises a primary's catalog index above this one, which a standby has seen (X16).
     AdvanceCatalog(u64),
+    /// Stores how many milliseconds a primary's clock is ahead, so that a standby knows its lag after a restart (X8).
+    RecordClockSkew(ClusterId, i64),
     /// Replaces the list of a standby's diverged partitions (X15).
     RecordDivergence(BTreeMap<StreamId, BTreeSet<PartitionId>>),
     /// Starts replacing a table of this cluster with that of another one (X17).
@@ -217,6 +219,7 @@ impl ReplicationChange {
         match self {
             Self::Mirror(_, change) if matches!(**change, MirrorChange::Record(_)) => REPAIR_LEVEL,
             Self::AdvanceCatalog(_)
+            | Self::RecordClockSkew(..)
             | Self::RecordDivergence(_)
             | Self::BeginRepair { .. }
             | Self::EndRepair { .. } => REPAIR_LEVEL,

@@ -17,8 +17,23 @@ pub(super) fn answer(reply: &ShowReplicationReply, per_table: bool) -> Answer {
     let table = if per_table { tables(reply) } else { clusters(reply) };
     let mut parts = vec![AnswerPart::Line(summary(reply))];
     parts.extend(reply.repairs.iter().map(describe_repair).map(AnswerPart::Line));
+    parts.extend(
+        reply
+            .clusters
+            .iter()
+            .filter_map(describe_skew)
+            .map(|text| AnswerPart::Line(format!("Warning: {text}."))),
+    );
     parts.push(AnswerPart::Plain(table));
     Answer { parts, ..Answer::default() }
+}
+
+/// Describes the skew of another cluster's clock, if there is one.
+pub(crate) fn describe_skew(row: &SiteRow) -> Option<String> {
+    let direction = if row.clock_skew_ms > 0 { "ahead of" } else { "behind" };
+    let amount = crate::print::age(row.clock_skew_ms.unsigned_abs());
+    (row.clock_skew_ms != 0)
+        .then(|| format!("the clock of {} is {amount} {direction} this cluster's", row.alias))
 }
 
 fn describe_repair(repair: &RepairRow) -> String {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_client::secure::Channel;
-use stela_common::clock::Millis;
+use stela_common::clock::{Millis, wall_ms};
 use stela_common::guard::{Guard, RemoteError};
 use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::standby as pb;
 use stela_proto::standby::sites_client::SitesClient;
 use stela_standby::REPAIR_LEVEL;
+use stela_standby::clock::skew_ms;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::wire::generation;
 use stela_types::code::{Code, Refusal};
@@ -41,11 +42,19 @@ pub(super) struct Peer {
     since: Millis,
     /// Why the last exchange failed.
     pub(super) error: Option<String>,
+    /// How far its clock is ahead of this cluster's, once that has been measured.
+    pub(super) clock_skew_ms: Option<i64>,
 }
 
 impl Default for Peer {
     fn default() -> Self {
-        Self { site: pb::Site::default(), last_contact: None, since: Millis::now(), error: None }
+        Self {
+            site: pb::Site::default(),
+            last_contact: None,
+            since: Millis::now(),
+            error: None,
+            clock_skew_ms: None,
+        }
     }
 }
 
@@ -170,8 +179,13 @@ impl Control {
             level: self.group.store().read(|state| state.level.0),
             permitted_level: self.permitted_level().0,
             obstacle: self.promotion_obstacle().unwrap_or_default(),
+            time: self.cluster_time_ms(),
             ..site
         })
+    }
+
+    fn cluster_time_ms(&self) -> u64 {
+        self.volatile.lock().clocks.time(wall_ms(), Millis::now())
     }
 
     /// Returns the addresses of this cluster's nameservers.
@@ -237,6 +251,7 @@ impl Control {
         to: ClusterId,
     ) -> Result<(), (Refusal, String)> {
         let Some(site) = self.describe_for(to) else { return Ok(()) };
+        let sent_ms = site.time;
         let reply = timeout(EXCHANGE_TIMEOUT, client.exchange(site)).await;
         let reply = reply
             .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")))
@@ -252,6 +267,10 @@ impl Control {
         let pb::ExchangeReply { status, leader, site } = reply.into_inner();
         wire::outcome(status.as_ref()).map_err(|refusal| (refusal, leader))?;
         let site = site.ok_or(Malformed("site")).map_err(|error| (error.into(), String::new()))?;
+
+        if let Some(skew_ms) = skew_ms(sent_ms, site.time, self.cluster_time_ms()) {
+            self.sites.state.lock().peers.entry(to).or_default().clock_skew_ms = Some(skew_ms);
+        }
         self.receive(site).await.map_err(|refusal| (refusal, String::new()))
     }
 

@@ -11,6 +11,7 @@ use stela_meta_state::replication::{Replication, ReplicationChange, Watermarks};
 use stela_meta_state::state::State;
 use stela_proto::{heartbeat, standby as pb};
 use stela_standby::REPAIR_LEVEL;
+use stela_standby::clock::SKEW_TOLERANCE_MS;
 use stela_standby::generation::Generation;
 use stela_standby::surplus::Conflict;
 use stela_types::code::Code;
@@ -185,6 +186,19 @@ impl SitesState {
         has_changed.then_some(ReplicationChange::RecordDivergence(diverged))
     }
 
+    /// Returns the change that stores the skew of the primary's clock, if it has changed.
+    fn clock_skew_change(
+        &self,
+        state: &State,
+        generation: Generation,
+    ) -> Option<ReplicationChange> {
+        let measured_ms = self.peers.get(&generation.primary)?.clock_skew_ms?;
+        let stored_ms = state.peer_record().clock_skews_ms.remove(&generation.primary).unwrap_or(0);
+        let has_changed =
+            state.level >= REPAIR_LEVEL && measured_ms.abs_diff(stored_ms) > SKEW_TOLERANCE_MS;
+        has_changed.then_some(ReplicationChange::RecordClockSkew(generation.primary, measured_ms))
+    }
+
     /// Records the outcome of planning with the catalog that has this hash, and updates the routes for the tablets.
     fn adopt_plan(&mut self, state: &State, generation: Generation, hash: u64, plan: &MirrorPlan) {
         self.standby.applied_hash = plan.is_current.then_some(hash);
@@ -267,6 +281,7 @@ pub(super) async fn pass(control: &Control) {
         let mut changes: Vec<_> = sites.progress.requested_resets(state, replication).collect();
         changes.extend(sites.watermark_change(state, generation));
         changes.extend(sites.divergence_change(state, generation));
+        changes.extend(sites.clock_skew_change(state, generation));
         changes.extend(sites.finished_repairs(state, replication));
         changes
     });

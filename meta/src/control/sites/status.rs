@@ -49,6 +49,8 @@ impl Control {
         });
         let status = self.with_sites(|sites, state, replication| {
             let (role, membership) = (replication.role, &replication.membership);
+            let time =
+                time.saturating_add_signed(sites.clock_skew_ms(state, role.generation().primary));
             let mut clusters: Vec<_> = membership
                 .sites
                 .keys()
@@ -69,6 +71,7 @@ impl Control {
                 users: membership.users,
                 clusters,
                 successor,
+                time,
                 repairs: sites.repair_rows(state, replication),
                 ..Default::default()
             }
@@ -77,14 +80,19 @@ impl Control {
             status: wire::ok(),
             leader_mode,
             consent: self.join_consent(),
-            time,
-            ..status.unwrap_or_default()
+            ..status.unwrap_or(pb::ShowReplicationReply { time, ..Default::default() })
         }
     }
 }
 
 impl SitesState {
-    /// Describes one cluster. `time` is the cluster time in milliseconds.
+    /// Returns how far a cluster's clock is ahead of this one's, as last measured.
+    fn clock_skew_ms(&self, state: &State, id: ClusterId) -> i64 {
+        let measured = self.peers.get(&id).and_then(|peer| peer.clock_skew_ms);
+        measured.or_else(|| state.peer_record().clock_skews_ms.remove(&id)).unwrap_or(0)
+    }
+
+    /// Describes one cluster. `time` is the primary's time in milliseconds.
     fn row(
         &self,
         state: &State,
@@ -102,6 +110,7 @@ impl SitesState {
             cluster: site.name,
             is_self,
             is_primary,
+            clock_skew_ms: self.clock_skew_ms(state, id),
             ..Default::default()
         };
         if let Some(peer) = self.peers.get(&id) {

@@ -174,6 +174,12 @@ impl Step<'_> {
                 self.store_setting(WATERMARKS, watermarks);
             }
             ReplicationChange::ResetPartition(key, epoch) => self.reset_partition(*key, *epoch)?,
+            ReplicationChange::RecordClockSkew(primary, skew_ms) => {
+                self.standby()?;
+                self.update_peer_record(|record| {
+                    _ = record.clock_skews_ms.insert(*primary, *skew_ms)
+                });
+            }
             ReplicationChange::AdvanceCatalog(seen) => self.advance_catalog(*seen)?,
             ReplicationChange::RecordDivergence(partitions) => {
                 self.record_divergence(partitions)?

@@ -5,7 +5,7 @@ use stela_proto::nameserver::SiteRow;
 
 use super::{Facts, Findings, Level};
 use crate::admin::placement::table_name;
-use crate::admin::replication::status::first_problem;
+use crate::admin::replication::status::{describe_skew, first_problem};
 use crate::admin::size;
 use crate::print::age;
 
@@ -33,6 +33,17 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) {
         .filter(|row| !row.connected)
         .for_each(|row| report_unreachable(facts, row, found));
     status.standbys().for_each(|row| report_lag(facts, row, found));
+
+    for title in status.clusters.iter().filter_map(describe_skew) {
+        let impact = "The staleness that clients compute is off by as much, and a switchover shifts the expiry of rows.";
+        found.add(
+            "clock",
+            Level::Warning,
+            title,
+            impact,
+            "synchronize the clocks of all clusters with NTP",
+        );
+    }
 }
 
 fn report_unreachable(facts: &Facts, row: &SiteRow, found: &mut Findings) {

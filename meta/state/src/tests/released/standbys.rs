@@ -98,6 +98,7 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
         ("", Mirror(version, Box::new(MirrorChange::Reconciled))),
         ("", RecordWatermarks(watermarks())),
         ("", ResetPartition(key(), Epoch(4))),
+        ("", RecordClockSkew(EAST, -20_000)),
         ("", AdvanceCatalog(1 << 33)),
         ("", RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)]))),
         ("", BeginRepair { stream: STREAM, repair: repair(), restored: Some(Box::new(restored)) }),
@@ -134,6 +135,7 @@ pub(super) fn repair_history() -> World {
         RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)])),
         BeginRepair { stream: STREAM, repair: repair(), restored: None },
         EndRepair { id: 7, partitions: repair().partitions },
+        RecordClockSkew(EAST, -20_000),
         FailOver(generation()),
         AdvanceCatalog(1 << 33),
     ] {
