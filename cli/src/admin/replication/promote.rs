@@ -4,12 +4,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use stela_client::Admin;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::ShowReplicationReply;
 use stela_proto::nameserver::change_replication_request::Change;
 
 use super::{fetch_status, retry_while_behind, status};
-use crate::admin::{Cluster, confirm, with_prefix};
+use crate::admin::placement::table_name;
+use crate::admin::{Cluster, confirm, quoted, with_prefix};
 use crate::print::Answer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -73,12 +75,7 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
         "this cluster is not a standby: give only the nameservers of the standby that should become the primary"
     );
     cluster.print_answer(&Answer::table(status::tables(&reply)))?;
-    if let Some(primary) = reply.clusters.iter().find(|row| row.is_primary && row.connected) {
-        let alias = &primary.alias;
-        crate::eprint_status(&format!(
-            "the primary, {alias}, is still reachable; a switchover would lose nothing"
-        ));
-    }
+    failover_warnings(&reply).iter().for_each(|warning| crate::eprint_status(warning));
     if !confirm(
         "This cluster will become the primary, and may lack the writes after these times.",
         yes,
@@ -88,9 +85,56 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
     let promoted =
         admin.change_replication(Change::Failover(reply.generation.unwrap_or_default())).await;
     promoted.map_err(with_prefix("cannot fail over"))?;
+    suggest_index_checks(&admin).await;
     cluster.print_answer(&Answer::done(
         "this cluster is the primary; once the old one has returned, run stela lost list there",
     ))
+}
+
+/// Names the clusters that have more than this standby, or that may have.
+fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
+    if let Some(primary) = reply.clusters.iter().find(|row| row.is_primary && row.connected) {
+        return vec![format!(
+            "the primary, {}, is still reachable; a switchover would lose nothing",
+            primary.alias
+        )];
+    }
+
+    let mut warnings = Vec::new();
+    for other in reply.clusters.iter().filter(|row| !row.is_primary && !row.is_self) {
+        let alias = &other.alias;
+        let tables = reply
+            .standbys()
+            .flat_map(|own| &own.tables)
+            .filter(|table| table.ahead.contains(alias));
+        let mut names: Vec<String> =
+            tables.map(|table| table_name(&table.db, &table.name)).collect();
+        names.extend(other.has_more_tables.then(|| "tables that this cluster lacks".to_owned()));
+        if !names.is_empty() {
+            warnings.push(format!(
+                "the standby {alias} is further ahead in {}; a failover there may lose less",
+                names.join(", ")
+            ));
+        } else if !other.connected {
+            warnings.push(format!("the standby {alias} is unreachable, and may be further ahead"));
+        }
+    }
+    warnings
+}
+
+/// Prints the commands that complete the rows of which only some partitions had arrived. The failover has succeeded even
+/// if the tables cannot be listed.
+async fn suggest_index_checks(admin: &Admin) {
+    let rows = admin.show_table("", "", true).await.unwrap_or_default().tables;
+    let tables = rows.into_iter().filter_map(|row| row.table);
+    for table in tables
+        .filter(|table| table.stream != 0 && table.indexes.len() > 1 && table.partition_num > 1)
+    {
+        let name = quoted(&table_name(&table.db, &table.name));
+        crate::eprint_status(&format!(
+            "the last rows may be in only some indexes; run stela table check-indexes {name} --repair"
+        ));
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Describes a group of clusters for operators, as this cluster's controller sees it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stela_common::clock::{Millis, wall_ms};
 use stela_meta_state::replication::Replication;
@@ -92,6 +92,26 @@ impl SitesState {
         measured.or_else(|| state.peer_record().clock_skews_ms.remove(&id)).unwrap_or(0)
     }
 
+    /// Names, for each table of this standby, the other standbys that have reported more of its entries.
+    fn add_standbys_ahead(
+        &self,
+        replication: &Replication,
+        streams: &BTreeMap<(&str, &str), StreamId>,
+        row: &mut pb::SiteRow,
+    ) {
+        for (id, site) in &replication.membership.sites {
+            let reported = self.reported_progress(replication, *id);
+            for table in &mut row.tables {
+                let stream = streams.get(&(table.db.as_str(), table.name.as_str()));
+                let Some(other) = stream.and_then(|stream| reported.get(stream)) else { continue };
+                let own_commits = table.commits.iter().chain(std::iter::repeat(&0));
+                if other.commits.iter().zip(own_commits).any(|(other, own)| other > own) {
+                    table.ahead.push(site.alias.clone());
+                }
+            }
+        }
+    }
+
     /// Describes one cluster. `time` is the primary's time in milliseconds.
     fn row(
         &self,
@@ -120,6 +140,12 @@ impl SitesState {
             let unreachable = || peer.error.clone().unwrap_or_else(|| "no answer".to_owned());
             row.problem = if row.connected { peer.site.problem.clone() } else { unreachable() };
         }
+        if replication.is_standby() {
+            let own: BTreeSet<StreamId> =
+                state.replicated_tables().map(|(stream, _)| stream).collect();
+            row.has_more_tables =
+                self.reported_progress(replication, id).keys().any(|stream| !own.contains(stream));
+        }
         if is_self {
             (row.connected, row.follows) = (true, true);
         }
@@ -136,12 +162,17 @@ impl SitesState {
                     .flat_map(|(catalog, _)| &catalog.tables)
                     .map(|(id, table)| (*id, table)),
             );
+            let streams = tables.iter().filter(|(_, table)| table.hidden.is_none());
+            let streams = streams
+                .map(|(id, table)| ((table.db.as_str(), table.name.as_str()), *id))
+                .collect();
             add_tables(
                 &mut row,
                 tables.into_iter().map(|(id, table)| (id, table, TableSize::default())),
                 &progress,
                 time,
             );
+            self.add_standbys_ahead(replication, &streams, &mut row);
             row.problem = own.problem;
         } else if !is_primary && !replication.is_standby() {
             let size = |table: &Table| sizes.get(&table.tid).copied().unwrap_or_default();
@@ -169,6 +200,7 @@ fn table_row(
         problem: progress.problem.clone(),
         diverged: progress.diverged,
         commits: progress.commits.clone(),
+        ahead: Vec::new(),
     }
 }
 
