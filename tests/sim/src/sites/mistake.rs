@@ -27,11 +27,19 @@ pub enum Mistake {
     PromoteWithoutHandover,
     /// The seals of an aborted switchover count for the next one (violates X10).
     ReuseAbortedSeals,
+    /// Markers have no nonce, so a rolled-back cluster repeats them (violates X3).
+    RepeatMarkers,
+    /// A standby follows any later marker, although the primary has lost entries (violates X15).
+    FollowPrimaryBackwards,
+    /// Only the entries that are still in the log can be read from `lost+found` (violates X7).
+    SaveOnlyTheLog,
+    /// A standby takes every catalog for a continuation of its own (violates X16).
+    AssumeCatalogHistory,
 }
 
 impl Mistake {
     /// All mistakes.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 15] = [
         Self::NoMarkerAfterCleanElection,
         Self::WriteAfterSeal,
         Self::SendUncommitted,
@@ -43,6 +51,10 @@ impl Mistake {
         Self::CompleteAfterFirstSeal,
         Self::PromoteWithoutHandover,
         Self::ReuseAbortedSeals,
+        Self::RepeatMarkers,
+        Self::FollowPrimaryBackwards,
+        Self::SaveOnlyTheLog,
+        Self::AssumeCatalogHistory,
     ];
 
     /// Returns the first of these seeds in which the mistake violates a safety invariant, and the violation.

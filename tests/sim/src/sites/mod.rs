@@ -5,14 +5,20 @@
 //! modeled by its guarantees, which the main simulation checks: see `partition.rs`. At the end of a run all faults stop,
 //! and the clusters must converge. `oracle.rs` lists the invariants.
 //!
+//! Users change tables, and clusters go backwards by unclean elections, rollbacks and recoveries of their metadata. The
+//! metadata is the real state machine with its planner, and the controller around them is modeled.
+//!
 //! A seed fully determines a run. `stela-tests sites --seed N --trace` replays one.
 
+mod cluster;
+mod disasters;
 mod mistake;
 mod operator;
 mod oracle;
 mod partition;
 mod report;
 mod stream;
+mod tables;
 mod world;
 
 pub use self::mistake::Mistake;

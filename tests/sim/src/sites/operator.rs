@@ -1,15 +1,17 @@
 //! The operator's commands, and the nameservers' part in a switchover.
 
+use stela_meta_state::replication::ReplicationChange;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::Mode;
 
 use super::mistake::Mistake;
-use super::oracle::Announcement;
+use super::oracle::{Announcement, Verdict};
 use super::partition::Partition;
 use super::report::Event;
 use super::world::World;
 
 /// What the failover command shows before the operator confirms it.
+#[derive(Clone)]
 pub(super) struct FailoverPreview {
     generation: Generation,
     /// The time up to which each partition is complete, if it is known.
@@ -19,12 +21,11 @@ pub(super) struct FailoverPreview {
 impl World {
     /// Issues a random command. The cluster rejects those that do not fit its role.
     pub(super) fn act_as_operator(&mut self, cluster: usize) {
-        let other = ClusterId(self.random.below(self.clusters.len() as u64));
-        let role = &mut self.clusters[cluster].role;
+        let other = self.random.index(self.clusters.len());
         match self.random.below(10) {
-            0..5 => _ = role.begin_switchover(other),
-            5 if role.abort_switchover().is_ok() => {
-                let generation = role.generation();
+            0..5 => _ = self.change(cluster, ReplicationChange::BeginSwitchover(other.to_string())),
+            5 if self.change(cluster, ReplicationChange::AbortSwitchover(None)) => {
+                let generation = self.clusters[cluster].role.generation();
                 self.record(Event::AbortedSwitchover, cluster, format_args!("{generation:?}"));
             }
             6 if self.allows_failovers => match self.clusters[cluster].preview.take() {
@@ -42,6 +43,25 @@ impl World {
         }
     }
 
+    /// Reads the status of a standby, and checks the lag that it shows.
+    pub(super) fn check_status(&mut self, cluster: usize, partition: usize) -> Verdict {
+        let role = self.clusters[cluster].role;
+        let state = &self.clusters[cluster].partitions[partition];
+        let watermark =
+            state.completeness.latest(role.generation(), &state.leader.committed_history());
+        let Some(watermark) = watermark.filter(|_| role.mode() == Mode::Standby) else {
+            return Ok(());
+        };
+
+        self.oracle.check_status(
+            partition,
+            watermark,
+            &state.leader.log[..state.leader.committed],
+        )?;
+        self.record(Event::CheckedStatus, cluster, format_args!("partition {partition}"));
+        Ok(())
+    }
+
     fn preview_failover(&self, cluster: usize) -> FailoverPreview {
         let generation = self.clusters[cluster].role.generation();
         let complete_until = |state: &Partition| {
@@ -56,11 +76,14 @@ impl World {
     }
 
     fn confirm_failover(&mut self, cluster: usize, preview: &FailoverPreview) {
-        if self.clusters[cluster].role.fail_over(preview.generation).is_err() {
+        if !self.change(cluster, ReplicationChange::FailOver(preview.generation)) {
             return;
         }
         let lineage = self.clusters[cluster].role.generation().lineage;
         self.record(Event::Failover, cluster, format_args!("{lineage:?}"));
+        if self.clusters[cluster].partitions.iter().any(|state| state.leader.log.is_empty()) {
+            self.record(Event::PromotionWithoutCopy, cluster, format_args!("{lineage:?}"));
+        }
         for (partition, until) in preview.complete_until_ms.iter().enumerate() {
             let Some(complete_until_ms) = *until else { continue };
             let details = format_args!("partition {partition} until {complete_until_ms}");
@@ -71,15 +94,27 @@ impl World {
         }
     }
 
-    /// Completes the cluster's switchover if the successor has reported all seals.
+    /// Runs one pass of the cluster's controller.
     pub(super) fn act_as_nameserver(&mut self, cluster: usize) {
+        self.end_repairs(cluster);
+        if self.clusters[cluster].role.mode() == Mode::Standby {
+            self.follow_catalog(cluster);
+        }
+        self.complete_switchover(cluster);
+    }
+
+    /// Completes the cluster's switchover if the successor has reported the catalog and all seals.
+    fn complete_switchover(&mut self, cluster: usize) {
         if self.makes(Mistake::PromoteWithoutHandover) {
             self.promote_if_sealed(cluster);
         }
         let state = &self.clusters[cluster];
         let Mode::Draining { successor } = state.role.mode() else { return };
-        let reported = |partition| state.seals.get(&(successor.0 as usize, partition)).copied();
-        let mut seals: Vec<_> = (0..self.partitions).map(reported).collect();
+        let reported =
+            |partition| state.controller.seals.get(&(successor.0 as usize, partition)).copied();
+        let visible =
+            (0..self.streams.len()).filter(|partition| self.is_visible(cluster, *partition));
+        let mut seals: Vec<_> = visible.map(reported).collect();
         let current = state.role.generation();
         if self.makes(Mistake::CompleteAfterFirstSeal) && seals.contains(&Some(current)) {
             seals.fill(Some(current));
@@ -87,7 +122,11 @@ impl World {
         if self.makes(Mistake::ReuseAbortedSeals) {
             seals.iter_mut().flatten().for_each(|generation| *generation = current);
         }
-        if self.clusters[cluster].role.complete_switchover(seals).is_ok() {
+
+        let catalog = (current, state.state.catalog_record().revisions);
+        let has_catalog = state.controller.applied.get(&(successor.0 as usize)) == Some(&catalog);
+        let is_drained = has_catalog && seals.iter().all(|seal| *seal == Some(current));
+        if is_drained && self.change(cluster, ReplicationChange::CompleteSwitchover(current)) {
             // The old primary's leaders are most dangerous while they do not know of the successor.
             if self.random.chance(500) {
                 self.stalled = Some(cluster);
@@ -101,11 +140,11 @@ impl World {
     }
 
     fn promote_if_sealed(&mut self, cluster: usize) {
-        let state = &mut self.clusters[cluster];
+        let state = &self.clusters[cluster];
         let generation = state.role.generation();
         let is_sealed = |p: &Partition| p.leader.committed_history().seal() == Some(generation);
         if state.role.mode() == Mode::Standby && state.partitions.iter().all(is_sealed) {
-            state.role.observe(generation.after_switchover(ClusterId(cluster as u64)));
+            self.observe(cluster, generation.after_switchover(ClusterId(cluster as u64)));
         }
     }
 }

@@ -4,9 +4,14 @@
 //! uncommitted entries, and only an unclean election loses committed ones. It may also bring back a former leader's
 //! divergent log. A new leader knows the metadata as of its election, and learns of later changes with a delay.
 
+use std::num::NonZeroU64;
+
+use stela_meta_state::divergence::Repair;
 use stela_standby::history::{History, Marker};
-use stela_standby::leader::LeaderView;
+use stela_standby::leader::{Consent, LeaderView};
+use stela_standby::role::Role;
 use stela_standby::watermark::Completeness;
+use stela_types::ids::Epoch;
 
 /// The request ID of a write.
 pub(super) type WriteId = usize;
@@ -28,7 +33,7 @@ pub(super) struct Leader {
     pub trimmed: usize,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Partition {
     pub leader: Leader,
     /// The previous leader, which may still answer requests.
@@ -39,6 +44,19 @@ pub(super) struct Partition {
     pub waiting: Vec<usize>,
     pub completeness: Completeness,
     pub lost_and_found: Vec<Entry>,
+    /// Whether the last comparison found entries that the primary lacks.
+    pub is_diverged: bool,
+    /// The repair that the leader knows of.
+    pub repair: Option<Repair>,
+    /// The ID of the last repair that a leader has finished.
+    pub repaired: u64,
+}
+
+pub(super) fn writes(entries: &[Entry]) -> impl Iterator<Item = WriteId> + '_ {
+    entries.iter().filter_map(|entry| match entry {
+        Entry::Write(write) => Some(*write),
+        Entry::Marker(_) => None,
+    })
 }
 
 pub(super) fn history_of(entries: &[Entry]) -> History {
@@ -59,6 +77,12 @@ impl Leader {
         self.log.split_off(kept)
     }
 
+    /// Returns the entries after the prefix that this log shares with another.
+    pub fn entries_missing_from(&self, other: &[Entry]) -> &[Entry] {
+        let shared = self.log.iter().zip(other).take_while(|(own, other)| own == other).count();
+        &self.log[shared..]
+    }
+
     pub fn history(&self) -> History {
         history_of(&self.log)
     }
@@ -69,15 +93,28 @@ impl Leader {
 }
 
 impl Partition {
-    pub fn new(view: LeaderView, log: Vec<Entry>) -> Self {
+    pub fn new(role: Role, nonce: Option<NonZeroU64>) -> Self {
+        let view = LeaderView { role, epoch: Epoch(1), nonce, consent: Consent::None };
         Self {
-            leader: Leader { view, log, committed: 0, trimmed: 0 },
+            leader: Leader { view, log: Vec::new(), committed: 0, trimmed: 0 },
             deposed: None,
             offline: None,
             waiting: Vec::new(),
             completeness: Completeness::default(),
             lost_and_found: Vec::new(),
+            is_diverged: false,
+            repair: None,
+            repaired: 0,
         }
+    }
+
+    /// Returns whether the entire log has been saved.
+    pub fn is_saved(&self) -> bool {
+        self.lost_and_found.ends_with(&self.leader.log)
+    }
+
+    pub fn finish_repair(&mut self) {
+        self.repaired = self.repair.take().map_or(self.repaired, |repair| repair.id);
     }
 
     /// Removes the entries after the first `kept`, and returns them.
@@ -88,9 +125,8 @@ impl Partition {
 
     /// Replaces the leader, and returns the entries that the new one lacks.
     pub fn elect(&mut self, leader: Leader) -> Vec<Entry> {
-        let shared = self.leader.log.iter().zip(&leader.log).take_while(|(a, b)| a == b).count();
         let deposed = self.deposed.insert(std::mem::replace(&mut self.leader, leader));
         self.waiting.clear();
-        deposed.log[shared..].to_vec()
+        deposed.entries_missing_from(&self.leader.log).to_vec()
     }
 }

@@ -23,10 +23,19 @@ pub(super) enum Event {
     ReplyFromDeposedLeader,
     Rewind,
     SnapshotInstalled,
+    TableChange,
+    Rollback,
+    MetadataRecovery,
+    PromotionWithoutCopy,
+    Divergence,
+    TableHeld,
+    PrimaryRepair,
+    StandbyRepair,
+    CheckedStatus,
 }
 
 impl Event {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 19] = [
         Self::AcknowledgedWrite,
         Self::RetryRecognizedByAnotherCluster,
         Self::CompletedSwitchover,
@@ -37,6 +46,15 @@ impl Event {
         Self::ReplyFromDeposedLeader,
         Self::Rewind,
         Self::SnapshotInstalled,
+        Self::TableChange,
+        Self::Rollback,
+        Self::MetadataRecovery,
+        Self::PromotionWithoutCopy,
+        Self::Divergence,
+        Self::TableHeld,
+        Self::PrimaryRepair,
+        Self::StandbyRepair,
+        Self::CheckedStatus,
     ];
 }
 

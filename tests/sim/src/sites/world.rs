@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::num::NonZeroU64;
 
+use stela_meta_state::command::Command;
+use stela_meta_state::replication::ReplicationChange;
 use stela_standby::generation::{ClusterId, Generation};
-use stela_standby::leader::{Consent, LeaderView};
-use stela_standby::role::{Mode, Role};
-use stela_types::ids::{Epoch, Offset};
+use stela_standby::leader::Consent;
+use stela_standby::role::Mode;
+use stela_types::ids::{Epoch, Offset, StreamId};
 
+use super::cluster::{Cluster, Controller};
 use super::mistake::Mistake;
-use super::operator::FailoverPreview;
 use super::oracle::{Acknowledgement, Oracle, Verdict};
-use super::partition::{Entry, Partition, WriteId};
+use super::partition::{Entry, WriteId};
 use super::report::{Coverage, Event};
 use super::stream::Message;
 use crate::random::Random;
@@ -23,16 +26,9 @@ const STEPS_WITH_FAULTS: u64 = 4000;
 const MAX_RECOVERY_ROUNDS: u64 = 200;
 /// A client retries one of this many most recent writes.
 const RETRIED_WRITES: usize = 12;
-
-pub(super) struct Cluster {
-    /// The role in the cluster's metadata.
-    pub role: Role,
-    pub partitions: Vec<Partition>,
-    /// The seals that standbys have reported, by cluster and partition. The leading nameserver keeps them in memory.
-    pub seals: BTreeMap<(usize, usize), Generation>,
-    /// The failover that the operator has previewed but not confirmed.
-    pub preview: Option<FailoverPreview>,
-}
+pub(super) const MAX_TABLES: usize = 4;
+/// During the recovery, the operator intervenes once in this many rounds.
+const ROUNDS_PER_INTERVENTION: u64 = 10;
 
 /// The state of one run. A cluster's index is its ID.
 pub(super) struct World {
@@ -40,7 +36,10 @@ pub(super) struct World {
     /// The simulated time, which advances by one for each step.
     pub time_ms: u64,
     pub clusters: Vec<Cluster>,
-    pub partitions: usize,
+    /// The last snapshot of each cluster's disks.
+    pub snapshots: BTreeMap<usize, Cluster>,
+    /// The stream ID of every table that has been created. Its index is that of its partition.
+    pub streams: Vec<StreamId>,
     pub in_flight: Vec<Message>,
     /// The directions in which messages are lost, as sender and receiver.
     pub cuts: BTreeSet<(usize, usize)>,
@@ -50,6 +49,8 @@ pub(super) struct World {
     /// Half of the runs have no failover, so that they must lose nothing.
     pub allows_failovers: bool,
     allows_unclean_elections: bool,
+    allows_restores: bool,
+    allows_table_changes: bool,
     next_write: WriteId,
     mistake: Option<Mistake>,
     coverage: Coverage,
@@ -70,34 +71,22 @@ pub fn trace(seed: u64) -> Option<String> {
 impl World {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
         let mut random = Random::new(seed);
-        let (clusters, partitions) = (random.between(2, 3), 1 + random.index(3));
-        let first = Generation::first(ClusterId(random.below(clusters)));
-        let earlier_writes = random.index(4);
-        let cluster = |id| {
-            let role = Role::new(ClusterId(id), first);
-            // The primary has entries from before its first standby was added.
-            let writes = if role.mode() == Mode::Primary { earlier_writes } else { 0 };
-            let partition = |at| {
-                let log = (0..writes).map(|n| Entry::Write(n * partitions + at)).collect();
-                Partition::new(
-                    LeaderView { role, epoch: Epoch(1), nonce: None, consent: Consent::Implied },
-                    log,
-                )
-            };
-            let partitions = (0..partitions).map(partition).collect();
-            Cluster { role, partitions, seals: BTreeMap::new(), preview: None }
-        };
+        let count = random.between(2, 3);
+        let first = Generation::first(ClusterId(random.below(count)));
         Self {
             time_ms: 0,
-            clusters: (0..clusters).map(cluster).collect(),
-            partitions,
+            clusters: (0..count).map(|id| Cluster::new(id, count, first)).collect(),
+            snapshots: BTreeMap::new(),
+            streams: Vec::new(),
             in_flight: Vec::new(),
             cuts: BTreeSet::new(),
             stalled: None,
             oracle: Oracle::default(),
             allows_failovers: random.chance(500),
             allows_unclean_elections: random.chance(300),
-            next_write: earlier_writes,
+            allows_restores: random.chance(400),
+            allows_table_changes: random.chance(500),
+            next_write: random.index(4),
             mistake,
             coverage: Coverage::new(),
             is_traced: false,
@@ -109,6 +98,21 @@ impl World {
         self.mistake == Some(mistake)
     }
 
+    /// Returns the nonce of a new process.
+    pub fn new_nonce(&mut self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.random.next()).filter(|_| !self.makes(Mistake::RepeatMarkers))
+    }
+
+    /// Changes a cluster's metadata, and returns whether that succeeded.
+    pub fn change(&mut self, cluster: usize, change: ReplicationChange) -> bool {
+        self.clusters[cluster].apply(Command::Replication(change), self.time_ms)
+    }
+
+    /// Returns the primary, as the first cluster knows it.
+    fn primary(&self) -> usize {
+        self.clusters[0].role.generation().primary.0 as usize
+    }
+
     /// Counts an event, and prints it in a traced run.
     pub fn record(&mut self, event: Event, cluster: usize, details: fmt::Arguments<'_>) {
         *self.coverage.entry(event).or_default() += 1;
@@ -118,47 +122,76 @@ impl World {
     }
 
     fn run(&mut self) -> Verdict {
+        let primary = self.primary();
+        for partition in 0..=self.random.index(3) {
+            self.create_table(primary)?;
+            // The primary has entries from before its first standby was added.
+            let earlier = (0..self.next_write).map(|n| Entry::Write(n * MAX_TABLES + partition));
+            self.clusters[primary].partitions[partition].leader.log.extend(earlier);
+        }
+
         (0..STEPS_WITH_FAULTS).try_for_each(|_| self.step())?;
         self.recover()?;
+
+        self.oracle.check_readable(&self.surviving_writes())?;
         let lineage = self.clusters[0].role.generation().lineage;
-        (0..self.partitions).try_for_each(|partition| {
+        self.visible_partitions().try_for_each(|partition| {
             let copies: Vec<_> = self.clusters.iter().map(|c| &c.partitions[partition]).collect();
             self.oracle.check_final_state(lineage, partition, &copies)
         })
     }
 
+    fn visible_partitions(&self) -> impl Iterator<Item = usize> {
+        (0..self.streams.len()).filter(|partition| self.is_visible(self.primary(), *partition))
+    }
+
     fn step(&mut self) -> Verdict {
         self.time_ms += 1;
         let cluster = self.random.index(self.clusters.len());
-        let partition = self.random.index(self.partitions);
+        let partition = self.random.index(self.streams.len());
         match self.random.below(1000) {
             0..100 => return self.write(cluster, partition),
             100..230 => return self.commit(cluster, partition),
             230..380 => self.act_as_leader(cluster, partition),
             380..440 if self.stalled != Some(cluster) => self.update_view(cluster, partition),
-            440..460 => self.announce_generation(cluster),
+            440..460 => self.announce_state(cluster),
             460..500 => self.act_as_nameserver(cluster),
             500..525 => self.act_as_operator(cluster),
-            525..540 if self.stalled != Some(cluster) => self.elect(cluster, partition),
+            525..540 if self.stalled != Some(cluster) => {
+                match self.allows_unclean_elections && self.random.chance(100) {
+                    true => self.with_loss(|world| world.elect(cluster, partition, true)),
+                    false => self.elect(cluster, partition, false),
+                }
+            }
+            540..550 => return self.check_status(cluster, partition),
             550..560 => self.trim(cluster, partition),
             560..564 => self.change_network(cluster),
             // A new leading nameserver has received no reports.
-            564..566 => self.clusters[cluster].seals.clear(),
+            564..566 => self.clusters[cluster].controller = Controller::default(),
             566 => self.stalled = None,
-            _ => self.deliver_unreliably(),
+            567..570 if self.allows_restores => self.snapshot_or_restore(cluster),
+            570..580 if self.allows_table_changes => return self.change_table(cluster, partition),
+            580..595 => {
+                let keeps_standby = self.random.chance(500);
+                self.order_repair(cluster, partition, keeps_standby);
+            }
+            _ => return self.deliver_unreliably(),
         }
         Ok(())
     }
 
-    /// Stops all faults and the operator, and lets every server act until the clusters have converged.
+    /// Stops all faults, and lets every server act until the clusters have converged.
     fn recover(&mut self) -> Verdict {
         self.cuts.clear();
-        for _ in 0..MAX_RECOVERY_ROUNDS {
+        for round in 1..=MAX_RECOVERY_ROUNDS {
+            if round % ROUNDS_PER_INTERVENTION == 0 {
+                self.intervene(round == ROUNDS_PER_INTERVENTION);
+            }
             for cluster in 0..self.clusters.len() {
                 self.time_ms += 1;
                 self.act_as_nameserver(cluster);
-                self.announce_generation(cluster);
-                for partition in 0..self.partitions {
+                self.announce_state(cluster);
+                for partition in 0..self.streams.len() {
                     self.clusters[cluster].partitions[partition].deposed = None;
                     self.update_view(cluster, partition);
                     self.act_as_leader(cluster, partition);
@@ -166,7 +199,7 @@ impl World {
                 }
             }
             while let Some(message) = self.in_flight.pop() {
-                self.deliver(message);
+                self.deliver(message)?;
             }
             if self.has_converged() {
                 return Ok(());
@@ -175,25 +208,46 @@ impl World {
         Err(NOT_CONVERGED.into())
     }
 
-    /// Returns whether the primary is writable, and all clusters have committed logs with its history.
+    /// Aborts a switchover that a diverged table stalls, and repairs such tables.
+    fn intervene(&mut self, keeps_standbys: bool) {
+        for cluster in 0..self.clusters.len() {
+            self.change(cluster, ReplicationChange::AbortSwitchover(None));
+            for partition in 0..self.streams.len() {
+                self.order_repair(cluster, partition, keeps_standbys);
+            }
+        }
+    }
+
+    /// Returns whether the primary is writable, and all clusters have its tables and committed logs with its history.
     fn has_converged(&self) -> bool {
-        let generation = self.clusters[0].role.generation();
-        let primary = &self.clusters[generation.primary.0 as usize];
-        let has_primarys_log = |(copy, original): (&Partition, &Partition)| {
-            let history = original.leader.history();
-            original.leader.view.is_writable(history.last_marker())
-                && original.leader.view.role == primary.role
-                && copy.leader.committed == copy.leader.log.len()
-                && copy.leader.history() == history
+        let role = self.clusters[self.primary()].role;
+        let columns = |cluster, partition| {
+            let table = self.table(cluster, partition).filter(|table| table.hidden.is_none());
+            table.map(|table| &table.columns)
         };
-        self.clusters.iter().all(|cluster| {
-            cluster.role.generation() == generation
-                && cluster.partitions.iter().zip(&primary.partitions).all(has_primarys_log)
+        let has_primarys_log = |cluster: usize, partition: usize| {
+            let original = &self.clusters[self.primary()].partitions[partition].leader;
+            let copy = &self.clusters[cluster].partitions[partition].leader;
+            let history = original.history();
+            original.view.is_writable(history.last_marker())
+                && original.view.role == role
+                && copy.committed == copy.log.len()
+                && copy.history() == history
+        };
+
+        (0..self.clusters.len()).all(|cluster| {
+            self.clusters[cluster].role.generation() == role.generation()
+                && (0..self.streams.len())
+                    .all(|at| columns(cluster, at) == columns(self.primary(), at))
+                && self.visible_partitions().all(|partition| has_primarys_log(cluster, partition))
         })
     }
 
     /// Sends a new write to a cluster, or retries an earlier one there.
     fn write(&mut self, cluster: usize, partition: usize) -> Verdict {
+        if !self.is_visible(cluster, partition) {
+            return Ok(());
+        }
         let leader = &self.clusters[cluster].partitions[partition].leader;
         let history = leader.history();
         let ignores_seal =
@@ -205,7 +259,7 @@ impl World {
         }
         let age = if self.random.chance(300) { self.random.index(RETRIED_WRITES) } else { 0 };
         self.next_write += usize::from(age == 0);
-        let write = self.next_write.saturating_sub(age) * self.partitions + partition;
+        let write = self.next_write.saturating_sub(age) * MAX_TABLES + partition;
         let state = &mut self.clusters[cluster].partitions[partition];
         match state.leader.log.iter().position(|entry| *entry == Entry::Write(write)) {
             None => {
@@ -260,20 +314,30 @@ impl World {
         self.oracle.on_acknowledgement(Acknowledgement { write, partition, generation, time_ms })
     }
 
-    fn update_view(&mut self, cluster: usize, partition: usize) {
+    /// Sends the cluster's metadata to a leader.
+    pub fn update_view(&mut self, cluster: usize, partition: usize) {
+        let is_implied =
+            !self.is_visible(cluster, partition) || self.makes(Mistake::FollowPrimaryBackwards);
         let cluster = &mut self.clusters[cluster];
-        cluster.partitions[partition].leader.view.role = cluster.role;
+        let state = &mut cluster.partitions[partition];
+        state.repair = cluster.divergence.repairs.get(&self.streams[partition]).cloned();
+        state.leader.view.role = cluster.role;
+        state.leader.view.consent = match state.repair {
+            Some(_) => Consent::Repair,
+            None if is_implied => Consent::Implied,
+            None => Consent::None,
+        };
     }
 
-    fn elect(&mut self, cluster: usize, partition: usize) {
-        let is_unclean = self.allows_unclean_elections && self.random.chance(100);
+    pub fn elect(&mut self, cluster: usize, partition: usize, is_unclean: bool) {
         let has_new_epoch = is_unclean || !self.makes(Mistake::NoMarkerAfterCleanElection);
-        let role = self.clusters[cluster].role;
         let state = &mut self.clusters[cluster].partitions[partition];
         let offline = state.offline.take_if(|_| is_unclean && self.random.chance(500));
         let mut leader = offline.unwrap_or_else(|| {
             let mut follower = state.leader.clone();
-            follower.truncate(if is_unclean {
+            follower.truncate(if is_unclean && self.random.chance(200) {
+                0
+            } else if is_unclean {
                 follower.committed.saturating_sub(self.random.index(6))
             } else {
                 follower.committed + self.random.index(follower.log.len() - follower.committed + 1)
@@ -281,7 +345,8 @@ impl World {
             follower
         });
         let epoch = Epoch(state.leader.view.epoch.0 + u64::from(has_new_epoch));
-        leader.view = LeaderView { role, epoch, ..leader.view };
+        leader.view = state.leader.view;
+        leader.view.epoch = epoch;
         // After an unclean election, the leader is the only member of the in-sync set.
         if is_unclean {
             leader.committed = leader.log.len();
@@ -290,8 +355,9 @@ impl World {
             state.offline = Some(state.leader.clone());
         }
         let removed = state.elect(leader);
+        self.update_view(cluster, partition);
         if is_unclean {
-            self.oracle.on_unclean_election(&removed, self.time_ms);
+            self.oracle.on_removal(&removed, self.time_ms);
             let details = format_args!("partition {partition} loses {removed:?}");
             self.record(Event::UncleanElection, cluster, details);
         }
