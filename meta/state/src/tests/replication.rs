@@ -1,16 +1,18 @@
-//! A standby's metadata follows its primary's, also across switchovers and failovers (X12, X13).
+//! A standby's metadata follows its primary's, also across switchovers and failovers (X12, X13, X16).
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::surplus::Conflict;
 use stela_types::code::Code;
-use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionId, PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl};
 
 use super::{World, set, table};
 use crate::command::Command;
+use crate::divergence::Repair;
 use crate::mirror::{self, Catalog, MirrorPlan, TableReadiness};
 use crate::op::OpStatus;
 use crate::order::{Alter, Order, TableRef};
@@ -226,4 +228,112 @@ fn only_a_standby_resets_a_partition_and_only_once_per_request() {
     standby.done(reset());
     assert_eq!(standby.of(key).epoch, epoch.next().next());
     standby.refused(reset(), Code::StaleEpoch);
+}
+
+/// Returns a primary and its standby at level 5, both with the table `t`.
+fn pair_with_table() -> [World; 2] {
+    let [mut primary, mut standby] = pair();
+    standby.done(Command::SetLevel { level: Level(5) });
+    primary.done(Command::SetLevel { level: Level(5) });
+    primary.done(create("db", "t"));
+    follow(&mut standby, &primary, READY);
+    [primary, standby]
+}
+
+fn set_ttl(minutes: u64) -> Command {
+    alter("t", Alter::Ttl { ttl: Ttl::either(minutes, 0), index: String::new() })
+}
+
+fn drop_table() -> Command {
+    Command::DropTable { db: "db".into(), name: "t".into() }
+}
+
+/// Lets the standby follow `lost`, and then rolls the primary back to before it.
+fn lose_change(primary: &mut World, standby: &mut World, lost: Command) {
+    let snapshot = primary.state.clone();
+    primary.done(lost);
+    assert!(follow(standby, primary, READY).is_current);
+
+    let seen = std::mem::replace(&mut primary.state, snapshot).catalog_index();
+    primary.now += 1;
+    primary.done(Command::Replication(ReplicationChange::AdvanceCatalog(seen)));
+}
+
+#[test]
+fn standby_holds_a_table_whose_change_the_primary_has_lost() {
+    let undrop =
+        Command::Order(Order::Undrop { table: TableRef::Id(1.into()), name: String::new() });
+    for (kept, lost, expected) in [
+        (None, create("db", "u"), Conflict::Missing),
+        (None, alter("t", Alter::AddColumn(column("c"))), Conflict::Definition),
+        (Some(set_ttl(1)), set_ttl(60), Conflict::Ttl),
+        (Some(drop_table()), undrop, Conflict::Dropped),
+    ] {
+        let [mut primary, mut standby] = pair_with_table();
+        primary.propose(Vec::from_iter(kept));
+        lose_change(&mut primary, &mut standby, lost);
+        let before = standby.state.tables.clone();
+        let plan = follow(&mut standby, &primary, READY);
+        let [(stream, conflict)] = Vec::from_iter(plan.held)[..] else {
+            panic!("{expected:?} is not held")
+        };
+        assert_eq!((conflict, plan.is_current), (expected, false));
+        assert_eq!(standby.state.tables, before);
+
+        let repair = Repair {
+            id: 1,
+            from: site(0).0,
+            partitions: [PartitionId(0)].into(),
+            is_forced: false,
+        };
+        standby.done(Command::Replication(ReplicationChange::BeginRepair {
+            stream,
+            repair,
+            restored: None,
+        }));
+        assert_eq!(
+            follow(&mut standby, &primary, TableReadiness::default()).abandoned,
+            [stream].into()
+        );
+        assert!(follow(&mut standby, &primary, READY).is_current);
+        assert_eq!(visible(&standby), visible(&primary));
+    }
+}
+
+#[test]
+fn setting_a_lost_ttl_again_does_not_release_the_table() {
+    let [mut primary, mut standby] = pair_with_table();
+    primary.done(set_ttl(1));
+    lose_change(&mut primary, &mut standby, set_ttl(60));
+    follow(&mut standby, &primary, READY);
+    primary.done(set_ttl(60));
+    assert!(follow(&mut standby, &primary, READY).followed.is_empty());
+}
+
+#[test]
+fn drop_reaches_the_standby_unless_the_table_has_diverged() {
+    for has_diverged in [false, true] {
+        let [mut primary, mut standby] = pair_with_table();
+        let diverged = standby.state.replicated_tables().filter(|_| has_diverged);
+        let diverged = diverged.map(|(stream, _)| (stream, [PartitionId(0)].into())).collect();
+        standby.done(Command::Replication(ReplicationChange::RecordDivergence(diverged)));
+
+        primary.done(drop_table());
+        primary.done(Command::Purge { tid: 1.into() });
+        follow(&mut standby, &primary, READY);
+        assert_eq!(standby.state.table("db", "t").is_some(), has_diverged);
+    }
+}
+
+#[test]
+fn stream_id_does_not_repeat_after_a_rollback() {
+    let [mut primary, _] = pair_with_table();
+    let snapshot = primary.state.clone();
+    let [first, second] = [1, 2].map(|elapsed_ms| {
+        primary.state = snapshot.clone();
+        primary.now += elapsed_ms;
+        primary.done(create("db", "u"));
+        primary.state.table("db", "u").unwrap().stream
+    });
+    assert_ne!(first, second);
 }
