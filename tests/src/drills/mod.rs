@@ -60,6 +60,8 @@ pub enum Drill {
     TwoSites,
     /// standbys are added, misconfigured, stopped, restored and removed, with both sets of commands
     Standbys,
+    /// a primary loses a partition or is rolled back, and gets its rows back from a standby
+    StandbyDisasters,
     /// nameservers are added, replaced and removed
     Membership,
     /// a power loss at every step of a recorded run, without servers
@@ -294,6 +296,7 @@ impl Drill {
             Self::SwizzleClog => faults::swizzle_clog::run(plan).await?,
             Self::ZoneLoss => faults::zone_loss::run(plan).await?,
             Self::TwoSites => faults::two_sites::run(plan).await?,
+            Self::StandbyDisasters => operations::standby_disasters::run(plan).await?,
             Self::Standbys => operations::standbys::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,

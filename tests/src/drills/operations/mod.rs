@@ -20,6 +20,7 @@ pub(super) mod random_commands;
 pub(super) mod round_trip;
 pub(super) mod runbook;
 pub(super) mod secure;
+pub(super) mod standby_disasters;
 pub(super) mod standbys;
 pub(super) mod switch;
 pub(super) mod toggle_failover;

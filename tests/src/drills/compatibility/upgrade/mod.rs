@@ -15,7 +15,7 @@
 mod exercise;
 pub mod other_version;
 pub mod standbys;
-mod states;
+pub mod states;
 mod writes;
 mod zones;
 

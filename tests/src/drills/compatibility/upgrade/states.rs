@@ -55,7 +55,7 @@ impl StateChecker {
     }
 }
 
-fn copy_dir_recursively(from: &Path, to: &Path) -> Result<()> {
+pub fn copy_dir_recursively(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(&Disk::real(), to)?;
     for path in fs::read_dir(from)? {
         let to = to.join(path.file_name().context("a file without a name")?);

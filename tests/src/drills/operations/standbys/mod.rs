@@ -233,6 +233,13 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
         put_once(&new_primary, time).await?;
     }
     west.launch_all().await?;
+    until_ok("the old primary keeps the table that the new one lacks", WAIT_TIMEOUT, async || {
+        run_rejected(east, "doctor", "the primary lacks the table").await
+    })
+    .await?;
+    let from = new_primary.cluster();
+    site::run(west, &format!("replication repair --table {DB}.abandoned --from {from} --yes"))
+        .await?;
     await_standbys(east).await?;
     await_rows(&old_primary, 7).await?;
     until_ok("the old primary has saved both rows", WAIT_TIMEOUT, async || {
