@@ -45,6 +45,13 @@ Example: stela export --table flow --to flow.parquet --nameservers 10.0.0.1:6527
 pub struct Args {
     #[command(flatten)]
     of: TableSelector,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// The arguments that select the file and its format.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Output {
     /// The output file, or - for CSV on standard output
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -162,62 +169,86 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let table = listing.first().and_then(|row| row.table.as_ref()).context("the table is gone")?;
     let table = Table::try_from(table)?;
 
-    let (mut row_time, mut ambiguous_column) =
-        (extra_time_column(&table).filter(|_| !args.without_time), None);
-    let (written, file) = loop {
-        let mut file = Target::create(&args.to)?;
-        let columns = columns(&table, row_time.as_deref());
+    let read_rows = async |sink: &mut RowSink<'_>| write_all(&client, &handle, sink).await;
+    write_file(&args.output, &table, read_rows).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the rows that `read_rows` supplies. It is called a second time if the file turns out to need a timestamp column.
+///
+/// # Errors
+/// Fails if `read_rows` fails or the file cannot be written.
+pub async fn write_file(
+    output: &Output,
+    table: &Table,
+    mut read_rows: impl AsyncFnMut(&mut RowSink<'_>) -> Result<()>,
+) -> Result<()> {
+    let mut row_time = extra_time_column(table).filter(|_| !output.without_time);
+    let (sink, file) = loop {
+        let mut file = Target::create(&output.to)?;
+        let columns = columns(table, row_time.as_deref());
         let rows =
-            file.open_writer(&table, &columns, args.for_spreadsheet, args.null.as_deref())?;
-        let mut rows =
-            CheckedWriter { rows, table: &table, ambiguous_column: &mut ambiguous_column };
+            file.open_writer(table, &columns, output.for_spreadsheet, output.null.as_deref())?;
         let times = match &row_time {
             Some(_) => TimeColumn::Added,
-            None if args.without_time => TimeColumn::Omitted,
+            None if output.without_time => TimeColumn::Omitted,
             None => TimeColumn::Own,
         };
-        match write_all(&client, &handle, &table, times, &mut rows).await? {
-            Some(written) => {
-                rows.rows.finish()?;
-                break (written, file);
-            }
-            None if file.temp_path.is_none() => bail!(
-                "a row has no time in its time column: export to a file, so that a timestamp column can be added"
-            ),
+
+        let mut sink = RowSink { rows, table, times, written: 0, ambiguous_column: None };
+        match read_rows(&mut sink).await {
+            Ok(()) => break (sink, file),
             // Start over with an extra timestamp column.
-            None => row_time = Some(column_name(&table, true)),
+            Err(error) if error.is::<MissingTime>() && file.temp_path.is_some() => {
+                row_time = Some(column_name(table, true));
+            }
+            Err(error) => return Err(error),
         }
     };
-    if let Some(column) = ambiguous_column {
+    sink.rows.finish()?;
+
+    if let Some(column) = sink.ambiguous_column {
         stela_terminal::eprint_status(&format!(
             "the time unit of column {column} is ambiguous: import it with --time-unit ms"
         ));
     }
     if let Some(bytes) = file.publish()? {
         let size = Cell::bytes(bytes).text;
-        stela_terminal::eprint_status(&format!(
-            "{written} rows are in {} ({size})",
-            args.to.display()
-        ));
+        let path = output.to.display();
+        stela_terminal::eprint_status(&format!("{} rows are in {path} ({size})", sink.written));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-/// Wraps a row writer and detects ambiguous timestamps. Numbers are written unchanged, even those that `stela import`
-/// would not recognize as milliseconds since 1970.
-struct CheckedWriter<'a> {
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a row has no time in its time column: export to a file, so that a timestamp column can be added"
+)]
+struct MissingTime;
+
+/// Receives the rows of a file, and detects ambiguous timestamps. Numbers are written unchanged, even those that
+/// `stela import` would not recognize as milliseconds since 1970.
+pub struct RowSink<'a> {
     rows: Box<dyn RowWriter>,
     table: &'a Table,
+    times: TimeColumn,
+    written: u64,
     /// The first index time column in which an ambiguous number was seen.
-    ambiguous_column: &'a mut Option<String>,
+    ambiguous_column: Option<String>,
 }
 
-impl CheckedWriter<'_> {
-    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
+impl RowSink<'_> {
+    /// Writes a row, given as its key and time in the first index and its stored bytes.
+    ///
+    /// # Errors
+    /// Fails if the row cannot be decoded or written. The caller must return the error to [`write_file`].
+    pub fn write(&mut self, row: (Bytes, u64, Bytes)) -> Result<()> {
+        let fields = decode_fields(self.table, self.times, row)?.ok_or(MissingTime)?;
         if self.ambiguous_column.is_none() {
-            *self.ambiguous_column = find_ambiguous_time(self.table, &row);
+            self.ambiguous_column = find_ambiguous_time(self.table, &fields);
         }
-        self.rows.write_row(row)
+        self.written += 1;
+        Ok(self.rows.write_row(fields)?)
     }
 }
 
@@ -232,15 +263,10 @@ fn find_ambiguous_time(table: &Table, row: &[Field]) -> Option<String> {
     times.find(is_ambiguous).cloned()
 }
 
-/// Writes the rows of all partitions and returns their count, or `None` if a row's timestamp would be lost.
-async fn write_all(
-    client: &Client,
-    handle: &TableHandle,
-    table: &Table,
-    times: TimeColumn,
-    writer: &mut CheckedWriter<'_>,
-) -> Result<Option<u64>> {
-    let (mut written, mut last_progress) = (0u64, Instant::now());
+/// Writes the rows of all partitions.
+async fn write_all(client: &Client, handle: &TableHandle, sink: &mut RowSink<'_>) -> Result<()> {
+    let table = sink.table;
+    let mut last_progress = Instant::now();
     for pid in 0..table.partition_num {
         let mut cursor = Bytes::new();
         // Rows with the same key and timestamp, newest first.
@@ -250,19 +276,15 @@ async fn write_all(
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
             for row in page.rows {
                 if duplicates.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    let Some(rows) = write_duplicates(table, times, &mut duplicates, writer)?
-                    else {
-                        return Ok(None);
-                    };
-                    written += rows;
+                    duplicates.drain(..).rev().try_for_each(|row| sink.write(row))?;
                 }
                 duplicates.push(row);
             }
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 last_progress = Instant::now();
                 stela_terminal::eprint_status(&format!(
-                    "{written} rows, {pid} of {} partitions",
-                    table.partition_num
+                    "{} rows, {pid} of {} partitions",
+                    sink.written, table.partition_num
                 ));
             }
             match page.next {
@@ -270,28 +292,9 @@ async fn write_all(
                 None => break,
             }
         }
-        let Some(rows) = write_duplicates(table, times, &mut duplicates, writer)? else {
-            return Ok(None);
-        };
-        written += rows;
+        duplicates.into_iter().rev().try_for_each(|row| sink.write(row))?;
     }
-    Ok(Some(written))
-}
-
-/// Writes rows that share a key and timestamp, oldest first. Returns their count, or `None` if a timestamp would be
-/// lost (see [`decode_fields`]).
-fn write_duplicates(
-    table: &Table,
-    times: TimeColumn,
-    duplicates: &mut Vec<(Bytes, u64, Bytes)>,
-    writer: &mut CheckedWriter<'_>,
-) -> Result<Option<u64>> {
-    let number = duplicates.len() as u64;
-    for row in duplicates.drain(..).rev() {
-        let Some(fields) = decode_fields(table, times, row)? else { return Ok(None) };
-        writer.write_row(fields)?;
-    }
-    Ok(Some(number))
+    Ok(())
 }
 
 /// The output. A file is written under a temporary name and renamed when complete.
