@@ -6,7 +6,7 @@
 //! tables/<tid>    a table and which of its partitions are here              replaced
 //! scrub           the position of the scrub, from format level 5            replaced
 //! incoming/       partial snapshots received from other tablets             see `rebuild`
-//! lost+found/     log tails: see [`lost`](crate::lost)                      deleted by operators only
+//! lost+found/     saved rows: see [`lost`](crate::lost)                     deleted by operators only
 //! set-aside/      used instead if `lost+found` belongs to the file system
 //! snapshots/      see [`files`](crate::snapshot::files)
 //! log/            the segment log
@@ -22,7 +22,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use stela_common::fs::{self, Disk};
 use stela_common::log::Position;
@@ -30,7 +30,7 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, Ta
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
-use crate::lost::{TailFile, TailFileName};
+use crate::lost::{Origin, SavedName, TailFile, TailFileName};
 use crate::scrub::ScrubPass;
 
 /// The owner of a directory.
@@ -91,13 +91,14 @@ pub struct Files {
     dir: PathBuf,
     /// Held while the identity is read and written back.
     identity: Arc<Mutex<()>>,
+    saved_runs: Arc<Mutex<()>>,
 }
 
 impl Files {
     /// Creates a handle for the existing directory `dir`.
     #[must_use]
     pub fn new(disk: Disk, dir: PathBuf) -> Self {
-        Self { disk, dir, identity: Arc::default() }
+        Self { disk, dir, identity: Arc::default(), saved_runs: Arc::default() }
     }
 
     /// The directory.
@@ -296,6 +297,7 @@ impl Files {
         from: Offset,
         to: Offset,
         raw: &[u8],
+        origin: Option<&Origin>,
     ) -> io::Result<PathBuf> {
         let dir = self.lost_and_found();
         fs::create_dir_all(&self.disk, &dir)?;
@@ -308,17 +310,54 @@ impl Files {
             .map(|again| TailFileName { key, epoch, first: from, last: to, suffix: again })
             .find(free)
             .ok_or_else(|| io::Error::other("lost+found has too many files of this name"))?;
+
+        if let Some(origin) = origin {
+            self.set_origin(&SavedName::Tail(name), origin)?;
+        }
         let path = dir.join(name.to_string());
         fs::replace(&self.disk, &path, raw)?;
         Ok(path)
     }
 
-    /// Deletes a saved log tail.
-    ///
-    /// # Errors
-    /// Fails if the file does not exist or cannot be removed.
-    pub fn remove_tail(&self, name: TailFileName) -> io::Result<()> {
-        self.disk.remove_file(&self.lost_and_found().join(name.to_string()))
+    /// Returns the path of a file in `lost+found`.
+    pub(crate) fn saved_path(&self, name: &SavedName) -> PathBuf {
+        self.lost_and_found().join(name.to_string())
+    }
+
+    fn origin_path(&self, name: &SavedName) -> PathBuf {
+        self.lost_and_found().join(format!("{name}.origin"))
+    }
+
+    /// Reads the origin of a saved file, if it has one.
+    pub(crate) fn origin(&self, name: &SavedName) -> io::Result<Option<Origin>> {
+        self.load(&self.origin_path(name))
+    }
+
+    /// Durably stores the origin of a file that is about to be saved.
+    pub(crate) fn set_origin(&self, name: &SavedName, origin: &Origin) -> io::Result<()> {
+        self.store(&self.origin_path(name), origin)
+    }
+
+    /// Locks the runs in `lost+found`. They are saved before their manifest, and must not be taken for unused meanwhile.
+    pub(crate) fn lock_saved_runs(&self) -> MutexGuard<'_, ()> {
+        self.saved_runs.lock()
+    }
+
+    /// Durably deletes one saved file, and its origin.
+    pub(crate) fn remove_saved(&self, name: &SavedName) -> io::Result<()> {
+        fs::remove(&self.disk, self.saved_path(name))?;
+        let origin = self.origin_path(name);
+        if fs::exists(&origin) { self.disk.remove_file(&origin) } else { Ok(()) }
+    }
+
+    /// Lists all saved tails, snapshots and runs.
+    pub(crate) fn saved_names(&self) -> io::Result<BTreeSet<SavedName>> {
+        let paths = match fs::read_dir(self.lost_and_found()) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+            paths => paths?,
+        };
+        let name = |path: PathBuf| SavedName::parse(path.file_name()?.to_str()?);
+        Ok(paths.into_iter().filter_map(name).collect())
     }
 
     /// Lists the saved log tails, sorted by name.
@@ -326,14 +365,8 @@ impl Files {
     /// # Errors
     /// The directory cannot be read.
     pub fn tails(&self) -> io::Result<Vec<TailFileName>> {
-        let paths = match fs::read_dir(self.lost_and_found()) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            paths => paths?,
-        };
-        let name = |path: PathBuf| TailFileName::parse(path.file_name()?.to_str()?);
-        let mut names: Vec<TailFileName> = paths.into_iter().filter_map(name).collect();
-        names.sort_unstable();
-        Ok(names)
+        let tail = |name| if let SavedName::Tail(tail) = name { Some(tail) } else { None };
+        Ok(self.saved_names()?.into_iter().filter_map(tail).collect())
     }
 
     /// Opens a saved log tail.

@@ -327,8 +327,8 @@ impl FuzzHarness {
         for bytes in [input, &records] {
             fs::write(self.dir.join(name.to_string()), bytes).expect("files can be written");
             let tail = TailFile::open(&Disk::real(), &self.dir, name).expect("it was written");
-            let (count, ended) = tail.count();
-            assert_eq!((count, &ended), (tail.count().0, &tail.count().1));
+            let (count, ended) = tail.count(None);
+            assert_eq!((count, &ended), (tail.count(None).0, &tail.count(None).1));
             assert!(!matches!(ended, TailReadOutcome::More(_)), "all of it is read");
         }
     }

@@ -254,7 +254,7 @@ impl Inspector {
         for name in self.files.tails()? {
             let path = self.files.lost_and_found().join(name.to_string());
             let outcome = self.files.tail(name).and_then(|tail| {
-                let (count, ended) = tail.count();
+                let (count, ended) = tail.count(None);
                 let (entries, rows) = (count.entries, count.rows);
                 match ended {
                     TailReadOutcome::Whole | TailReadOutcome::More(_) => {

@@ -10,7 +10,7 @@
 //!   batches. [`waiters`] tracks the clients that wait for a reply.
 //! * **Storage**: [`store`] has the indexes. [`snapshot`] stores the rows of a partition in sorted runs.
 //!   `merge_scheduler` merges them, and `backpressure` slows writes while that falls behind.
-//!   [`lost`] reads saved log tails, and [`disk`] manages the other files in the data directory.
+//!   [`lost`] reads saved rows, and [`disk`] manages the other files in the data directory.
 //! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
 //!   catch up from the leader's log, and [`transfer`] tracks these transfers.
 //! * **Other clusters**: `standby` sends entries to standby clusters, and fetches them from the primary.

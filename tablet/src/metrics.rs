@@ -124,7 +124,7 @@ impl Node {
             (
                 "lost_files",
                 "Files with entries that were taken back (stela lost list).",
-                self.files.tails().map_or(0, |tails| tails.len()) as f64,
+                crate::lost::directory::count(&self.files).unwrap_or(0) as f64,
             ),
             ("waiting_writes", "Writes that wait for their acknowledgement.", sums.waiting as f64),
             ("rows", "The rows of all replicas.", sums.rows as f64),

@@ -29,7 +29,7 @@ use tempfile::tempdir;
 
 use crate::config::Format;
 use crate::disk::{Fences, Files, HostedTable, Identity};
-use crate::lost::TailFileName;
+use crate::lost::{Origin, SavedName, SharedPut, TailFileName};
 use crate::scrub::ScrubPass;
 use crate::snapshot::write::Writer as SnapshotWriter;
 use crate::snapshot::{Header, Snapshot};
@@ -473,6 +473,43 @@ fn the_files_beside_the_log() {
         |name| name.to_string().into_bytes(),
         parse,
     );
+}
+
+#[test]
+fn the_origin_of_a_saved_file() {
+    let skipped_puts = json!({"since": 8, "entries": [9], "rows": [[10, 1, 3]]});
+    let origin = Origin {
+        save_id: u64::MAX,
+        saved_at: NOW,
+        table: table(5),
+        applied: Offset(12),
+        skipped_puts: serde_json::from_value(skipped_puts).unwrap(),
+        shares_no_rows: true,
+        shared_put: Some(SharedPut {
+            offset: Offset(8),
+            key_hash: 1,
+            ts: NOW,
+            value_hash: u64::MAX,
+        }),
+    };
+
+    let dir = tempdir().unwrap();
+    let files = Files::new(Disk::real(), dir.path().to_owned());
+    fs::create_dir_all(files.disk(), files.lost_and_found()).unwrap();
+    let name = SavedName::parse("5_7_4_9-12").unwrap();
+    let path = dir.path().join("lost+found/5_7_4_9-12.origin");
+    let write = |origin: &Origin| {
+        files.set_origin(&name, origin).unwrap();
+        fs::read(&path).unwrap()
+    };
+    let read = |bytes: &[u8]| {
+        fs::write(&path, bytes).unwrap();
+        files.origin(&name).map(Option::unwrap)
+    };
+
+    assert_eq!(read(&write(&origin)).unwrap(), origin);
+    let samples = since_level(5, |_| vec![("file".into(), origin.clone())]);
+    assert_golden_round_trip(FILE, "origin", samples, write, read);
 }
 
 #[test]

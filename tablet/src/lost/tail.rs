@@ -1,15 +1,5 @@
-//! Reads the entries saved for operators in `lost+found`. These are log tails that were truncated because a new leader
-//! continued without them (R4), and entries of corrupt replicas. Stela never deletes or restores these files
-//! automatically.
-//!
-//! ```text
-//! <tid>_<pid>_<epoch>_<first>-<last>[.<n>]     raw records in the order of the log, the first and last of these
-//! offsets
-//! ```
-//!
-//! **Invariants**: a [`TailFileName`] cannot refer to a file outside the directory. Files are read in chunks, so their size
-//! does not matter. No input causes a panic. Reading blocks on the disk, so it must not run on a thread that serves
-//! requests.
+//! Reads a saved log tail, which holds raw records in the order of the log. Its name has the offsets of the first and
+//! the last one.
 
 use std::fmt;
 use std::io;
@@ -19,7 +9,8 @@ use stela_common::fs::{Disk, File};
 use stela_common::log::{self, Kind};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use crate::store::entry::{Content, Entry, RowSelector};
+use super::Origin;
+use crate::store::entry::{Content, Entry, Row, RowSelector};
 
 const READ_CHUNK_BYTES: usize = 1 << 20;
 /// An upper bound on the size of a record. Requests are limited to less than this.
@@ -184,14 +175,17 @@ impl TailFile {
 
     /// Counts the entries, rows and deleted keys that can be read, and returns how reading ended.
     #[must_use]
-    pub fn count(&self) -> (TailCounts, TailReadOutcome) {
+    pub fn count(&self, origin: Option<&Origin>) -> (TailCounts, TailReadOutcome) {
         let mut count = TailCounts::default();
         let mut at = 0;
         loop {
-            let ended = self.read(at, |(_, _, entry)| {
+            let ended = self.read(at, |(offset, _, entry)| {
                 count.entries += 1;
                 match entry.content() {
-                    Content::Rows(rows) => count.rows += rows.count() as u64,
+                    Content::Rows(rows) => {
+                        Origin::stored_rows(origin, offset, rows)
+                            .for_each(|row| count.add_row(&row));
+                    }
                     Content::Deletes(deletes) => {
                         count.deletes +=
                             deletes.filter(|d| d.which != RowSelector::Nothing).count() as u64;
@@ -216,6 +210,20 @@ pub struct TailCounts {
     pub rows: u64,
     /// Keys whose rows the entries delete.
     pub deletes: u64,
+    /// The time of the oldest row in any index.
+    pub oldest: Option<u64>,
+    /// The time of the newest row in any index.
+    pub newest: Option<u64>,
+}
+
+impl TailCounts {
+    fn add_row(&mut self, row: &Row<'_>) {
+        self.rows += 1;
+        for dimension in row.dimensions {
+            self.oldest = Some(self.oldest.unwrap_or(u64::MAX).min(dimension.ts));
+            self.newest = self.newest.max(Some(dimension.ts));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -379,7 +387,9 @@ mod tests {
         let files = crate::disk::Files::new(Disk::real(), dir.path().to_owned());
         assert_eq!(files.tails().unwrap(), []);
         let paths: BTreeSet<_> = (0..3u8)
-            .map(|n| files.save_tail(NAME.key, NAME.epoch, NAME.first, NAME.last, &[n]).unwrap())
+            .map(|n| {
+                files.save_tail(NAME.key, NAME.epoch, NAME.first, NAME.last, &[n], None).unwrap()
+            })
             .collect();
         assert_eq!(paths.len(), 3);
         fs::write(dir.path().join("lost+found/notes.txt"), "of a person").unwrap();
@@ -395,7 +405,7 @@ mod tests {
             let mut shown = 0;
             tail.read(at, |_| shown += 1);
             prop_assert_eq!(shown, 0);
-            let (count, ended) = tail.count();
+            let (count, ended) = tail.count(None);
             prop_assert_eq!(count, TailCounts::default());
             prop_assert!(matches!(ended, TailReadOutcome::Damaged(_)));
         }

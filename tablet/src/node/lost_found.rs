@@ -1,8 +1,8 @@
 //! Saves the data that a replica has and its leader lacks in `lost+found`, before the replica is deleted or replaced.
 //!
-//! Entries that are still in the log are saved as records, which `stela lost` can show. If the divergence starts before
-//! the log does, the snapshot is saved too, as a hard link, so that the replica stays intact until it is deleted. When
-//! in doubt, more is saved: for a corrupt replica, everything that the leader is not known to have.
+//! Entries that are still in the log are saved as records, each file with its [`Origin`]. If the divergence starts
+//! before the log does, the snapshot is saved too, as a hard link, so that the replica stays intact until it is
+//! deleted. When in doubt, more is saved: for a corrupt replica, everything that the leader is not known to have.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,20 @@ use std::sync::Arc;
 use stela_common::fs::{self, SyncReason};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::schema::Table;
 
 use super::Node;
+use crate::lost::{ORIGIN_LEVEL, Origin, SavedName, SharedPut};
+use crate::replica::LocalReplica;
+use crate::replica::unmet_conditions::SkippedPuts;
 use crate::snapshot::{Snapshot, SnapshotFile, files};
+use crate::store::entry::{Content, Entry, hash};
 use crate::store::offset_index::{OffsetIndex, read_entries};
 
 /// Approximate size of one file of saved records.
 pub(super) const SAVED_FILE_BYTES: usize = 16 << 20;
+/// The number of entries before a divergence that are searched for a put.
+const MAX_SHARED_PUT_DISTANCE: usize = 64;
 
 /// A summary of the entries that another replica has.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +55,19 @@ struct IntactReplica {
     snapshot: Option<Arc<Snapshot>>,
 }
 
+impl IntactReplica {
+    /// Returns whether the snapshot shows that no entry up to `common` has rows. An offset of 0 proves nothing, because
+    /// it also stands for an unknown point of divergence.
+    fn has_only_markers_up_to(&self, common: Offset, table: &Table) -> bool {
+        let Some((snapshot, stream)) = self.snapshot.as_ref().zip(table.stream) else {
+            return false;
+        };
+        let markers =
+            snapshot.header().markers.of(stream).partition_point(|(offset, _)| *offset <= common);
+        markers > 0 && markers as u64 == common.0
+    }
+}
+
 impl Node {
     /// Saves the local entries that the other replica lacks, and returns the last local offset. The caller must hold
     /// [`Node::snapshots`], and nothing may write to the replica.
@@ -60,7 +80,7 @@ impl Node {
         peer: &PeerLog,
     ) -> io::Result<Offset> {
         let _pin = self.pin(self.log.start());
-        let (last, intact) = {
+        let (last, intact, origin) = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);
             if let Some(loading) = p.and_then(|p| p.loading()) {
@@ -72,19 +92,63 @@ impl Node {
                 offset_index: p.entries.offset_index.clone(),
                 snapshot: p.store.snapshot().cloned(),
             });
-            (shard.last(key).unwrap_or_default(), intact)
+            (shard.last(key).unwrap_or_default(), intact, p.and_then(|p| self.origin_of(p)))
         };
         match intact {
-            Some(copy) => match self.save_entries(key, &copy, peer) {
+            Some(copy) => match self.save_entries(key, &copy, peer, origin.clone()) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
-                    self.save_corrupt_replica(key, peer)?;
+                    self.save_corrupt_replica(key, peer, origin.as_ref())?;
                 }
                 saved => saved?,
             },
-            None => self.save_corrupt_replica(key, peer)?,
+            None => self.save_corrupt_replica(key, peer, origin.as_ref())?,
         }
         Ok(last)
+    }
+
+    /// Returns the origin for the files that a replica is about to save, or `None` below format level 5.
+    pub(super) fn origin_of(&self, replica: &LocalReplica) -> Option<Origin> {
+        (self.level() >= ORIGIN_LEVEL).then(|| Origin {
+            save_id: rand::random::<u64>().max(1),
+            saved_at: stela_common::clock::wall_ms(),
+            table: replica.store.table().as_ref().clone(),
+            applied: replica.applied,
+            skipped_puts: replica.skipped_puts.clone(),
+            shares_no_rows: false,
+            shared_put: None,
+        })
+    }
+
+    /// Completes an origin for the entries after `common`, the last one that the other replica has too.
+    pub(super) fn record_divergence(
+        &self,
+        origin: &mut Origin,
+        key: PartitionKey,
+        offset_index: &OffsetIndex,
+        common: Offset,
+    ) {
+        let put_at = |offset| {
+            let record =
+                read_entries(&self.log, offset_index, key, offset, offset, 0).ok()?.pop()?;
+            let Content::Rows(rows) = Entry::parse(record.body()).ok()?.content() else {
+                return None;
+            };
+            let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
+            let first = row.dimensions.find(|dimension| dimension.index == 0)?;
+            Some(SharedPut {
+                offset,
+                key_hash: hash(first.key),
+                ts: first.ts,
+                value_hash: hash(row.value),
+            })
+        };
+        if !origin.table.options.replace.is_nothing() {
+            let shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE);
+            origin.shared_put = shared.map(Offset).find_map(put_at);
+        }
+
+        origin.skipped_puts.forget_up_to(common);
     }
 
     /// Saves the entries of an intact replica after the last one that both replicas share.
@@ -93,17 +157,31 @@ impl Node {
         key: PartitionKey,
         copy: &IntactReplica,
         peer: &PeerLog,
+        mut origin: Option<Origin>,
     ) -> io::Result<()> {
         let common = copy.epochs.common_point(copy.last, &peer.epochs, peer.last);
-        let first = common.max(peer.common).next();
+        let common = common.max(peer.common);
+        let first = common.next();
         if first > copy.last {
             return Ok(());
         }
-        let readable = copy.offset_index.first().unwrap_or(copy.last.next());
-        if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
-            snapshot.files().try_for_each(|file| self.save_snapshot(key, file.path()))?;
+
+        if let Some(origin) = &mut origin {
+            self.record_divergence(origin, key, &copy.offset_index, common);
+            origin.shares_no_rows = copy.has_only_markers_up_to(common, &origin.table);
         }
+        let origin = origin.as_ref();
+
+        let readable = copy.offset_index.first().unwrap_or(copy.last.next());
         let mut next = first.max(readable);
+        if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
+            self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
+            // Each row is saved once, unless the tablet may return to a version that reads only the records.
+            if self.level() >= ORIGIN_LEVEL {
+                next = next.max(snapshot.header().offset.next());
+            }
+        }
+
         while next <= copy.last {
             let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
             let found =
@@ -111,15 +189,20 @@ impl Node {
             let found = found.map_err(corrupt)?;
             let Some(end) = found.last() else { break };
             let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
-            self.save_records(key, end.epoch(), (next, end.offset()), &raw)?;
+            self.save_records(key, end.epoch(), (next, end.offset()), &raw, origin)?;
             next = end.offset().next();
         }
         Ok(())
     }
 
     /// Saves all records and snapshots of a corrupt replica, except those that the other replica has.
-    fn save_corrupt_replica(&self, key: PartitionKey, peer: &PeerLog) -> io::Result<()> {
-        self.save_matching_entries(key, self.log.start(), |offset, epoch| {
+    fn save_corrupt_replica(
+        &self,
+        key: PartitionKey,
+        peer: &PeerLog,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        self.save_matching_entries(key, self.log.start(), origin, |offset, epoch| {
             !peer.has(offset, epoch)
         })?;
         let (mut unknown, runs) = files::list_except(&self.files.snapshots_of(key), None)?;
@@ -134,7 +217,7 @@ impl Node {
             return Ok(());
         }
         let runs = runs.iter().filter(|run| !peer.own_runs.contains(run));
-        runs.chain(&unknown).try_for_each(|path| self.save_snapshot(key, path))
+        self.save_snapshot_files(key, runs.chain(&unknown).map(PathBuf::as_path), origin)
     }
 
     /// Saves the raw records from offset `first` to `last` as one file.
@@ -144,6 +227,7 @@ impl Node {
         epoch: Epoch,
         (first, last): (Offset, Offset),
         raw: &[u8],
+        origin: Option<&Origin>,
     ) -> io::Result<()> {
         // Leave a quarter of the disk reserve for other files. Puts are rejected well before this point.
         if self.free_disk_bytes() < self.config.disk_reserve / 4 + raw.len() as u64 {
@@ -151,17 +235,42 @@ impl Node {
                 "lost+found has no room for entries that only this copy has: free disk space";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        let path = self.files.save_tail(key, epoch, first, last, raw)?;
+        let path = self.files.save_tail(key, epoch, first, last, raw, origin)?;
         tracing::warn!(%key, %first, %last, file = %path.display(), "entries were set aside");
         Ok(())
     }
 
+    /// Saves runs and the snapshots that follow them. A run gets an origin too, because it may outlive its manifest.
+    fn save_snapshot_files<'a>(
+        &self,
+        key: PartitionKey,
+        mut paths: impl Iterator<Item = &'a Path>,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        // A snapshot has only rows that were stored, so the outcomes of puts would merely take space.
+        let origin = origin.map(|origin| Origin {
+            skipped_puts: SkippedPuts::after(origin.applied),
+            ..origin.clone()
+        });
+        let _incomplete = self.files.lock_saved_runs();
+        paths.try_for_each(|path| self.save_snapshot(key, path, origin.as_ref()))
+    }
+
     /// Hard-links a snapshot or a run into `lost+found`.
-    fn save_snapshot(&self, key: PartitionKey, path: &Path) -> io::Result<()> {
+    fn save_snapshot(
+        &self,
+        key: PartitionKey,
+        path: &Path,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
         let (disk, dir) = (self.files.disk(), self.files.lost_and_found());
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let kept = dir.join(format!("{key}_{name}"));
+        let name = format!("{key}_{}", path.file_name().unwrap_or_default().to_string_lossy());
+        let kept = dir.join(&name);
         fs::create_dir_all(disk, &dir)?;
+        if let Some((name, origin)) = SavedName::parse(&name).zip(origin) {
+            self.files.set_origin(&name, origin)?;
+        }
+
         match disk.link(path, &kept) {
             // An earlier attempt created the link; snapshot names are never reused.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}

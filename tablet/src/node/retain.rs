@@ -21,6 +21,7 @@ use stela_shard::step::step;
 use super::Node;
 use super::lost_found::SAVED_FILE_BYTES;
 use super::snapshot::{SnapshotError, SnapshotKind};
+use crate::lost::Origin;
 use crate::pins::Pin;
 
 /// A batch of records that is saved as one file.
@@ -112,7 +113,9 @@ impl Node {
         else {
             return Ok(());
         };
-        self.save_matching_entries(key, from, |offset, _| offset > base)?;
+        let origin =
+            self.shard(key).partitions.get(&key).and_then(|replica| self.origin_of(replica));
+        self.save_matching_entries(key, from, origin.as_ref(), |offset, _| offset > base)?;
         let mut shard = self.shard(key);
         if let Some(p) = shard.partitions.get_mut(&key) {
             p.entries.released = true;
@@ -128,6 +131,7 @@ impl Node {
         &self,
         key: PartitionKey,
         from: Position,
+        origin: Option<&Origin>,
         should_save: impl Fn(Offset, Epoch) -> bool,
     ) -> io::Result<()> {
         let mut walk = self.log.walk(from.max(self.log.start()));
@@ -136,7 +140,7 @@ impl Node {
             let record = walk.next();
             let full = batch.as_ref().is_some_and(|g| g.raw.len() >= SAVED_FILE_BYTES);
             if let Some(g) = batch.take_if(|_| record.is_none() || full) {
-                self.save_records(key, g.epoch, (g.first, g.last), &g.raw)?;
+                self.save_records(key, g.epoch, (g.first, g.last), &g.raw, origin)?;
             }
             let Some(record) = record else { return Ok(()) };
             if (record.partition, record.kind) == (key, Kind::Entry)

@@ -142,7 +142,18 @@ impl Section<'_> {
         let records = offset_index::read_entries(log, places, key, to.next(), last, usize::MAX)
             .map_err(std::io::Error::other)?;
         let raw: Vec<u8> = records.iter().flat_map(|r| r.raw().iter().copied()).collect();
-        let path = self.node.files.save_tail(key, p.entries.epoch, to.next(), last, &raw)?;
+        let mut origin = self.node.origin_of(p);
+        if let Some(origin) = &mut origin {
+            self.node.record_divergence(origin, key, places, to);
+        }
+        let path = self.node.files.save_tail(
+            key,
+            p.entries.epoch,
+            to.next(),
+            last,
+            &raw,
+            origin.as_ref(),
+        )?;
         tracing::warn!(%key, from = %to.next(), to = %last, file = %path.display(), "a divergent tail was set aside");
         Ok(last)
     }

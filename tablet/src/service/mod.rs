@@ -101,6 +101,7 @@ pub struct Service {
     inbox: Arc<Inbox>,
     parked: Arc<Semaphore>,
     watching: Arc<Semaphore>,
+    lost_snapshot: Arc<lost::OpenSnapshot>,
 }
 
 impl Service {
@@ -113,7 +114,13 @@ impl Service {
     #[must_use]
     pub fn new(node: Arc<Node>, inbox: Arc<Inbox>) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        Self { node, inbox, parked: semaphore(MAX_PARKED_READS), watching: semaphore(MAX_WATCHERS) }
+        Self {
+            node,
+            inbox,
+            parked: semaphore(MAX_PARKED_READS),
+            watching: semaphore(MAX_WATCHERS),
+            lost_snapshot: Arc::default(),
+        }
     }
 
     /// The service for clients.
@@ -427,7 +434,8 @@ impl Tablet for Service {
             .await
             .map_err(|busy| Status::unavailable(busy.text))?;
         let request = request.into_inner();
-        self.with_files(move |files| lost::read(files, &request)).await
+        let open = self.lost_snapshot.clone();
+        self.with_files(move |files| lost::read(files, &open, &request)).await
     }
 
     async fn lost_remove(
@@ -435,7 +443,8 @@ impl Tablet for Service {
         request: Request<pb::LostRemoveRequest>,
     ) -> Result<Response<pb::ReplicaReply>, Status> {
         let request = request.into_inner();
-        self.with_files(move |files| lost::remove(files, &request)).await
+        let open = self.lost_snapshot.clone();
+        self.with_files(move |files| lost::remove(files, &open, &request)).await
     }
 }
 

@@ -131,6 +131,12 @@ impl<'a> Keys<'a> {
         Self { rest: bytes }
     }
 
+    /// Returns the length of the keys that have not been read yet.
+    #[must_use]
+    pub fn unread_bytes(&self) -> usize {
+        self.rest.len()
+    }
+
     fn key(&mut self) -> Option<(&'a [u8], Rows<'a>)> {
         let sized = |bytes: &'a [u8], unit: usize| {
             let (len, rest) = bytes.split_first_chunk()?;

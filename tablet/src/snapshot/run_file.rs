@@ -98,7 +98,20 @@ impl RunFile {
         let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
         let is_small = file.bytes() <= MAX_VERIFIED_ON_OPEN_BYTES;
         let end = if is_small { file.check()? } else { file.check_frame()? }.header_at;
-        let body = Body { file, end };
+        Self::from_body(id, Body { file, end })
+    }
+
+    /// Maps a run without verifying its blocks, so that the intact ones can still be read.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the footer is corrupt.
+    pub fn open_corrupt(disk: &Disk, path: &Path, id: u64) -> io::Result<Self> {
+        let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
+        let end = file.check_frame()?.header_at;
+        Self::from_body(id, Body { file, end })
+    }
+
+    fn from_body(id: u64, body: Body) -> io::Result<Self> {
         let run = Run::open(body.clone());
         let run = run.map_err(|error| body.file.corrupt(FileCorruption(error.to_string())))?;
         Ok(Self { id, body, run, time_sample: OnceLock::new() })

@@ -129,7 +129,9 @@ impl TabletHome {
     }
 
     pub fn lost_and_found(&self) -> Vec<PathBuf> {
-        files(&self.path().join("lost+found"))
+        let mut paths = files(&self.path().join("lost+found"));
+        paths.retain(|path| path.extension().is_none_or(|extension| extension != "origin"));
+        paths
     }
 }
 

@@ -64,7 +64,7 @@ async fn truncated_tail_can_be_listed_and_read() {
     let other = pb::LostListRequest { pid: Some(1), ..list };
     assert_eq!(client.lost_list(other).await.unwrap().into_inner().files, []);
 
-    let read = pb::LostReadRequest { name: file.name.clone(), at: 0 };
+    let read = pb::LostReadRequest { name: file.name.clone(), ..Default::default() };
     let reply = client.lost_read(read).await.unwrap().into_inner();
     assert_eq!((code_and_text(&reply.status), reply.next, reply.damage.as_str()), (OK, 0, ""));
     let [put, delete] = &reply.entries[..] else { panic!("{reply:?}") };
@@ -80,7 +80,7 @@ async fn truncated_tail_can_be_listed_and_read() {
 
     // Only existing files in `lost+found/` can be read, and only by their plain name.
     for name in ["", "../TABLET", "/etc/passwd", "7_0_1_2-4"] {
-        let read = pb::LostReadRequest { name: name.into(), at: 0 };
+        let read = pb::LostReadRequest { name: name.into(), ..Default::default() };
         let refused = client.lost_read(read).await.unwrap().into_inner();
         assert_eq!(code_and_text(&refused.status).0, Code::InvalidParameter as i32, "{name}");
         assert!(code_and_text(&refused.status).1.contains("lost+found"), "{name}");

@@ -11,6 +11,7 @@ mod image;
 mod install;
 #[path = "loading.rs"]
 mod loads;
+mod lost_found;
 mod manual;
 mod merge_now;
 mod model;

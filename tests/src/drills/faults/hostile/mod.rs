@@ -281,7 +281,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let tablet = &cluster.servers[cluster.servers_with_role(Role::Tablet)[0]].endpoint;
     let mut tablet = TabletClient::new(channel(tablet, &root).await?);
     for name in ["../../../etc/passwd", "/etc/passwd", "a\0b", &"x".repeat(4096)] {
-        let reply = tablet.lost_read(LostReadRequest { name: name.into(), at: 0 }).await;
+        let reply =
+            tablet.lost_read(LostReadRequest { name: name.into(), ..Default::default() }).await;
         if reply.is_ok_and(|reply| reply.into_inner().status.is_none_or(|status| status.code == 0))
         {
             violations.push(format!("a tablet served a file for the invalid name {name:?}"));
