@@ -114,7 +114,7 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
         ),
         false => (
             Level::Note,
-            "They were never acknowledged, unless their table has ack=leader or sync=interval.",
+            "They were never acknowledged, unless their table has ack=leader or sync=interval, or was overwritten with the copy of another cluster.",
         ),
     };
     found
@@ -123,7 +123,7 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
             level,
             format!("files with entries in lost+found: {}", super::list_names(&files)),
             impact,
-            "inspect them, reinsert the rows you need (stela lost insert), and remove the files (stela lost remove)",
+            "inspect them, reinsert or export the rows you need (stela lost insert, stela lost export), and only then remove the files (stela lost remove)",
         )
         .suggest(facts.command("lost list"));
 }
