@@ -167,7 +167,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     clap_command(
         "lost",
-        "list, show, reinsert or remove log tails that replicas saved to lost+found",
+        "list, show, export, reinsert or remove rows that replicas saved to lost+found",
         group::<admin::lost::Command>,
         |m| Ok(admin::lost::run(read(m)?)),
     ),

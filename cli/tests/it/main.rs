@@ -10,6 +10,7 @@ mod http;
 mod idempotency;
 mod identity;
 mod import;
+mod lost;
 mod manual;
 mod merge;
 mod omissions;

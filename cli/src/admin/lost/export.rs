@@ -1,0 +1,81 @@
+//! `stela lost export`: writes the rows of a file in the formats of `stela export`.
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use stela_files::export::{Output, RowSink, write_file};
+use stela_terminal::eprint_status;
+
+use super::file::SavedFile;
+use super::rows::RowReader;
+
+/// Exports the rows of one index, so that the files of all partitions together have each row once.
+pub(super) async fn run(
+    file: &SavedFile,
+    index: Option<&str>,
+    output: &Output,
+) -> Result<ExitCode> {
+    let mut table = file.table.clone();
+    let number = match index {
+        Some(name) => table.index(name).with_context(|| {
+            format!("the table had no index '{name}'; stela lost show prints the indexes")
+        })?,
+        None => table.first_index().unwrap_or(0),
+    };
+    // An export takes the times from the first index that is not deleted.
+    table.indexes[..number].iter_mut().for_each(|index| index.deleted = true);
+
+    let mut report = Report::default();
+    let read_rows = async |sink: &mut RowSink<'_>| {
+        report = write_rows(file, number, sink).await?;
+        Ok(())
+    };
+    write_file(output, &table, read_rows).await?;
+
+    for (count, note) in [
+        (report.other_indexes, "entries of other indexes are omitted; --index exports them"),
+        (report.superseded, "rows that later entries deleted or replaced are omitted"),
+        (report.uncertain, "rows are from compare-and-puts that may have failed"),
+        (
+            file.listing.deletes,
+            "deletes in the file are not exported; stela lost show --deletes prints them",
+        ),
+    ] {
+        if count > 0 {
+            eprint_status(&format!("{count} {note}"));
+        }
+    }
+    if !file.is_defined {
+        eprint_status(
+            "the table's definition is unknown, so the values are exported as they were stored",
+        );
+    }
+    report.damage.map_or(Ok(ExitCode::SUCCESS), |note| Err(anyhow::anyhow!(note)))
+}
+
+/// The rows that the operator should know about.
+#[derive(Default)]
+struct Report {
+    other_indexes: u64,
+    superseded: u64,
+    uncertain: u64,
+    damage: Option<String>,
+}
+
+async fn write_rows(file: &SavedFile, index: usize, sink: &mut RowSink<'_>) -> Result<Report> {
+    let mut report = Report::default();
+    let mut reader = RowReader::new(file, false);
+    while let Some(rows) = reader.next().await? {
+        for row in &rows {
+            match row.surviving_keys().find(|key| key.entry.index as usize == index) {
+                Some(key) => {
+                    report.uncertain += u64::from(row.is_uncertain);
+                    sink.write((key.entry.key.clone(), key.entry.ts, row.value.clone()))?;
+                }
+                None if row.surviving_keys().next().is_some() => report.other_indexes += 1,
+                None => report.superseded += 1,
+            }
+        }
+    }
+    Ok(Report { damage: reader.damage_note(), ..report })
+}

@@ -1,0 +1,185 @@
+//! A file in a tablet's lost+found: its table, the files that were saved with it, and its pages.
+
+use anyhow::{Context as _, Result, anyhow};
+use stela_client::Client;
+use stela_client::secure::Channel;
+use stela_proto::tablet::tablet_client::TabletClient;
+use stela_proto::tablet::{LostEntry, LostFile, LostKind, LostReadRequest, LostRow};
+use stela_tablet::lost::SavedName;
+use stela_types::schema::Table;
+use stela_types::{row, wire};
+
+use super::list::{Catalog, files};
+use super::{check_tablet, connect};
+
+/// Consecutive tails without a save ID belong together if they were written within this time.
+const MAX_SAVE_GAP_MS: u64 = 60_000;
+
+/// An open file.
+pub(super) struct SavedFile {
+    pub listing: LostFile,
+    /// The definition by which the rows are decoded. It has no schema if the real one is unknown.
+    pub table: Table,
+    /// Whether `table` is the real definition.
+    pub is_defined: bool,
+    /// The table in the tablet's cluster, unless it has been purged.
+    pub current: Option<Table>,
+    /// The tails that were saved together with the file, in log order. They include the file if it is a tail.
+    pub tails: Vec<LostFile>,
+    endpoint: String,
+    tablet: TabletClient<Channel>,
+}
+
+impl SavedFile {
+    pub(super) async fn open(client: &Client, endpoint: &str, name: &str) -> Result<Self> {
+        check_tablet(client, endpoint).await?;
+        let not_found = || format!("there is no {name:?} in lost+found");
+        let key = SavedName::parse(name).with_context(not_found)?.key();
+        let listed = files(endpoint, Some(key)).await;
+        let listed = listed.with_context(|| format!("{endpoint} does not answer"))?;
+        let listing = listed.iter().find(|file| file.name == name).with_context(not_found)?.clone();
+
+        // A replica can receive rows with an added column before it learns of that column.
+        let current = Catalog::read(client).await?.table_of(&listing).cloned();
+        let mut saved = listing.table.as_ref().map(Table::try_from).transpose()?;
+        if let Some((saved, current)) = saved.as_mut().zip(current.as_ref())
+            && current.columns.starts_with(&saved.columns)
+        {
+            saved.columns.clone_from(&current.columns);
+        }
+        let table = saved.or_else(|| current.clone());
+
+        Ok(Self {
+            tails: tails_saved_with(&listing, &listed),
+            listing,
+            is_defined: table.is_some(),
+            table: table.unwrap_or_else(|| Table::new("", 1, 1)),
+            current,
+            endpoint: endpoint.to_owned(),
+            tablet: connect(endpoint)?,
+        })
+    }
+
+    pub(super) fn is_tail(&self) -> bool {
+        self.listing.kind() == LostKind::Tail
+    }
+
+    /// Starts reading this file, or one of its [tails](Self::tails).
+    pub(super) fn pages(&self, listing: &LostFile) -> Pages<'_> {
+        let request = LostReadRequest { name: listing.name.clone(), ..Default::default() };
+        Pages { file: self, request: Some(request), damage: String::new() }
+    }
+
+    /// Returns the note about unreadable data.
+    pub(super) fn damage_note(&self, damage: &str) -> String {
+        let part = if self.is_tail() { "the rest" } else { "a part" };
+        format!("{part} of the file is unreadable: {damage}")
+    }
+}
+
+/// Reads a file page by page.
+pub(super) struct Pages<'a> {
+    file: &'a SavedFile,
+    request: Option<LostReadRequest>,
+    /// The reason why some of the file is unreadable, or empty if the pages so far were intact.
+    pub damage: String,
+}
+
+impl Pages<'_> {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<LostEntry>>> {
+        let Some(request) = self.request.take() else { return Ok(None) };
+        let SavedFile { endpoint, tablet, listing, table, .. } = self.file;
+        let reply = tablet.clone().lost_read(request.clone()).await;
+        let reply = reply.map_err(|e| anyhow!("{endpoint} does not answer: {}", e.message()))?;
+        let mut page = reply.into_inner();
+        wire::outcome(page.status.as_ref())?;
+
+        if page.next != 0 {
+            self.request = Some(LostReadRequest { at: page.next, cursor: page.cursor, ..request });
+        }
+        if self.damage.is_empty() {
+            self.damage = page.damage;
+        }
+        if listing.kind() == LostKind::Run {
+            let rows = page.entries.iter_mut().flat_map(|entry| &mut entry.rows);
+            rows.for_each(|row| infer_index(table, row));
+        }
+        Ok(Some(page.entries))
+    }
+}
+
+/// Sets the index of a row from a run without a manifest to one in which the row has its key and time.
+fn infer_index(table: &Table, row: &mut LostRow) {
+    let Ok(values) = row::decode(&table.columns, &row.value) else { return };
+    for dimension in &mut row.dimensions {
+        let matching = (0..).zip(&table.indexes).filter(|(_, index)| {
+            table.key(index, &values) == dimension.key
+                && table.time(index, &values).is_none_or(|ts| ts == dimension.ts)
+        });
+        let best = matching.min_by_key(|(_, index)| index.ts.is_none());
+        dimension.index = best.map_or(0, |(number, _)| number);
+    }
+}
+
+/// Returns the unbroken sequence of tails that contains a tail, or that follows a snapshot.
+fn tails_saved_with(file: &LostFile, listed: &[LostFile]) -> Vec<LostFile> {
+    let candidates = || {
+        listed.iter().filter(|other| {
+            other.kind() == LostKind::Tail
+                && other.save_id == file.save_id
+                && other.first <= other.last
+        })
+    };
+    let neighbor = |of: &LostFile, is_adjacent: &dyn Fn(&LostFile) -> bool| {
+        let gap = |other: &&LostFile| other.saved.abs_diff(of.saved);
+        let closest = candidates().filter(|other| is_adjacent(other)).min_by_key(gap);
+        closest.filter(|other| gap(other) <= MAX_SAVE_GAP_MS).cloned()
+    };
+
+    // Below format level 5, a snapshot has the time of its creation, and its first tail may overlap it.
+    let follows_snapshot = |tail: &&LostFile| {
+        tail.saved >= file.saved
+            && tail.first.saturating_sub(1) <= file.last
+            && file.last < tail.last
+    };
+    let start = match file.kind() {
+        LostKind::Tail => Some(file),
+        LostKind::Snapshot => candidates().filter(follows_snapshot).min_by_key(|tail| tail.saved),
+        LostKind::Run => None,
+    };
+    let mut tails = Vec::from_iter(start.cloned());
+
+    let precedes = |a: &LostFile, b: &LostFile| a.last.checked_add(1) == Some(b.first);
+    while let Some(last) = tails.last()
+        && let Some(next) = neighbor(last, &|other| precedes(last, other))
+    {
+        tails.push(next);
+    }
+    while file.kind() == LostKind::Tail
+        && let Some(previous) = neighbor(&tails[0], &|other| precedes(other, &tails[0]))
+    {
+        tails.insert(0, previous);
+    }
+    tails
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_tails_of_one_save_belong_together() {
+        let tail = |first, last| LostFile { first, last, ..Default::default() };
+        let listed = [
+            tail(1, 4),
+            tail(5, 8),
+            tail(9, 9),
+            LostFile { save_id: 7, ..tail(10, 11) },
+            LostFile { saved: 2 * MAX_SAVE_GAP_MS, ..tail(10, 12) },
+        ];
+        assert_eq!(tails_saved_with(&listed[1], &listed), listed[..3]);
+
+        let snapshot = LostFile { kind: LostKind::Snapshot.into(), ..tail(1, 6) };
+        assert_eq!(tails_saved_with(&snapshot, &listed), listed[1..3]);
+    }
+}

@@ -1,0 +1,149 @@
+//! Converts saved rows for a table whose columns and indexes may differ from the saved ones.
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use stela_tablet::store::entry::hash;
+use stela_types::row::{self, Value};
+use stela_types::schema::{Index, Table, limits};
+
+use crate::admin::lost::window::{IndexEntry, SavedRow};
+
+/// A row as the target table stores it.
+pub(super) struct MappedRow {
+    /// The time in the indexes that have no time column.
+    pub time: u64,
+    pub value: Bytes,
+    /// The row's entry in each index, with the number of copies that the index must have.
+    pub entries: Vec<(IndexEntry, u64)>,
+}
+
+/// Matches columns by name, and indexes by their columns.
+pub(super) struct Mapping<'a> {
+    source: &'a Table,
+    target: &'a Table,
+    /// For each index of the target, the saved index with the same keys and times.
+    source_indexes: Vec<Option<u32>>,
+    /// For each saved column, the target's column. It is `None` if the rows need no conversion.
+    target_columns: Option<Vec<Option<usize>>>,
+}
+
+impl<'a> Mapping<'a> {
+    /// Fails if the target cannot take rows of the source without losing some of them.
+    pub(super) fn new(source: &'a Table, target: &'a Table) -> Result<Self> {
+        let source_index = |index: &Index| {
+            let equivalent = (0..)
+                .zip(&source.indexes)
+                .filter(|(_, saved)| saved.columns == index.columns && saved.ts == index.ts);
+            let best =
+                equivalent.max_by_key(|(_, saved)| (!saved.deleted, saved.name == index.name));
+            best.map(|(number, _)| number)
+        };
+        let source_indexes: Vec<_> = target.indexes.iter().map(source_index).collect();
+
+        let name = target.full_name();
+        let remedy = "use a new table with --table NAME --create, or stela lost export";
+        ensure!(
+            source.has_schema() == target.has_schema(),
+            "only one of table {name} and the saved table has a schema: {remedy}"
+        );
+        let replaces_alike = source.options.replace == target.options.replace
+            && source_indexes.first() == Some(&Some(0));
+        ensure!(
+            target.options.replace.is_nothing() || replaces_alike,
+            "table {name} would replace rows that the saved table kept apart: {remedy}"
+        );
+
+        let by_name = || source.columns.iter().map(|column| target.column(&column.name)).collect();
+        let target_columns = (!target.columns.starts_with(&source.columns)).then(by_name);
+        Ok(Self { source, target, source_indexes, target_columns })
+    }
+
+    /// Converts a row, and adds the keys that the file lacks. Returns `None` if the row does not fit the target.
+    pub(super) fn map(&self, row: &SavedRow) -> Option<MappedRow> {
+        let (value, values) = self.convert(&row.value)?;
+        let value_hash = content_hash(self.target, &value);
+        let request_time = self.request_time(row);
+        let least_copies = row.surviving_keys().map(|key| key.copies).min()?;
+
+        let entry_in = |(number, index): (usize, &Index)| {
+            let known =
+                row.keys.iter().find(|key| Some(key.entry.index) == self.source_indexes[number]);
+            if known.is_some_and(|key| key.is_deleted) {
+                return None;
+            }
+            let saved = known.filter(|key| key.is_saved);
+            let key = match saved.map(|key| &key.entry) {
+                Some(entry)
+                    if !self.target.has_schema()
+                        || self.source.indexes[entry.index as usize].escaped == index.escaped =>
+                {
+                    entry.key.clone()
+                }
+                _ if self.target.has_schema() => self.target.key(index, &values),
+                _ => return None,
+            };
+            let ts =
+                if index.ts.is_some() { self.target.time(index, &values) } else { request_time }?;
+
+            let is_valid = (1..=limits::KEY).contains(&key.len());
+            let entry = IndexEntry { index: u32::try_from(number).ok()?, key, ts, value_hash };
+            is_valid.then_some((entry, saved.map_or(least_copies, |key| key.copies)))
+        };
+        let entries: Vec<_> = self.target.live_indexes().filter_map(entry_in).collect();
+        (!entries.is_empty()).then_some(MappedRow {
+            time: request_time.unwrap_or(0),
+            value,
+            entries,
+        })
+    }
+
+    /// Returns the time for the indexes without a time column, or `None` if only another saved entry has it.
+    fn request_time(&self, row: &SavedRow) -> Option<u64> {
+        let mut untimed =
+            self.source.live_indexes().filter(|(_, index)| index.ts.is_none()).peekable();
+        let key_in = |number| row.keys.iter().find(|key| key.entry.index as usize == number);
+        if untimed.peek().is_some() {
+            return untimed.find_map(|(number, _)| key_in(number)).map(|key| key.entry.ts);
+        }
+
+        let (number, first) = self.source.live_indexes().next()?;
+        Some(first.retention().unit.to_millis(key_in(number)?.entry.ts))
+    }
+
+    /// Returns the bytes and the values of a row in the target, or `None` if a value would be lost or rejected.
+    fn convert(&self, saved: &Bytes) -> Option<(Bytes, Vec<Value>)> {
+        let columns = &self.target.columns;
+        if columns.is_empty() {
+            return Some((saved.clone(), Vec::new()));
+        }
+        let Some(target_columns) = &self.target_columns else {
+            let values = row::decode(columns, saved).ok()?;
+            let lacks_value = columns
+                .iter()
+                .zip(&values)
+                .any(|(column, value)| column.not_null && *value == Value::Null);
+            let is_too_wide = row::columns_of(saved) > Some(columns.len());
+            return (!lacks_value && !is_too_wide).then(|| (saved.clone(), values));
+        };
+
+        let mut values = vec![Value::Null; columns.len()];
+        for (value, column) in
+            row::decode(&self.source.columns, saved).ok()?.into_iter().zip(target_columns)
+        {
+            if value != Value::Null {
+                values[(*column)?] = value;
+            }
+        }
+        Some((row::encode(columns, &values).ok()?.into(), values))
+    }
+}
+
+/// Hashes a row so that it does not matter how many columns the table had when the row was written.
+pub(super) fn content_hash(table: &Table, value: &[u8]) -> u64 {
+    let columns = &table.columns;
+    if columns.is_empty() || row::columns_of(value) >= Some(columns.len()) {
+        return hash(value);
+    }
+    let widened = row::decode(columns, value).and_then(|values| row::encode(columns, &values));
+    hash(widened.as_deref().unwrap_or(value))
+}

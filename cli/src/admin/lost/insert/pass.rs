@@ -1,0 +1,234 @@
+//! One pass over a file, which compares each batch of rows with the table and writes what it lacks.
+
+use std::collections::{HashMap, HashSet};
+
+use anyhow::{Context as _, Result};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use stela_client::Row;
+use stela_proto::tablet::LostKind;
+use stela_types::route::partition_of;
+
+use super::mapping::{MappedRow, Mapping};
+use super::report::{Report, Skipped};
+use super::target::{ExistingRows, Target};
+use super::updates::UnchangedRows;
+use crate::admin::lost::file::SavedFile;
+use crate::admin::lost::rows::RowReader;
+use crate::admin::lost::window::{IndexEntry, SavedRow};
+
+/// The number of rows that are compared before any of them is written.
+const BATCH_ROWS: usize = 2000;
+/// A put is sent once it reaches this size.
+const PUT_BYTES: usize = 1 << 20;
+/// The size of a key in a put, besides its content.
+const KEY_OVERHEAD_BYTES: usize = 32;
+const CONCURRENT_READS: usize = 64;
+
+/// The rows that a pass may write.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Policy {
+    /// Whether to write rows for whose key and time the table has nothing to replace.
+    pub writes_missing: bool,
+    /// Whether to replace the rows that the table's log shows to be older. It must be the file's own table.
+    pub replaces_older: bool,
+    /// Whether to replace any row.
+    pub overwrites: bool,
+}
+
+/// The table's rows by [`slot`], including those that the batch is about to write.
+type Existing = HashMap<IndexEntry, ExistingRows>;
+
+/// Returns the entry that stands for all values with the same index, key and time.
+fn slot(entry: &IndexEntry) -> IndexEntry {
+    IndexEntry { value_hash: 0, ..entry.clone() }
+}
+
+fn copies_of(existing: &Existing, entry: &IndexEntry) -> u64 {
+    existing[&slot(entry)].copies.get(&entry.value_hash).copied().unwrap_or(0)
+}
+
+/// Returns the entries that the table lacks and would keep.
+fn missing_entries<'a>(existing: &Existing, row: &'a MappedRow) -> Vec<&'a IndexEntry> {
+    let missing = row.entries.iter().filter(|(entry, copies)| {
+        copies_of(existing, entry) < *copies && !existing[&slot(entry)].is_expired
+    });
+    missing.map(|(entry, _)| entry).collect()
+}
+
+/// The rows of the next put.
+#[derive(Default)]
+struct PendingPut {
+    rows: Vec<Row>,
+    bytes: usize,
+    has_duplicates: bool,
+}
+
+struct Pass<'a> {
+    file: &'a SavedFile,
+    target: &'a Target,
+    mapping: Mapping<'a>,
+    policy: Policy,
+    unchanged: UnchangedRows,
+    pending: PendingPut,
+    report: Report,
+}
+
+/// Writes the rows that the table lacks, as far as the policy allows.
+pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Result<Report> {
+    let mut pass = Pass {
+        file,
+        target,
+        mapping: Mapping::new(&file.table, &target.table)?,
+        policy,
+        unchanged: UnchangedRows::default(),
+        pending: PendingPut::default(),
+        report: Report::default(),
+    };
+    let outcome = pass.insert_all().await;
+    outcome.with_context(|| {
+        format!("{} rows are written; repeat the command to continue", pass.report.written)
+    })?;
+    Ok(pass.report)
+}
+
+impl Pass<'_> {
+    async fn insert_all(&mut self) -> Result<()> {
+        let mut reader = RowReader::new(self.file, self.policy.overwrites);
+        while let Some(rows) = reader.next().await? {
+            if self.policy.replaces_older && !self.policy.overwrites {
+                self.unchanged = UnchangedRows::new(&self.file.listing, &rows);
+            }
+            for batch in rows.chunks(BATCH_ROWS) {
+                self.insert_batch(batch).await?;
+            }
+        }
+        self.report.damage = reader.damage_note();
+        Ok(())
+    }
+
+    async fn insert_batch(&mut self, batch: &[SavedRow]) -> Result<()> {
+        let mut rows = Vec::new();
+        for saved in batch {
+            match saved.surviving_keys().next().map(|_| self.mapping.map(saved)) {
+                Some(Some(row)) => rows.push((saved, row)),
+                Some(None) => self.skip(saved, Skipped::Unfit),
+                None => self.skip(saved, Skipped::Superseded),
+            }
+        }
+
+        // Each index is compared on its own, because a failure can leave a row in only some of them.
+        let entries = rows.iter().flat_map(|(_, row)| &row.entries);
+        let slots: HashSet<_> = entries.map(|(entry, _)| slot(entry)).collect();
+        let target = self.target;
+        let reads = stream::iter(slots)
+            .map(async |slot| target.rows_at(&slot).await.map(|rows| (slot, rows)));
+        let existing = reads.buffer_unordered(CONCURRENT_READS).try_collect().await;
+        let mut existing: Existing = existing.context("the table cannot be read")?;
+        if rows.iter().any(|(_, row)| self.replaced_entry(&existing, row).is_some()) {
+            self.unchanged.catch_up(&target.handle).await;
+        }
+
+        for (saved, row) in &rows {
+            match self.reason_to_skip(&existing, saved, row) {
+                Some(reason) => self.skip(saved, reason),
+                None => self.write_missing_copies(&mut existing, row).await?,
+            }
+        }
+        self.flush().await
+    }
+
+    /// Returns the row's entry in the first index, if writing it would replace a row with another value.
+    fn replaced_entry<'r>(
+        &self,
+        existing: &Existing,
+        row: &'r MappedRow,
+    ) -> Option<&'r IndexEntry> {
+        let (first, _) = row.entries.first().filter(|_| self.target.replaces_rows())?;
+        let is_taken = !existing[&slot(first)].copies.is_empty();
+        (is_taken && copies_of(existing, first) == 0).then_some(first)
+    }
+
+    fn reason_to_skip(
+        &mut self,
+        existing: &Existing,
+        saved: &SavedRow,
+        row: &MappedRow,
+    ) -> Option<Skipped> {
+        if missing_entries(existing, row).is_empty() {
+            let is_present =
+                row.entries.iter().any(|(entry, copies)| copies_of(existing, entry) >= *copies);
+            return Some(if is_present { Skipped::Present } else { Skipped::Expired });
+        }
+
+        // A table that replaces rows stores them only together with their entry in the first index.
+        let (first, _) = row.entries.first()?;
+        if self.target.replaces_rows() && existing[&slot(first)].is_expired {
+            return Some(Skipped::Expired);
+        }
+        if saved.is_uncertain {
+            return Some(Skipped::Uncertain);
+        }
+
+        match self.replaced_entry(existing, row) {
+            Some(entry) if self.policy.overwrites || self.unchanged.contains(entry) => None,
+            Some(entry) => {
+                self.report.name_conflict(entry);
+                Some(Skipped::Conflict)
+            }
+            None => (!self.policy.writes_missing).then_some(Skipped::PossiblyDeleted),
+        }
+    }
+
+    fn skip(&mut self, row: &SavedRow, reason: Skipped) {
+        // A snapshot has a row once for each of its indexes in the partition.
+        let SavedFile { table, listing, .. } = self.file;
+        let is_repeated = |index: &u32| {
+            let mut earlier = row.keys.iter().filter(|key| key.entry.index < *index);
+            earlier.any(|key| partition_of(&key.entry.key, table.partition_num).0 == listing.pid)
+        };
+        let is_snapshot = listing.kind() == LostKind::Snapshot;
+        let index = row.keys.first().map(|key| key.entry.index).filter(|_| is_snapshot);
+        self.report.skip(reason, index.filter(is_repeated));
+    }
+
+    async fn write_missing_copies(
+        &mut self,
+        existing: &mut Existing,
+        row: &MappedRow,
+    ) -> Result<()> {
+        loop {
+            let missing = missing_entries(existing, row);
+            if missing.is_empty() {
+                return Ok(());
+            }
+
+            for entry in &missing {
+                let copies = existing
+                    .entry(slot(entry))
+                    .or_default()
+                    .copies
+                    .entry(entry.value_hash)
+                    .or_default();
+                *copies += 1;
+                self.pending.has_duplicates |= *copies > 1;
+                self.pending.bytes += entry.key.len() + KEY_OVERHEAD_BYTES;
+            }
+            let dimensions = missing.iter().map(|entry| (entry.index, entry.key.clone())).collect();
+            self.pending.rows.push(Row { time: row.time, dimensions, value: row.value.clone() });
+            self.pending.bytes += row.value.len();
+
+            if self.pending.bytes >= PUT_BYTES {
+                self.flush().await?;
+            }
+        }
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let put = std::mem::take(&mut self.pending);
+        if !put.rows.is_empty() {
+            self.target.write(&put.rows, !put.has_duplicates).await?;
+            self.report.written += put.rows.len() as u64;
+        }
+        Ok(())
+    }
+}

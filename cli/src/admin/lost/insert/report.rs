@@ -1,0 +1,110 @@
+//! Counts what an insert did with each row, and tells the operator what remains to be done.
+
+use std::collections::BTreeMap;
+
+use crate::admin::lost::window::IndexEntry;
+use crate::print::{Answer, AnswerPart};
+
+/// The number of conflicts that are named.
+const MAX_EXAMPLES: usize = 10;
+
+/// The reason why a row was not written.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Skipped {
+    Present,
+    Superseded,
+    Expired,
+    Unfit,
+    PossiblyDeleted,
+    Uncertain,
+    Conflict,
+}
+
+impl Skipped {
+    /// Returns whether the operator must act to get the row into the table.
+    fn is_failure(self) -> bool {
+        !matches!(self, Self::Present | Self::Superseded | Self::Expired)
+    }
+
+    fn explanation(self) -> &'static str {
+        match self {
+            Self::Present => "were there already",
+            Self::Superseded => "rows were deleted or replaced by later saved entries",
+            Self::Expired => "rows are not in the table, because its ttl does not keep them",
+            Self::Unfit => {
+                "rows do not fit the table's columns: add the missing columns, or use a new table with --table NAME --create"
+            }
+            Self::PossiblyDeleted => {
+                "rows are missing, but may have been deleted on purpose, because the file has a whole partition: write them with --all-missing, or to a new table with --table NAME --create"
+            }
+            Self::Uncertain => {
+                "rows are from compare-and-puts that may have failed: write them with --overwrite"
+            }
+            Self::Conflict => {
+                "rows conflict with rows of the same key and time that may be newer: replace those with --overwrite"
+            }
+        }
+    }
+}
+
+/// The results of one pass over a file.
+#[derive(Default)]
+pub(super) struct Report {
+    pub written: u64,
+    /// The note about unreadable data, if there is any.
+    pub damage: Option<String>,
+    /// The skipped rows by reason, and by the index in which a snapshot repeats them.
+    skipped: BTreeMap<Skipped, BTreeMap<Option<u32>, u64>>,
+    conflicts: Vec<String>,
+}
+
+impl Report {
+    /// Counts a row. `repeated_in` is its index if the snapshot has the row in an earlier index too.
+    pub(super) fn skip(&mut self, reason: Skipped, repeated_in: Option<u32>) {
+        if reason != Skipped::Present || repeated_in.is_none() {
+            *self.skipped.entry(reason).or_default().entry(repeated_in).or_default() += 1;
+        }
+    }
+
+    pub(super) fn name_conflict(&mut self, entry: &IndexEntry) {
+        let line =
+            format!("conflict: key {:?}, time {}", String::from_utf8_lossy(&entry.key), entry.ts);
+        if self.conflicts.len() < MAX_EXAMPLES && !self.conflicts.contains(&line) {
+            self.conflicts.push(line);
+        }
+    }
+
+    /// Takes the count of expired rows from a later pass.
+    pub(super) fn update_expired(&mut self, mut later: Self) {
+        self.skipped.extend(later.skipped.remove_entry(&Skipped::Expired));
+    }
+
+    fn count(&self, reason: Skipped) -> u64 {
+        self.skipped.get(&reason).and_then(|counts| counts.values().max()).copied().unwrap_or(0)
+    }
+
+    /// Returns the answer. It suggests `remove_command` only if the table has everything that the file has.
+    pub(super) fn into_answer(self, deletes: u64, remove_command: &str) -> Answer {
+        let describe = |reason: Skipped| format!("{} {}", self.count(reason), reason.explanation());
+        let mut lines =
+            vec![format!("{} rows written, {}", self.written, describe(Skipped::Present))];
+        let absent: Vec<_> =
+            self.skipped.keys().copied().filter(|reason| *reason != Skipped::Present).collect();
+        lines.extend(absent.iter().copied().map(describe));
+        lines.extend(self.conflicts);
+        if deletes > 0 {
+            lines.push(format!("{deletes} deletes in the file are not applied"));
+        }
+
+        let failed = self.damage.is_some() || absent.iter().any(|reason| reason.is_failure());
+        lines.extend(self.damage);
+        if !failed && absent.is_empty() && deletes == 0 {
+            lines.push(format!("if the file is no longer needed: {remove_command}"));
+        }
+        Answer {
+            parts: lines.into_iter().map(AnswerPart::Line).collect(),
+            failed,
+            ..Answer::default()
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Finds or creates the table into which a file is inserted, and reads and writes its rows.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use stela_client::{
+    Client, Code, Filter, Range, ReadFrom, Row, TableHandle, TimeMatch, WriteError,
+};
+use stela_common::clock::wall_ms;
+use stela_files::rate_quota::retry_rate_limited;
+use stela_types::schema::Table;
+
+use super::mapping::content_hash;
+use crate::admin::lost::file::SavedFile;
+use crate::admin::lost::list::Catalog;
+use crate::admin::lost::window::IndexEntry;
+use crate::admin::{Cluster, resolve_table, with_prefix};
+
+/// A table in the cluster that accepts its writes. It may not exist yet.
+pub(super) struct Destination {
+    client: Client,
+    pub db: String,
+    pub name: String,
+}
+
+impl Destination {
+    /// Finds the named table, or else the one from which the file was saved.
+    pub(super) async fn find(
+        cluster: &Cluster,
+        local: Client,
+        file: &SavedFile,
+        named: Option<&str>,
+    ) -> Result<Self> {
+        if let Some(named) = named {
+            let (db, name) = resolve_table(&local, named).await?;
+            let client = primary_of(cluster, &local, db).await?.unwrap_or(local);
+            return Ok(Self { client, db: db.into(), name: name.into() });
+        }
+
+        let dropped = || dropped_table_error(file);
+        let current = file.current.as_ref().filter(|table| table.hidden.is_none());
+        let current = current.with_context(dropped)?;
+        let Some(client) = primary_of(cluster, &local, &current.db).await? else {
+            return Ok(Self { client: local, db: current.db.clone(), name: current.name.clone() });
+        };
+
+        // The standby may not know yet that the primary has renamed the table, or has given its name to another.
+        let catalog = Catalog::read(&client).await?;
+        let table = current.stream.and_then(|stream| catalog.visible_with_stream(stream));
+        let table = table.with_context(dropped)?;
+        Ok(Self { client, db: table.db.clone(), name: table.name.clone() })
+    }
+
+    /// Creates the table with the saved definition, unless it exists already, as it does when an insert is repeated.
+    pub(super) async fn create(&self, saved: &Table) -> Result<()> {
+        let admin = self.client.admin();
+        let tablets = admin.show_tablet().await.map_err(with_prefix("no tablets"))?.tablets.len();
+        let replicas = saved.replica_num.min(u32::try_from(tablets)?);
+
+        // The other options concern placement and durability, and may not suit this cluster.
+        let mut table = Table::new(&self.name, saved.partition_num, replicas);
+        table.db.clone_from(&self.db);
+        table.columns.clone_from(&saved.columns);
+        table.indexes = saved.live_indexes().map(|(_, index)| index.clone()).collect();
+        table.options.replace = saved.options.replace;
+
+        match admin.create(&table).await {
+            Err(error) if error.code != Code::TableExists => {
+                bail!("cannot create table {}: {}", table.full_name(), error.text)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn open(self) -> Result<Target> {
+        let handle = self.client.table(&self.db, &self.name).await;
+        let handle = handle.map_err(with_prefix(&format!("table {}", self.name)))?;
+        Ok(Target { table: handle.schema().clone(), client: self.client, handle })
+    }
+}
+
+fn dropped_table_error(file: &SavedFile) -> String {
+    let Table { db, name, .. } = &file.table;
+    if !file.is_defined {
+        return format!(
+            "table {} was dropped, and the file does not record its definition: create a table with the same columns and indexes, and name it with --table",
+            file.listing.tid
+        );
+    }
+    format!(
+        "the file belongs to a table {db}.{name} that was dropped, or replaced after a failover: insert the rows into a new table with --table NAME --create, or into an existing one with --table NAME"
+    )
+}
+
+/// Connects to the primary if the cluster is a standby for this database.
+async fn primary_of(cluster: &Cluster, local: &Client, db: &str) -> Result<Option<Client>> {
+    let status = match local.admin().show_replication().await {
+        Err(error) if error.code == Code::LevelTooLow => return Ok(None),
+        status => status.map_err(with_prefix("cannot show the replication"))?,
+    };
+    let is_replicated =
+        status.databases.is_empty() || status.databases.iter().any(|name| name == db);
+    match status.clusters.iter().find(|row| row.is_primary && !row.is_self && is_replicated) {
+        Some(primary) => Ok(Some(cluster.connect_to(primary).await?)),
+        None => Ok(None),
+    }
+}
+
+/// The rows that an index has for one key and time.
+#[derive(Default)]
+pub(super) struct ExistingRows {
+    /// The number of copies of each value, by its [`content_hash`].
+    pub copies: HashMap<u64, u64>,
+    /// Whether the index's TTL would not keep another such row.
+    pub is_expired: bool,
+}
+
+/// The open table that receives the rows.
+pub(super) struct Target {
+    client: Client,
+    pub handle: Arc<TableHandle>,
+    pub table: Table,
+}
+
+impl Target {
+    pub(super) fn replaces_rows(&self) -> bool {
+        !self.table.options.replace.is_nothing()
+    }
+
+    /// Reads the rows that have the key and the time of an entry.
+    pub(super) async fn rows_at(&self, entry: &IndexEntry) -> Result<ExistingRows> {
+        let IndexEntry { index, ref key, ts, .. } = *entry;
+        // A bound of 0 means no bound, and a scan returns rows with that time only to reach its minimum.
+        let mut range = match ts {
+            0 => Range { st: 1, limit: u32::MAX, at_least: u32::MAX, ..Range::default() },
+            _ => Range { st: ts, et: ts - 1, ..Range::default() },
+        };
+
+        let mut existing = ExistingRows::default();
+        loop {
+            let page = self.client.scan(&self.handle, index, key, range, ReadFrom::Leader).await?;
+            for (_, value) in page.rows.iter().filter(|(time, _)| *time == ts) {
+                *existing.copies.entry(content_hash(&self.table, value)).or_default() += 1;
+            }
+            if page.finished {
+                break;
+            }
+            ensure!(ts != 0, "a key has too many rows with time 0: use stela lost export instead");
+            range.skip += u32::try_from(page.rows.len())?;
+        }
+
+        existing.is_expired = self.is_expired(entry).await?;
+        Ok(existing)
+    }
+
+    /// Returns whether the TTL would remove a new row, or an existing one that is not older.
+    async fn is_expired(&self, entry: &IndexEntry) -> Result<bool> {
+        let retention = self.table.indexes[entry.index as usize].retention();
+        let mut position = 0;
+        if retention.ttl.lat != 0 {
+            let et_kind = if self.replaces_rows() { TimeMatch::Gt } else { TimeMatch::Ge };
+            let newer = Some(Filter { et: entry.ts, et_kind, ..Filter::default() });
+            position = self
+                .client
+                .count(&self.handle, entry.index, &entry.key, newer, ReadFrom::Leader)
+                .await?;
+        }
+        Ok(retention.expired(entry.ts, position, wall_ms()))
+    }
+
+    /// Writes a batch. If `are_unique`, a concurrent insert of the same rows cannot duplicate them.
+    pub(super) async fn write(&self, rows: &[Row], are_unique: bool) -> Result<(), WriteError> {
+        if are_unique && !self.replaces_rows() {
+            match retry_rate_limited(|| self.client.put_if_absent(&self.handle, rows.to_vec()))
+                .await
+            {
+                // Tablets with `--data_format=1` have no conditional puts.
+                Err(WriteError::Refused(error)) if error.code == Code::InvalidParameter => {}
+                outcome => return outcome.map(drop),
+            }
+        }
+        retry_rate_limited(|| self.client.put(&self.handle, rows.to_vec())).await.map(drop)
+    }
+}

@@ -1,0 +1,301 @@
+//! Determines what became of some saved rows, by replaying the saved log over them.
+//!
+//! A later entry may have deleted or replaced a row, or may have stored another copy of it. Only the index entries of the
+//! window's own rows are tracked, so the memory does not depend on the length of the log.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use stela_proto::tablet::{LostDelete, LostDimension, LostEntry, LostRow};
+use stela_tablet::store::entry::hash;
+use stela_types::row;
+use stela_types::schema::Table;
+
+/// The memory of one index entry in a window, besides its key and value.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+/// Identifies a row in one index. Identical rows have the same entry.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct IndexEntry {
+    pub index: u32,
+    pub key: Bytes,
+    pub ts: u64,
+    pub value_hash: u64,
+}
+
+impl IndexEntry {
+    fn new(dimension: &LostDimension, value_hash: u64) -> Self {
+        Self { index: dimension.index, key: dimension.key.clone(), ts: dimension.ts, value_hash }
+    }
+}
+
+/// A row's key in one index of the saved table.
+pub(super) struct RowKey {
+    pub entry: IndexEntry,
+    /// Whether the file has this key. The others are derived from the row's values.
+    pub is_saved: bool,
+    /// Whether the row was deleted from this index.
+    pub is_deleted: bool,
+    /// The number of identical rows that the index must have in order to include this one.
+    pub copies: u64,
+}
+
+/// A row of a file.
+pub(super) struct SavedRow {
+    /// The saved keys, followed by the derived ones.
+    pub keys: Vec<RowKey>,
+    pub value: Bytes,
+    /// Whether the row is from a compare-and-put that may have failed.
+    pub is_uncertain: bool,
+    is_stored: bool,
+}
+
+impl SavedRow {
+    /// Returns the keys under which the replica still had the row at the end of its log.
+    pub(super) fn surviving_keys(&self) -> impl Iterator<Item = &RowKey> {
+        self.keys.iter().filter(|key| self.is_stored && key.is_saved && !key.is_deleted)
+    }
+}
+
+/// The rows that currently have one index entry.
+#[derive(Default)]
+struct Copies {
+    /// The number of rows, including those outside the window.
+    count: u64,
+    /// The positions of the rows in the window.
+    rows: Vec<usize>,
+}
+
+/// Consecutive rows of a file, and their state during a replay.
+pub(super) struct Window<'a> {
+    table: &'a Table,
+    rows: Vec<SavedRow>,
+    /// For each index entry of the window, the position of a row that has it.
+    tracked: HashMap<IndexEntry, usize>,
+    stored: BTreeMap<IndexEntry, Copies>,
+    /// An estimate of the memory in use.
+    pub bytes: usize,
+}
+
+impl<'a> Window<'a> {
+    pub(super) fn new(table: &'a Table) -> Self {
+        Self { table, rows: Vec::new(), tracked: HashMap::new(), stored: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Returns the range of the rows' times in all indexes.
+    pub(super) fn times(&self) -> RangeInclusive<u64> {
+        let times = || self.tracked.keys().map(|entry| entry.ts);
+        times().min().unwrap_or(0)..=times().max().unwrap_or(0)
+    }
+
+    /// Appends a row, which does not count as stored until it is replayed.
+    pub(super) fn push(&mut self, row: &LostRow) {
+        let value_hash = hash(&row.value);
+        let derived = derive_dimensions(self.table, row);
+        let key = |(position, dimension)| RowKey {
+            entry: IndexEntry::new(dimension, value_hash),
+            is_saved: position < row.dimensions.len(),
+            is_deleted: false,
+            copies: 1,
+        };
+        let keys: Vec<_> = row.dimensions.iter().chain(&derived).enumerate().map(key).collect();
+
+        for key in &keys {
+            self.bytes += key.entry.key.len() + ENTRY_OVERHEAD_BYTES;
+            self.tracked.insert(key.entry.clone(), self.rows.len());
+        }
+        self.bytes += row.value.len();
+        self.rows.push(SavedRow {
+            keys,
+            value: row.value.clone(),
+            is_uncertain: false,
+            is_stored: false,
+        });
+    }
+
+    /// Marks a row of the window as stored.
+    pub(super) fn store(&mut self, position: usize) {
+        let row = &mut self.rows[position];
+        row.is_stored = true;
+        for key in &row.keys {
+            let copies = self.stored.entry(key.entry.clone()).or_default();
+            copies.count += u64::from(key.is_saved && !row.is_uncertain);
+            copies.rows.push(position);
+        }
+    }
+
+    /// Replays an entry. `next_position` is called for each of its rows, and returns its position if it is in the window.
+    pub(super) fn replay(
+        &mut self,
+        entry: &LostEntry,
+        mut next_position: impl FnMut() -> Option<usize>,
+    ) {
+        entry.rows.iter().for_each(|row| self.put(entry, row, next_position()));
+
+        // A tablet of version 0.4 does not describe its deletions precisely enough.
+        if let Some(everywhere) = entry.everywhere {
+            entry.deletes.iter().for_each(|delete| self.delete(delete, everywhere));
+        }
+    }
+
+    fn put(&mut self, put: &LostEntry, row: &LostRow, position: Option<usize>) {
+        let value_hash = hash(&row.value);
+        let entries =
+            || row.dimensions.iter().map(|dimension| IndexEntry::new(dimension, value_hash));
+        let existing = entries().next().and_then(|first| self.stored.get(&first));
+        if put.if_absent && existing.is_some_and(|copies| copies.count > 0) {
+            return;
+        }
+
+        // A put that may have failed must not displace a row that was certainly stored.
+        let replaces = !self.table.options.replace.is_nothing() && !put.if_newest;
+        if let Some(IndexEntry { key, ts, .. }) =
+            entries().find(|entry| replaces && entry.index == 0)
+        {
+            let same_time = LostDelete {
+                key,
+                newest: Some(ts),
+                oldest: ts.checked_sub(1),
+                ..Default::default()
+            };
+            self.delete(&same_time, true);
+        }
+
+        if let Some(position) = position {
+            self.rows[position].is_uncertain = put.if_newest;
+            self.store(position);
+        } else if !put.if_newest {
+            for entry in entries().filter(|entry| self.tracked.contains_key(entry)) {
+                self.stored.entry(entry).or_default().count += 1;
+            }
+        }
+    }
+
+    fn delete(&mut self, delete: &LostDelete, everywhere: bool) {
+        for entry in self.selected_by(delete) {
+            let positions = self.stored.remove(&entry).unwrap_or_default().rows;
+            for position in &positions {
+                let keys = self.rows[*position].keys.iter_mut();
+                keys.for_each(|key| key.is_deleted |= everywhere || key.entry == entry);
+            }
+
+            // The copies outside the window leave the other indexes too.
+            let removed = positions.iter().chain(self.tracked.get(&entry)).filter(|_| everywhere);
+            for key in removed.flat_map(|position| &self.rows[*position].keys) {
+                if let Some(copies) = self.stored.get_mut(&key.entry) {
+                    copies.count = 0;
+                }
+            }
+        }
+    }
+
+    fn selected_by(&self, delete: &LostDelete) -> Vec<IndexEntry> {
+        let LostDelete { index, key, value_hash, .. } = delete;
+        let oldest = delete.oldest.map_or(0, |excluded| excluded.saturating_add(1));
+        let newest = delete.newest.unwrap_or(u64::MAX);
+
+        let start = IndexEntry { index: *index, key: key.clone(), ts: oldest, value_hash: 0 };
+        let candidates = self.stored.range(start..).map(|(entry, _)| entry).take_while(|entry| {
+            entry.index == *index && (key.is_empty() || (entry.key == key && entry.ts <= newest))
+        });
+        let is_selected = |entry: &&IndexEntry| {
+            (oldest..=newest).contains(&entry.ts)
+                && value_hash.is_none_or(|hash| hash == entry.value_hash)
+        };
+        candidates.filter(is_selected).cloned().collect()
+    }
+
+    /// Numbers the identical rows, and returns all rows. The last of them gets the count of the entire log, so that no copy
+    /// is lost if the operator removes this file before inserting the next.
+    pub(super) fn finish(mut self) -> Vec<SavedRow> {
+        for row in self.rows.iter_mut().rev().filter(|row| row.is_stored && !row.is_uncertain) {
+            for key in row.keys.iter_mut().filter(|key| key.is_saved && !key.is_deleted) {
+                let Some(copies) = self.stored.get_mut(&key.entry) else { continue };
+                key.copies = copies.count.max(1);
+                copies.count = key.copies - 1;
+            }
+        }
+        self.rows
+    }
+}
+
+/// Returns a row's keys in the indexes for which the file has none, as far as its time in them can be derived.
+fn derive_dimensions(table: &Table, row: &LostRow) -> Vec<LostDimension> {
+    if !table.has_schema() || row.dimensions.len() == table.indexes.len() {
+        return Vec::new();
+    }
+    let Ok(values) = row::decode(&table.columns, &row.value) else { return Vec::new() };
+
+    let missing = (0..).zip(&table.indexes).filter(|(number, index)| {
+        !index.deleted && row.dimensions.iter().all(|saved| saved.index != *number)
+    });
+    let derived = missing.filter_map(|(number, index)| {
+        let ts = row.dimensions.iter().find_map(|saved| {
+            table.time_beside(index, &values, (table.indexes.get(saved.index as usize)?, saved.ts))
+        })?;
+        Some(LostDimension { index: number, ts, key: table.key(index, &values) })
+    });
+    derived.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::schema::Replace;
+
+    use super::*;
+
+    fn put(ts: u64, value: &'static str) -> LostEntry {
+        let dimensions = vec![LostDimension { index: 0, ts, key: "k".into() }];
+        LostEntry { rows: vec![LostRow { dimensions, value: value.into() }], ..Default::default() }
+    }
+
+    fn delete(delete: LostDelete) -> LostEntry {
+        LostEntry { deletes: vec![delete], everywhere: Some(true), ..Default::default() }
+    }
+
+    /// Replays the window's entries and then the later ones. Returns each row's copy number, or 0 if it is gone.
+    fn copies(replace: Replace, own: &[LostEntry], later: &[LostEntry]) -> Vec<u64> {
+        let mut table = Table::new("t", 1, 1);
+        table.options.replace = replace;
+        let mut window = Window::new(&table);
+        own.iter().flat_map(|entry| &entry.rows).for_each(|row| window.push(row));
+
+        let mut positions = 0..window.len();
+        own.iter().chain(later).for_each(|entry| window.replay(entry, || positions.next()));
+        window.finish().iter().map(|row| row.surviving_keys().map(|key| key.copies).sum()).collect()
+    }
+
+    #[test]
+    fn identical_rows_are_counted_across_files() {
+        let own =
+            [put(1, "a"), put(1, "b"), put(1, "a"), LostEntry { if_absent: true, ..put(1, "b") }];
+        assert_eq!(copies(Replace::Nothing, &own, &[]), [1, 1, 2, 0]);
+        assert_eq!(copies(Replace::Nothing, &own, &[put(1, "a")]), [2, 1, 3, 0]);
+    }
+
+    #[test]
+    fn only_a_certain_put_replaces_a_row() {
+        let own = [put(0, "a"), put(0, "a"), put(1, "b"), put(2, "c")];
+        let later = [put(1, "d"), LostEntry { if_newest: true, ..put(2, "e") }];
+        assert_eq!(copies(Replace::Time, &own, &later), [0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn a_deletion_removes_the_earlier_rows_that_it_selects() {
+        let of_key = LostDelete { key: "k".into(), ..Default::default() };
+        for (selector, expected) in [
+            (of_key.clone(), [0, 0, 0, 1]),
+            (LostDelete { key: "j".into(), ..Default::default() }, [1, 1, 1, 2]),
+            (LostDelete { newest: Some(2), oldest: Some(1), ..Default::default() }, [1, 0, 1, 2]),
+            (LostDelete { value_hash: Some(hash(b"c")), ..of_key }, [1, 1, 0, 2]),
+        ] {
+            let own = [put(1, "a"), put(2, "b"), put(3, "c"), delete(selector), put(1, "a")];
+            assert_eq!(copies(Replace::Nothing, &own, &[]), expected);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! `stela lost`, on the data that an old primary saves after a failover.
+
+use serde_json::Value;
+use stela_common::fs;
+
+use crate::process::{Outcome, Server, pipe, run};
+use crate::servers::{as_strs, nameserver};
+use crate::settings::cluster::{Cluster, rows, wait_until};
+
+const TIME: u64 = 1_700_000_000_000;
+const REMOVE_ADVICE: &str = "stela lost remove";
+
+fn nameservers(cluster: &Cluster) -> String {
+    format!("--nameservers={}", cluster.nameserver_endpoint())
+}
+
+fn stop(cluster: &mut Cluster) {
+    cluster.tablets[0].kill();
+    cluster.nameserver.kill();
+}
+
+fn restart(cluster: &mut Cluster) {
+    let endpoint = cluster.nameserver_endpoint();
+    let (ip, _) = endpoint.split_once(':').unwrap();
+    cluster.nameserver = Server::start(&as_strs(&nameserver(ip, cluster.root())));
+    cluster.nameserver.wait_for_line("nameserver ready");
+    cluster.tablets[0] = cluster.start_tablet(0, &[]);
+}
+
+/// Imports lines of values, all with the same time.
+fn put(cluster: &Cluster, table: &str, columns: &str, lines: &[impl AsRef<str>]) {
+    let lines: String = lines.iter().map(|line| format!("{},{TIME}\n", line.as_ref())).collect();
+    let args = ["import", &nameservers(cluster), "--table", table, "--time-unit=ms", "-"];
+    let outcome = pipe(&args, &format!("{columns},time\n{lines}"));
+    assert_eq!(outcome.status, 0, "{outcome:?}");
+}
+
+fn sorted_rows(csv: &str) -> Vec<String> {
+    let mut lines: Vec<_> = csv.lines().skip(1).map(str::to_owned).collect();
+    lines.sort();
+    lines
+}
+
+fn content(cluster: &Cluster, table: &str) -> Vec<String> {
+    sorted_rows(&run(&["export", &nameservers(cluster), "--table", table, "--to=-"]).out)
+}
+
+fn files(cluster: &Cluster, table: &str) -> Vec<Value> {
+    let listed = rows(&cluster.stela(&["lost", "list"]));
+    listed.into_iter().filter(|file| file["table"] == format!(".{table}")).collect()
+}
+
+fn lost(cluster: &Cluster, command: &str, file: &Value, flags: &[&str]) -> Outcome {
+    let [endpoint, name] = ["endpoint", "name"].map(|column| file[column].as_str().unwrap());
+    cluster.try_stela(&[&["lost", command, endpoint, name], flags].concat())
+}
+
+/// Inserts a file, and checks the exit status and a part of the output. Returns whether removing it was suggested.
+#[track_caller]
+fn insert(cluster: &Cluster, file: &Value, flags: &[&str], status: i32, text: &str) -> bool {
+    let outcome = lost(cluster, "insert", file, &[flags, &["--yes"]].concat());
+    let has_text = outcome.out.contains(text) || outcome.err.contains(text);
+    assert!(outcome.status == status && has_text, "{outcome:?}");
+    outcome.out.contains(REMOVE_ADVICE)
+}
+
+#[test]
+fn the_writes_that_a_failover_lost_are_restored() {
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create updated 0 1 1 replace=time");
+    east.command("create indexed 0 2 1 a:string:index b:string:index");
+    east.command("create altered 0 1 1 a:string:index");
+    east.stela(&[
+        "replication",
+        "add",
+        "west",
+        "--standby",
+        &west.nameserver_endpoint(),
+        "--primary-alias=east",
+    ]);
+    wait_until("the standby is connected", || {
+        east.try_stela(&["replication", "status"]).out.contains(r#""state":"connected""#)
+    });
+    put(&east, "updated", "key,value", &["mine,old", "both,old"]);
+    put(&east, "altered", "a", &["shared"]);
+    wait_until("the standby has the rows", || {
+        content(&west, "updated").len() == 2 && content(&west, "altered").len() == 1
+    });
+
+    stop(&mut west);
+    put(&east, "updated", "key,value", &["mine,first", "mine,east", "both,east"]);
+    let twice: Vec<_> = (0..40).map(|n| format!("a{},b{}", n % 20, n % 5)).collect();
+    put(&east, "indexed", "a,b", &twice);
+    east.command("delete indexed b0 b");
+    east.command("addtablefield altered extra string");
+    put(&east, "altered", "a,extra", &["wide,x"]);
+    let indexed = content(&east, "indexed");
+    let altered = content(&east, "altered");
+    stop(&mut east);
+
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    wait_until("the new primary serves", || content(&west, "updated").len() == 2);
+    put(&west, "updated", "key,value", &["both,west"]);
+    put(&west, "indexed", "a,b", &["a1,b1"]);
+    west.command("delete altered shared a");
+    restart(&mut east);
+    wait_until("all partitions are saved", || rows(&east.stela(&["lost", "list"])).len() == 4);
+    wait_until("the altered table is replaced", || content(&east, "altered").is_empty());
+
+    check_updates(&east, &west);
+    check_rows_across_partitions(&east, &west, &indexed);
+    check_abandoned_table(&east, &west, &altered);
+}
+
+fn check_updates(east: &Cluster, west: &Cluster) {
+    let file = &files(east, "updated")[0];
+    assert!(!insert(east, file, &[], 1, "1 rows conflict"));
+    assert!(!insert(east, file, &[], 1, "0 rows written, 1 were there already"));
+    assert_eq!([west.scan("updated", "mine"), west.scan("updated", "both")], [["east"], ["west"]]);
+
+    insert(east, file, &["--overwrite"], 0, "1 rows written");
+    assert_eq!(west.scan("updated", "both"), ["east"]);
+}
+
+fn check_rows_across_partitions(east: &Cluster, west: &Cluster, expected: &[String]) {
+    let mut exported = Vec::new();
+    for file in &files(east, "indexed") {
+        exported.extend(sorted_rows(&lost(east, "export", file, &["--to=-"]).out));
+        assert_eq!(rows(&lost(east, "show", file, &["--deletes"])).len(), file["deletes"]);
+        insert(east, file, &[], 0, "rows written");
+        insert(east, file, &[], 0, "\"0 rows written");
+    }
+
+    exported.sort();
+    assert_eq!(expected.len(), 32);
+    assert_eq!(exported, expected);
+    assert_eq!(content(west, "indexed"), expected);
+    for key in 1..5 {
+        assert_eq!(rows(&west.command(&format!("scan indexed b{key} b 0 0"))).len(), 8);
+    }
+}
+
+fn check_abandoned_table(east: &Cluster, west: &Cluster, expected: &[String]) {
+    let file = &files(east, "altered")[0];
+    insert(east, file, &[], 1, "was dropped");
+    assert!(!insert(east, file, &["--table=altered"], 1, "1 rows are missing"));
+    assert!(content(west, "altered").is_empty());
+    assert!(!insert(east, file, &["--table=altered", "--all-missing"], 1, "1 rows do not fit"));
+
+    for text in ["2 rows written", "2 were there already"] {
+        assert!(insert(east, file, &["--table=recovered", "--create"], 0, text));
+    }
+    assert_eq!(content(west, "recovered"), expected);
+}
+
+#[test]
+fn a_snapshot_without_an_origin_is_exported_and_inserted() {
+    let cluster = Cluster::start(1);
+    for (table, ttl) in [("t", "0"), ("imported", "0"), ("short", "latest:1")] {
+        cluster.command(&format!("create {table} {ttl} 1 1 a:string:index b:string:index"));
+    }
+    put(&cluster, "t", "a,b", &["k,x", "k,x", "k,y", "l,y"]);
+    cluster.stela(&["table", "merge", "t"]);
+    let expected = content(&cluster, "t");
+
+    // Version 0.4 saves the files of a snapshot under these names.
+    let saved = cluster.root().join("tablet0/lost+found");
+    for partition in fs::read_dir(cluster.root().join("tablet0/snapshots")).unwrap() {
+        for path in fs::read_dir(&partition).unwrap() {
+            let name = [&partition, &path].map(|path| path.file_name().unwrap().to_str().unwrap());
+            fs::write(saved.join(name.join("_")), fs::read(&path).unwrap()).unwrap();
+        }
+    }
+    let [file] = &files(&cluster, "t")[..] else { panic!("the runs must not be listed") };
+    assert_eq!(file["rows"], 4);
+    assert_eq!(rows(&lost(&cluster, "show", file, &[])).len(), 8);
+    assert!(cluster.finding("lost-found").is_some());
+
+    let parquet = format!("{}/lost.parquet", cluster.root().display());
+    assert_eq!(lost(&cluster, "export", file, &["--to", &parquet]).status, 0);
+    run(&["import", &nameservers(&cluster), "--table=imported", &parquet]);
+    assert_eq!(content(&cluster, "imported"), expected);
+
+    cluster.command("delete t k a");
+    assert!(!insert(&cluster, file, &[], 1, "3 rows are missing"));
+    assert!(insert(&cluster, file, &["--all-missing"], 0, "3 rows written, 1 were there already"));
+    assert_eq!(content(&cluster, "t"), expected);
+    assert!(!insert(&cluster, file, &["--table=short"], 0, "its ttl does not keep them"));
+
+    assert_eq!(lost(&cluster, "remove", file, &["--yes"]).status, 0);
+    assert!(fs::read_dir(&saved).unwrap().is_empty());
+}
