@@ -7,7 +7,8 @@ use stela_types::code::Refusal;
 /// An error while connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConnectError {
-    /// None of the given nameservers responded.
+    /// The given nameservers gave no usable answer: none responded, access was denied, or they belong to unrelated
+    /// clusters.
     NoAnswer {
         /// The nameservers that were tried, as `host:port`.
         tried: Vec<String>,
@@ -27,6 +28,10 @@ pub enum ConnectError {
 
 /// The prefix of the last error if a nameserver responded but denied access.
 pub(super) const ACCESS_DENIED_PREFIX: &str = "refused by ";
+/// The prefix of the last error if unrelated clusters responded. Released applications match on all variants of
+/// [`ConnectError`], so it cannot gain one.
+pub(super) const UNRELATED_CLUSTERS_PREFIX: &str =
+    "the listed nameservers belong to unrelated clusters: ";
 
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +39,10 @@ impl fmt::Display for ConnectError {
             Self::NoAnswer { tried, .. } if tried.is_empty() => f.write_str(
                 "no nameserver is given: name them as a list of host:port, separated by commas",
             ),
-            Self::NoAnswer { last, .. } if last.starts_with(ACCESS_DENIED_PREFIX) => {
+            Self::NoAnswer { last, .. }
+                if last.starts_with(ACCESS_DENIED_PREFIX)
+                    || last.starts_with(UNRELATED_CLUSTERS_PREFIX) =>
+            {
                 f.write_str(last)
             }
             Self::NoAnswer { tried, last } => {

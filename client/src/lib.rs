@@ -79,6 +79,7 @@ mod routing;
 #[cfg(feature = "internals")]
 mod row_builder;
 pub mod secure;
+mod seed_survey;
 mod session;
 mod site;
 mod table;
@@ -147,7 +148,8 @@ use stela_types::schema::Table;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
     /// Nameservers as `host:port`. At least one must be reachable. If the list has nameservers of a primary cluster and
-    /// of its standbys, the client uses the primary, and follows switchovers and failovers.
+    /// of its standbys, the client uses the primary, and follows switchovers and failovers. Nameservers of unrelated
+    /// clusters, such as a removed standby, are an error.
     pub nameservers: Vec<String>,
     /// The expected cluster name. `None` accepts any cluster.
     pub cluster: Option<String>,
@@ -182,13 +184,19 @@ impl From<String> for Options {
 const NAMESERVER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before the first refresh, which short-lived applications do not need.
 const FIRST_REFRESH_DELAY: Duration = Duration::from_millis(200);
+/// The refresh interval while writes are held back until the cluster is promoted.
+const STANDBY_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn refresh_nameservers_periodically(client: Weak<Shared>) {
     let mut pause = FIRST_REFRESH_DELAY;
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, NAMESERVER_REFRESH_INTERVAL)).await;
+        tokio::time::sleep(pause).await;
         let Some(client) = client.upgrade() else { return };
         client.nameservers.refresh().await;
+        pause = match client.nameservers.finder.standby_refusal() {
+            Some(_) => STANDBY_REFRESH_INTERVAL,
+            None => NAMESERVER_REFRESH_INTERVAL,
+        };
     }
 }
 
@@ -213,10 +221,11 @@ struct Shared {
 }
 
 impl Client {
-    /// Connects to the first nameserver that answers.
+    /// Connects to the cluster of the listed nameservers, or to the primary if they include standbys.
     ///
     /// # Errors
-    /// Fails if no nameserver responds within 1.5 s, or if those that respond belong to another cluster.
+    /// Fails if no nameserver responds within 1.5 s, or if those that respond belong to another cluster than the
+    /// requested one, or to several unrelated clusters.
     pub async fn connect(options: impl Into<Options>) -> Result<Self, ConnectError> {
         Self::connect_with(options, Security::process_default()).await
     }
@@ -257,7 +266,8 @@ impl Client {
             affinity_seed: rand::random(),
             completion_timeout: OnceLock::new(),
         };
-        if shared.nameservers.finder.is_on_standby() {
+        // The survey has ignored a primary with another name than the requested one.
+        if options.cluster.is_some() && shared.nameservers.finder.standby_refusal().is_some() {
             shared.nameservers.follow_primary().await;
         }
         let client = Self(Arc::new(shared), Arc::default());

@@ -30,6 +30,7 @@ use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
 use super::primary_finder::PrimaryFinder;
 use super::requests::Sending;
 use super::secure::Channel;
+use super::seed_survey::SeedSurvey;
 use super::unary;
 use stela_types::code::{Code, Refusal};
 use stela_types::{endpoint, wire};
@@ -168,7 +169,7 @@ pub(super) struct Nameservers {
 }
 
 impl Nameservers {
-    /// Finds a responding nameserver and sets the driver's cluster name.
+    /// Chooses the cluster of the listed nameservers, and sets the driver's cluster name.
     pub(super) async fn connect(
         driver: Arc<Driver>,
         list: &[String],
@@ -193,48 +194,37 @@ impl Nameservers {
         }
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut last = String::from("nothing within 1.5 s");
-        let mut wrong_cluster = None;
         for tries in 0.. {
-            let mut probes: FuturesUnordered<_> =
-                peers.iter().enumerate().map(|(at, p)| probe(&driver, at, p, deadline)).collect();
-            while let Some((at, answer)) = probes.next().await {
-                match answer {
-                    // An access denial is more informative than any other error, so keep it.
-                    Err(error)
-                        if last.starts_with(ACCESS_DENIED_PREFIX)
-                            && !matches!(error, ContactError::Denied { .. }) => {}
-                    Err(error) => last = error.to_string(),
-                    Ok(reply) => match asked {
-                        Some(asked) if asked != reply.cluster => {
-                            let endpoint = peers[at].endpoint.clone();
-                            wrong_cluster = Some(ConnectError::WrongCluster {
-                                asked: asked.into(),
-                                found: reply.cluster,
-                                endpoint,
-                            });
-                        }
-                        _ => {
-                            drop(probes);
-                            peers[at].verified.store(true, Ordering::Relaxed);
-                            driver.set_site(&reply.cluster, &reply.cluster_id);
-                            let finder = PrimaryFinder::new(&list);
-                            finder.record_seed(&peers[at].endpoint, &reply);
-                            let this = Self {
-                                driver,
-                                seeds: peers.clone(),
-                                finder,
-                                peers: RwLock::new(peers),
-                                current: AtomicUsize::new(at),
-                                leader: RwLock::default(),
-                            };
-                            this.update_peers(&reply);
-                            return Ok(this);
-                        }
-                    },
-                }
+            let ProbeRound { survey, errors, wrong_cluster } =
+                probe_seeds(&driver, &list, &peers, asked, deadline).await;
+            if let Some(conflict) = survey.conflict() {
+                return Err(no_answer(conflict));
+            }
+
+            // Unless the cluster has standbys or a primary, a non-member that denies access may be the intended cluster.
+            let has_hidden_cluster = errors
+                .iter()
+                .any(|(seed, error)| error.is_denial() && !survey.is_identified(*seed));
+            if let Some((seed, reply)) = survey.best()
+                && (reply.role.is_some() || !has_hidden_cluster)
+            {
+                let finder = PrimaryFinder::new(&list, asked);
+                finder.record_current(reply);
+                survey
+                    .replies()
+                    .iter()
+                    .for_each(|(seed, reply)| finder.record_seed(&list[*seed], reply));
+                return Ok(Self::new(driver, peers, finder, *seed, reply));
             }
             if let Some(wrong_cluster) = wrong_cluster {
                 return Err(wrong_cluster);
+            }
+
+            // An access denial is more informative than any other error, so keep it.
+            for (_, error) in errors {
+                if error.is_denial() || !last.starts_with(ACCESS_DENIED_PREFIX) {
+                    last = error.to_string();
+                }
             }
             let pause = backoff(tries);
             if peers.is_empty() || Instant::now() + pause >= deadline {
@@ -243,6 +233,29 @@ impl Nameservers {
             driver.sleep(pause).await;
         }
         Err(no_answer(last))
+    }
+
+    /// Starts to use the cluster that has sent `reply` from the address at position `chosen`.
+    fn new(
+        driver: Arc<Driver>,
+        seeds: Vec<Arc<Peer>>,
+        finder: PrimaryFinder,
+        chosen: usize,
+        reply: &pb::ClusterReply,
+    ) -> Self {
+        seeds[chosen].verified.store(true, Ordering::Relaxed);
+        driver.set_site(&reply.cluster, &reply.cluster_id);
+
+        let nameservers = Self {
+            driver,
+            peers: RwLock::new(seeds.clone()),
+            seeds,
+            finder,
+            current: AtomicUsize::new(chosen),
+            leader: RwLock::default(),
+        };
+        nameservers.update_peers(reply);
+        nameservers
     }
 
     /// Retries a request until it has a definite outcome. At the deadline, fails with [`Code::SetFailed`] if a write
@@ -316,6 +329,9 @@ impl Nameservers {
         let mut denied_since: Option<Instant> = None;
         let mut foreign = 0;
         for tries in 0.. {
+            if write && !maybe_applied {
+                self.finder.check_unambiguous()?;
+            }
             let (peer, count) = self.pick(write);
             let until = (Instant::now() + attempt_timeout).min(deadline);
             last = match self.attempt(&peer, until, &request).await {
@@ -620,6 +636,12 @@ enum ContactError {
     TimedOut(String),
 }
 
+impl ContactError {
+    fn is_denial(&self) -> bool {
+        matches!(self, Self::Denied { .. })
+    }
+}
+
 fn new_peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, ContactError> {
     endpoint::check_listen(endpoint)?;
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
@@ -649,6 +671,53 @@ async fn fetch_cluster(
     Some(answer.and_then(|reply| {
         pb::ClusterReply::decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))
     }))
+}
+
+/// The result of asking each listed address once.
+struct ProbeRound<'a> {
+    survey: SeedSurvey<'a>,
+    /// The failures, each with the position of its address.
+    errors: Vec<(usize, ContactError)>,
+    /// The error for a cluster with another name than the requested one, which takes no part in the survey.
+    wrong_cluster: Option<ConnectError>,
+}
+
+/// Asks all listed addresses for their cluster, and waits for those that can affect the choice.
+async fn probe_seeds<'a>(
+    driver: &Driver,
+    list: &'a [String],
+    peers: &[Arc<Peer>],
+    asked: Option<&str>,
+    deadline: Instant,
+) -> ProbeRound<'a> {
+    let mut round =
+        ProbeRound { survey: SeedSurvey::new(list), errors: Vec::new(), wrong_cluster: None };
+    let mut pending: Vec<usize> = (0..peers.len()).collect();
+    let mut probes: FuturesUnordered<_> =
+        peers.iter().enumerate().map(|(seed, peer)| probe(driver, seed, peer, deadline)).collect();
+
+    loop {
+        let next = match round.survey.remaining_wait(&pending) {
+            None => probes.next().await,
+            Some(Duration::ZERO) => None,
+            Some(wait) => driver.timeout_at(Instant::now() + wait, probes.next()).await.flatten(),
+        };
+        let Some((seed, answer)) = next else { return round };
+
+        pending.retain(|other| *other != seed);
+        match (answer, asked) {
+            (Err(error), _) => round.errors.push((seed, error)),
+            (Ok(reply), Some(asked)) if asked != reply.cluster => {
+                let endpoint = list[seed].clone();
+                round.wrong_cluster = Some(ConnectError::WrongCluster {
+                    asked: asked.into(),
+                    found: reply.cluster,
+                    endpoint,
+                });
+            }
+            (Ok(reply), _) => round.survey.record(seed, reply),
+        }
+    }
 }
 
 async fn probe(

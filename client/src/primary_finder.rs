@@ -4,17 +4,22 @@
 //! * The client moves only to a cluster of the same group, and only through an address that the application gave it. A
 //!   client that knows only a standby keeps reading from that standby.
 //! * The client never moves to the primary of an older generation than one that it has seen.
+//! * A client that lists other clusters sends no replicated rows to a standby, which would accept them once it is removed.
+//! * A client stays with a primary that removes a standby. It stops writing if it cannot tell which cluster is meant.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_proto::nameserver::ClusterReply;
-use stela_standby::generation::Generation;
+use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::{Mode, Role};
+use stela_types::code::{Code, Refusal};
 use tokio::sync::Notify;
 
 use super::Shared;
+use super::seed_survey::unrelated_clusters_message;
 
 /// How often the other clusters are asked while all requests succeed. An isolated primary does not know of a failover.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,36 +30,77 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct PrimaryFinder {
     state: Mutex<State>,
     wakeup: Arc<Notify>,
+    /// The cluster name that the application has requested. Clusters with other names cause no ambiguity.
+    requested_name: Option<String>,
 }
 
+#[derive(Default)]
 struct State {
     /// The listed addresses, each with the ID of its cluster once that is known.
     seeds: Vec<(String, Option<String>)>,
     /// The ID of the cluster that the client uses.
     current: String,
-    /// The group of that cluster, and its last known role.
+    /// The group of that cluster, and its last known role. Both are kept when the cluster leaves the group.
     role: Option<(u64, Role)>,
+    /// Whether that cluster was a standby, and has left its group.
+    is_removed_standby: bool,
+    /// The error with which that cluster rejects writes while it is a standby.
+    standby_refusal: Option<Refusal>,
+    /// All clusters that have been seen in the group.
+    relatives: BTreeSet<ClusterId>,
+    /// The listed addresses at which a cluster has answered that was never seen in the group.
+    unrelated: BTreeSet<String>,
 }
 
-fn role_of(reply: &ClusterReply) -> Option<(u64, Role)> {
+impl State {
+    fn may_know_other_clusters(&self) -> bool {
+        self.seeds.iter().any(|(_, cluster)| cluster.as_ref() != Some(&self.current))
+    }
+
+    fn is_unrelated(&self, reply: &ClusterReply) -> bool {
+        let is_other = !self.current.is_empty() && reply.cluster_id != self.current;
+        is_other
+            && ClusterId::from_cluster_id(&reply.cluster_id)
+                .is_some_and(|id| !self.relatives.contains(&id))
+    }
+}
+
+/// Returns the group and the role of a cluster that is a primary or a standby.
+pub(super) fn role_of(reply: &ClusterReply) -> Option<(u64, Role)> {
     reply.role.as_ref().and_then(|role| Some((role.group, role.try_into().ok()?)))
 }
 
+fn standby_refusal_of(reply: &ClusterReply) -> Option<Refusal> {
+    let (_, role) = role_of(reply).filter(|(_, role)| role.mode() == Mode::Standby)?;
+    let details = reply.role.as_ref()?;
+    role.check_writable(&details.primary_alias, &details.primary_nameservers).err()
+}
+
 impl PrimaryFinder {
-    pub(super) fn new(seeds: &[String]) -> Self {
+    pub(super) fn new(seeds: &[String], requested_name: Option<&str>) -> Self {
         let seeds = seeds.iter().map(|seed| (seed.clone(), None)).collect();
         Self {
-            state: Mutex::new(State { seeds, current: String::new(), role: None }),
+            state: Mutex::new(State { seeds, ..State::default() }),
             wakeup: Arc::default(),
+            requested_name: requested_name.map(str::to_owned),
         }
     }
 
     /// Records a reply from the cluster that the client uses.
     pub(super) fn record_current(&self, reply: &ClusterReply) {
         let mut state = self.state.lock();
+        if reply.cluster_id.is_empty() && !state.current.is_empty() {
+            // This nameserver has not received the metadata yet.
+            return;
+        }
+
         state.current.clone_from(&reply.cluster_id);
-        state.role = role_of(reply);
+        state.role = role_of(reply).or(state.role);
+        state.standby_refusal = standby_refusal_of(reply);
+        state.is_removed_standby = reply.role.is_none()
+            && state.role.is_some_and(|(_, role)| role.mode() == Mode::Standby);
         drop(state);
+
         reply.nameservers.iter().for_each(|row| self.record_seed(&row.endpoint, reply));
     }
 
@@ -63,20 +109,33 @@ impl PrimaryFinder {
         let mut state = self.state.lock();
         let seeds = state.seeds.iter_mut().filter(|(seed, _)| seed == endpoint);
         seeds.for_each(|(_, cluster)| *cluster = Some(reply.cluster_id.clone()));
+
+        if let Some(role) = &reply.role
+            && state.role.is_some_and(|(group, _)| group == role.group)
+        {
+            state
+                .relatives
+                .extend(role.members.iter().chain([&role.cluster]).map(|id| ClusterId(*id)));
+        }
+
+        let is_eligible = self.requested_name.as_ref().is_none_or(|name| *name == reply.cluster);
+        if is_eligible && state.is_unrelated(reply) {
+            state.unrelated.insert(endpoint.to_owned());
+        } else {
+            state.unrelated.remove(endpoint);
+        }
     }
 
     /// Returns whether a listed address may belong to another cluster.
     pub(super) fn may_know_other_clusters(&self) -> bool {
-        let state = self.state.lock();
-        state.seeds.iter().any(|(_, cluster)| cluster.as_ref() != Some(&state.current))
+        self.state.lock().may_know_other_clusters()
     }
 
-    /// Returns the listed addresses at which another cluster of the group may answer.
+    /// Returns the listed addresses at which another cluster may answer.
     pub(super) fn candidates(&self) -> Vec<String> {
         let state = self.state.lock();
-        let others = state.seeds.iter().filter(|(_, cluster)| {
-            state.role.is_some() && cluster.as_ref() != Some(&state.current)
-        });
+        let others =
+            state.seeds.iter().filter(|(_, cluster)| cluster.as_ref() != Some(&state.current));
         others.map(|(seed, _)| seed.clone()).collect()
     }
 
@@ -87,8 +146,24 @@ impl PrimaryFinder {
         Some(*cluster.as_ref()? == state.current)
     }
 
-    pub(super) fn is_on_standby(&self) -> bool {
-        self.state.lock().role.is_some_and(|(_, role)| role.mode() == Mode::Standby)
+    /// Returns the error for a replicated write while the client uses a standby, but may find the primary.
+    pub(super) fn standby_refusal(&self) -> Option<Refusal> {
+        let state = self.state.lock();
+        state.standby_refusal.as_ref().filter(|_| state.may_know_other_clusters()).cloned()
+    }
+
+    /// Fails if the application may mean its writes for another listed cluster than the one that the client uses.
+    pub(super) fn check_unambiguous(&self) -> Result<(), Refusal> {
+        let state = self.state.lock();
+        if let Some(other) = state.unrelated.first() {
+            let text = unrelated_clusters_message("the cluster in use", other);
+            return Err(Refusal::new(Code::WrongCluster, text));
+        }
+        if state.is_removed_standby && state.may_know_other_clusters() {
+            let text = "the cluster in use is a standby that was removed: connect again, and list only the nameservers of the cluster that you mean";
+            return Err(Refusal::new(Code::WrongCluster, text));
+        }
+        Ok(())
     }
 
     /// Returns whether the client should move to the cluster that has sent this reply.
@@ -127,27 +202,30 @@ pub(super) async fn run(client: Weak<Shared>, wakeup: Arc<Notify>) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use stela_proto::common::ReplicationRole;
-    use stela_standby::generation::ClusterId;
 
     use super::*;
 
-    fn reply(group: u64, cluster: u64, generation: Generation) -> ClusterReply {
+    pub(crate) fn reply(group: u64, cluster: u64, generation: Generation) -> ClusterReply {
         let role = ReplicationRole {
             group,
             cluster,
             generation: Some(generation.into()),
             ..Default::default()
         };
-        ClusterReply { cluster_id: cluster.to_string(), role: Some(role), ..Default::default() }
+        ClusterReply {
+            cluster_id: format!("{cluster:016x}{:016x}", 0),
+            role: Some(role),
+            ..Default::default()
+        }
     }
 
     #[test]
     fn client_moves_only_to_a_newer_primary_of_its_group() {
         let first = Generation::first(ClusterId(1));
         let second = first.after_failover(ClusterId(2));
-        let finder = PrimaryFinder::new(&["a:1".into(), "b:1".into()]);
+        let finder = PrimaryFinder::new(&["a:1".into(), "b:1".into()], None);
         finder.record_current(&reply(7, 1, first));
         finder.record_seed("a:1", &reply(7, 1, first));
         assert_eq!(finder.candidates(), ["b:1"]);
@@ -159,5 +237,22 @@ mod tests {
         );
         finder.record_current(&reply(7, 2, second));
         assert!(!moves(7, 1, first), "the deposed primary has not learned of the failover");
+    }
+
+    #[test]
+    fn removal_stops_only_the_writes_of_a_client_that_used_the_standby() {
+        let generation = Generation::first(ClusterId(1));
+        let may_write_after_removal = |used, other| {
+            let finder = PrimaryFinder::new(&["a:1".into(), "b:1".into()], None);
+            finder.record_current(&reply(7, used, generation));
+            finder.record_seed("b:1", &reply(7, other, generation));
+
+            finder.record_current(&ClusterReply { role: None, ..reply(7, used, generation) });
+            finder.record_seed("b:1", &ClusterReply { role: None, ..reply(7, other, generation) });
+            finder.check_unambiguous().is_ok()
+        };
+
+        assert!(may_write_after_removal(1, 2));
+        assert!(!may_write_after_removal(2, 1));
     }
 }

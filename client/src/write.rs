@@ -649,7 +649,18 @@ async fn write_part(
         Some(once) => WriteId::Once(once),
         None => WriteId::Slot(acquire_request_id(shared, session, deadline).await?),
     };
+    let finder = &shared.nameservers.finder;
     loop {
+        // A standby would accept the write if it has been removed since the client last asked for its role.
+        if let Some(refusal) = table.schema().stream.and_then(|_| finder.standby_refusal()) {
+            finder.suspect_primary();
+            if attempts.on_rejection(refusal, "", 0).await {
+                continue;
+            }
+            return Err(final_error(attempts, maybe_applied));
+        }
+        finder.check_unambiguous().map_err(|refusal| write_error(refusal, maybe_applied))?;
+
         let Some((link, epoch)) = attempts.target() else {
             if attempts.on_no_target().await {
                 continue;
@@ -769,7 +780,10 @@ async fn acquire_request_id<'a>(
 }
 
 fn final_error(attempts: Attempts, maybe_applied: bool) -> WriteError {
-    let refusal = attempts.into_error();
+    write_error(attempts.into_error(), maybe_applied)
+}
+
+fn write_error(refusal: Refusal, maybe_applied: bool) -> WriteError {
     if maybe_applied {
         WriteError::Unknown(format!("{}: {refusal}", Code::UnknownOutcome.text()))
     } else {

@@ -122,6 +122,29 @@ impl Cluster {
         });
     }
 
+    /// Starts a standby `west` that replicates the database `db`, and waits for its first copy.
+    pub fn start_standby(&self) -> Self {
+        let standby = Self::start(1);
+        self.stela(&[
+            "replication",
+            "add",
+            "west",
+            "--databases=db",
+            "--standby",
+            &standby.nameserver_endpoint(),
+        ]);
+        wait_until("the standby is connected", || {
+            self.try_stela(&["replication", "status"]).out.contains("\"connected\"")
+        });
+        standby
+    }
+
+    /// Runs a command of `ns_client` in the database `db`. The command must succeed.
+    #[track_caller]
+    pub fn command_in_db(&self, command: &str) -> Outcome {
+        self.stela(&["ns-client", "--strict_exit", "--database=db", &format!("--cmd={command}")])
+    }
+
     /// Returns the root directory, which is deleted with the cluster.
     pub fn root(&self) -> &Path {
         self.root.path()

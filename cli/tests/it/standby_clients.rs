@@ -1,0 +1,62 @@
+//! Tests clients that list the nameservers of a primary and of a standby that is then removed.
+
+use stela_client::{Client, Code, WriteError};
+use tokio::runtime::Runtime;
+
+use crate::process::run;
+use crate::settings::cluster::{Cluster, wait_until};
+
+/// Starts a primary and its standby, and returns them with the list of both nameservers.
+fn clusters() -> (Cluster, Cluster, String) {
+    let east = Cluster::start(1);
+    east.command("createdb db");
+    east.command_in_db("create t 0 1 1");
+    let west = east.start_standby();
+    let both = format!("{},{}", west.nameserver_endpoint(), east.nameserver_endpoint());
+    (east, west, both)
+}
+
+async fn put(client: Client) -> Result<(), Code> {
+    let table = client.table("db", "t").await.unwrap();
+    let outcome = client.put(&table, vec![table.plain("k", "v", 1)]).await;
+    outcome.map(drop).map_err(|error| WriteError::refusal(error).code)
+}
+
+#[test]
+fn removal_rejects_new_clients_and_keeps_running_ones_on_the_primary() {
+    let (east, _west, both) = clusters();
+    let runtime = Runtime::new().unwrap();
+    let running = runtime.block_on(Client::connect(both.as_str())).unwrap();
+    east.stela(&["replication", "remove", "west", "--yes"]);
+
+    let rejected = run(&["table", "show", "db.t", "--nameservers", &both]);
+    assert!(rejected.status == 1 && rejected.err.contains("unrelated clusters"), "{rejected:?}");
+
+    // A client that could reach only the removed standby stops writing once the primary answers.
+    east.nameserver.pause();
+    let stray = runtime.block_on(Client::connect(both.as_str())).unwrap();
+    east.nameserver.resume();
+    wait_until("the client notices the other cluster", || {
+        runtime.block_on(put(stray.clone())) == Err(Code::WrongCluster)
+    });
+    assert_eq!(runtime.block_on(stray.drop_table("db", "t")).unwrap_err().code, Code::WrongCluster);
+
+    assert_ne!(running.cluster_id(), stray.cluster_id());
+    assert_eq!(runtime.block_on(put(running)), Ok(()));
+}
+
+#[test]
+fn waiting_write_goes_to_a_promoted_standby_but_not_to_a_detached_one() {
+    let runtime = Runtime::new().unwrap();
+    for (command, expected) in
+        [(&["failover"][..], Ok(())), (&["remove", "--detach"], Err(Code::WrongCluster))]
+    {
+        let (east, west, both) = clusters();
+        drop(east);
+        let client = runtime.block_on(Client::connect(both)).unwrap();
+        let write = runtime.spawn(put(client));
+
+        west.stela(&[&["replication"], command, &["--yes"]].concat());
+        assert_eq!(runtime.block_on(write).unwrap(), expected, "{command:?}");
+    }
+}
