@@ -266,9 +266,11 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 let reporter = ProgressReporter::new("backed up");
                 let backup =
                     create::create(&client, &location, &wanted, &|p| reporter.progress(p)).await?;
-                cluster.print_answer(&Answer::table(backup_list_table(&[BackupFolder::Complete(
-                    Box::new(backup),
-                )])))
+                warn_of_lag(&backup);
+                let is_partial = backup.complete_until().is_none();
+                let table = backup_list_table(&[BackupFolder::Complete(Box::new(backup))]);
+                cluster.print_answer(&Answer::table(table))?;
+                Ok(if is_partial { ExitCode::FAILURE } else { ExitCode::SUCCESS })
             }
             Command::Schedule { to, every, keep, log, test_restore, off, cluster } => {
                 let new = match (to, every) {
@@ -291,6 +293,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             }
             Command::Show { name, place: location } => {
                 let backup = catalog::find(&location.open()?, &name).await?;
+                warn_of_lag(&backup);
                 location.answer(&Answer::table(tables(&backup)))
             }
             Command::Verify { name, restore: true, nameservers, place: location } => {
@@ -381,6 +384,7 @@ async fn run_test_restore(
         "" => catalog::newest(&client, &location).await?,
         name => catalog::find(&location, name).await?,
     };
+    warn_of_lag(&backup);
     let reporter = ProgressReporter::new("restored for a test");
     let found =
         test_restore::verify_by_restoring(&client, &location, &backup, &|p| reporter.progress(p))
@@ -390,13 +394,14 @@ async fn run_test_restore(
         backup.name,
         found.partitions,
         found.rows,
-        time(backup.time).text
+        state_cell(&backup).text
     )))
 }
 
 async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
     let location = from.open()?;
     let backup = catalog::find(&location, name).await?;
+    warn_of_lag(&backup);
     let (reporter, all) = (ProgressReporter::new("verified"), backup.chunks().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
@@ -492,7 +497,8 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
             let backup = Cell::text(&restored.backup);
-            table.push(vec![Cell::text(db), Cell::text(name), time(restored.time), backup]);
+            let state = if restored.time == 0 { Cell::none() } else { time(restored.time) };
+            table.push(vec![Cell::text(db), Cell::text(name), state, backup]);
         }
         let failed = !restored.omissions.is_empty();
         cluster.print_answer(&Answer { failed, ..Answer::table(table) })
@@ -543,9 +549,19 @@ pub(super) fn time(ms: u64) -> Cell {
     Cell { text, json: ms.into() }
 }
 
+/// Formats the time up to which a backup has every acknowledged write.
+fn state_cell(backup: &Backup) -> Cell {
+    backup.complete_until().map_or_else(Cell::none, time)
+}
+
+/// Names the tables that a standby had not received up to the backup time.
+fn warn_of_lag(backup: &Backup) {
+    backup.lag_warnings().iter().for_each(|warning| crate::eprint_error(warning));
+}
+
 /// Formats the earliest time to which a point-in-time restore is possible.
-fn earliest_restore_cell(first: Option<u64>, backup: &Backup) -> Cell {
-    match first.filter(|first| *first < backup.time) {
+fn earliest_restore_cell(first: Option<u64>, end: u64) -> Cell {
+    match first.filter(|first| *first < end) {
         Some(0) => Cell { text: "the beginning".into(), json: 0.into() },
         Some(first) => time(first),
         None => Cell::none(),
@@ -579,11 +595,14 @@ fn backup_list_table(all: &[BackupFolder]) -> Table {
                     "" => "all",
                     of => of,
                 }),
-                time(backup.time),
-                earliest_restore_cell(Some(backup.since), backup),
+                state_cell(backup),
+                earliest_restore_cell(Some(backup.since), backup.complete_until().unwrap_or(0)),
                 Cell::number(backup.visible_tables().count() as u64),
                 Cell::bytes(backup.bytes()),
-                Cell::text("complete"),
+                Cell::text(match backup.complete_until() {
+                    Some(_) => "complete",
+                    None => "partial: the standby lacked a table",
+                }),
             ],
             BackupFolder::Unfinished(_) => {
                 status_only("interrupted: the next backup continues it".into())
@@ -608,7 +627,7 @@ fn tables(backup: &Backup) -> Table {
             Cell::number(it.table.partition_num),
             Cell::number(it.table.replica_num),
             Cell::bytes(bytes),
-            earliest_restore_cell(first, backup),
+            earliest_restore_cell(first, it.complete_until.unwrap_or(backup.time)),
         ]);
     }
     table

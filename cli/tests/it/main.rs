@@ -24,6 +24,7 @@ mod roles;
 mod servers;
 mod settings;
 mod sql;
+mod standby_backups;
 mod standby_clients;
 mod supervisors;
 mod table_options;

@@ -230,30 +230,48 @@ pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, 
 }
 
 /// Returns the names of the complete backups beyond the newest `keep` for each cluster and scope. If `schedule` is a
-/// cluster ID, only that cluster's scheduled backups are considered.
+/// cluster ID, only that cluster's scheduled backups are considered. A backup for which a standby lacked a table does
+/// not count towards `keep`.
 #[must_use]
 pub fn beyond_retention(
     all: Vec<BackupFolder>,
     keep: usize,
     schedule: Option<&str>,
 ) -> Vec<String> {
-    let mut series: BTreeMap<(String, String), Vec<(u64, String)>> = BTreeMap::new();
-    for Backup { id, of, time, name, scheduled, .. } in complete(all) {
-        if schedule.is_none_or(|cluster| scheduled && cluster == id) {
-            series.entry((id, of)).or_default().push((time, name));
+    let mut backups: Vec<Backup> = complete(all).collect();
+    backups
+        .retain(|backup| schedule.is_none_or(|cluster| backup.scheduled && cluster == backup.id));
+    backups.sort_by_cached_key(|backup| {
+        (backup.id.clone(), backup.of.clone(), backup.time, backup.name.clone())
+    });
+
+    let mut surplus = Vec::new();
+    for mut series in backups.chunk_by(|one, other| one.id == other.id && one.of == other.of) {
+        let mut kept = 0;
+        while kept < keep
+            && let Some(newest) = series.split_off_last()
+        {
+            kept += usize::from(newest.complete_until().is_some());
         }
+        surplus.extend(series.iter().map(|backup| backup.name.clone()));
     }
-    for all in series.values_mut() {
-        all.sort_unstable();
-        all.truncate(all.len().saturating_sub(keep));
-    }
-    series.into_values().flatten().map(|(_, name)| name).collect()
+    surplus
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::manifest::tests::backup;
+
+    #[test]
+    fn partial_backup_does_not_displace_a_complete_one() {
+        let all = [("a", None), ("b", None), ("c", Some(0))].map(|(name, complete_until)| {
+            let mut backup = backup(name, &[]);
+            backup.tables[0].complete_until = complete_until;
+            BackupFolder::Complete(Box::new(backup))
+        });
+        assert_eq!(beyond_retention(all.into(), 1, None), ["a"]);
+    }
 
     async fn names(location: &BackupLocation) -> Vec<String> {
         list(location).await.unwrap().iter().map(|found| found.name().to_owned()).collect()

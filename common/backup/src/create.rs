@@ -6,7 +6,7 @@
 //!    the runs that no earlier backup has. This is the slow step, so each finished partition is checkpointed.
 //! 3. Choose a backup time, and let each leader upload the short remainder of its log up to that time, so that all
 //!    partitions are consistent. If a leader had to upload a snapshot, which may be newer, repeat this step with a
-//!    later time.
+//!    later time. A standby first gets a few seconds to receive the writes up to that time.
 //! 4. Check that all chunks exist, and write `backup.json` to complete the backup.
 //!
 //! A dropped table is backed up one last time, so that any point in time before the drop can be restored. Tables that
@@ -28,6 +28,7 @@ use stela_types::schema::{Hidden, Table};
 
 use crate::catalog::{self, BackupFolder};
 use crate::chunk::{BackupChunk, RUNS_LEVEL};
+use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
 use crate::layout::{PRIVATE_FILES, TOKEN_FILE};
 use crate::lease::{BackupLease, PartitionCheckpoint};
 use crate::location::{BackupLocation, Error};
@@ -44,6 +45,8 @@ use crate::tablets::{
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a partition may be without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a backup waits for a standby to receive the writes up to the backup time.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of attempts to bring all partitions to the same backup time.
 const MAX_PASSES: usize = 10;
@@ -88,7 +91,7 @@ struct PartitionTask {
     pid: u32,
     /// The chunks of this partition that the location already has.
     stored: PartitionBackup,
-    /// The time of the backup that `stored` comes from, or 0 if there is none.
+    /// The time up to which the backup that `stored` comes from is complete, or 0 if there is none.
     previous_time: u64,
     /// Whether to request a snapshot.
     needs_snapshot: bool,
@@ -105,7 +108,7 @@ struct BackupCoordinator<'a> {
     level: Level,
     /// The dropped tables, with their drop times, that earlier backups cover up to the drop.
     finalized_drops: BTreeSet<(TableKey, u64)>,
-    /// The time of the previous backup, or 0 if there is none.
+    /// The time up to which the previous backup is complete, or 0 if there is none.
     previous_time: u64,
     tablets: TabletConnections,
     done: AtomicUsize,
@@ -153,8 +156,10 @@ async fn run_backup(
     };
     let all: Vec<BackupFolder> = all.into_iter().filter(series).collect();
     let earlier: Vec<&Backup> = all.iter().filter_map(BackupFolder::backup).collect();
-    let previous = earlier.iter().map(|backup| backup.time).max().unwrap_or(0);
-    let ended = earlier.iter().flat_map(|b| b.tables.iter().map(|it| (&it.table, b.time)));
+    let previous = earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
+    let ended = earlier
+        .iter()
+        .flat_map(|b| b.tables.iter().map(|it| (&it.table, it.complete_until.unwrap_or(b.time))));
     let ended = ended.filter_map(|(table, end)| dropped_at(table).filter(|(_, at)| *at <= end));
     let ended = ended.collect();
     let (location, started, mut parts) = probe::begin(location, &all, &id, &of).await?;
@@ -218,13 +223,14 @@ async fn run_backup(
     let made = async {
         probe::check_ranges(location, &run.lease).await?;
         let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
-        let mut written = run.back_up_partitions(work, 0).await?;
+        let watermarks = Watermarks::read(client).await?;
+        let mut written = run.back_up_partitions(work, 0, &watermarks).await?;
         for _ in 0..MAX_PASSES {
             let time = match run.time.load(Ordering::Relaxed) {
                 0 => wall_ms(),
                 time => time,
             };
-            let now = run.tables().await?;
+            let (now, watermarks) = run.tables_complete_at(time).await?;
             let new = now.iter().filter(|table| seen.insert(table_key(table)));
             let new = new.flat_map(|t| (0..t.partition_num).map(|pid| PartitionTask::new(t, pid)));
             let again = written.into_iter();
@@ -233,9 +239,9 @@ async fn run_backup(
                 wrote_snapshot: false,
                 ..work
             });
-            written = run.back_up_partitions(again.chain(new).collect(), time).await?;
+            written = run.back_up_partitions(again.chain(new).collect(), time, &watermarks).await?;
             if written.iter().all(|work| !work.wrote_snapshot) {
-                return run.complete(written, earlier_tables, time, &cluster).await;
+                return run.complete(written, earlier_tables, time, watermarks, &cluster).await;
             }
             earlier_tables = now;
         }
@@ -250,8 +256,11 @@ async fn run_backup(
         let _ = location.delete(&Backup::path(&run.lease.name, TOKEN_FILE)).await;
     }
     let backup = made?;
-    if backup.of.is_empty() && level >= TABLE_HISTORY_LEVEL {
-        let made = LastBackup { time: backup.time, elsewhere: location.is_remote() };
+    if backup.of.is_empty()
+        && level >= TABLE_HISTORY_LEVEL
+        && let Some(time) = backup.complete_until()
+    {
+        let made = LastBackup { time, elsewhere: location.is_remote() };
         made.record(client).await;
     }
     Ok(backup)
@@ -299,10 +308,12 @@ fn latest_partition_backups(
     complete.sort_by_key(|backup| backup.time);
     let mut known = BTreeMap::new();
     for backup in complete {
+        // The next backup must keep the log of all tables for the times that this one does not cover.
+        let time = backup.complete_until().unwrap_or(0);
         for table in backup.tables {
             for (pid, partition) in (0..).zip(table.partitions) {
                 let key = (table.table.tid.0, table.table.created_index, pid);
-                known.insert(key, (partition, backup.time));
+                known.insert(key, (partition, time));
             }
         }
     }
@@ -347,6 +358,20 @@ impl BackupCoordinator<'_> {
         Ok(tables)
     }
 
+    /// Returns the tables and their watermarks once a standby has received their writes up to `time`, or after a
+    /// timeout. Any other cluster has them already.
+    async fn tables_complete_at(&self, time: u64) -> Result<(Vec<Table>, Watermarks), Error> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let tables = self.tables().await?;
+            let watermarks = Watermarks::read(self.client).await?;
+            if watermarks.have_reached(&tables, time) || Instant::now() >= deadline {
+                return Ok((tables, watermarks));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Renews the token periodically, so that the backup is not considered interrupted. Returns only if another process
     /// has taken over.
     async fn keep_alive(&self) -> Error {
@@ -364,11 +389,12 @@ impl BackupCoordinator<'_> {
         &self,
         work: Vec<PartitionTask>,
         until: u64,
+        watermarks: &Watermarks,
     ) -> Result<Vec<PartitionTask>, Error> {
         self.done.store(0, Ordering::Relaxed);
         self.partitions.store(work.len(), Ordering::Relaxed);
         let done = futures::stream::iter(work).map(|work| async {
-            let written = self.back_up_partition(work, until).await;
+            let written = self.back_up_partition(work, until, watermarks).await;
             self.done.fetch_add(1, Ordering::Relaxed);
             self.report_progress();
             written
@@ -392,6 +418,7 @@ impl BackupCoordinator<'_> {
         &self,
         mut work: PartitionTask,
         until: u64,
+        watermarks: &Watermarks,
     ) -> Result<Option<PartitionTask>, Error> {
         let mut since = Instant::now();
         // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
@@ -409,6 +436,14 @@ impl BackupCoordinator<'_> {
                     if changed && until == 0 {
                         self.write_checkpoint(&work).await?;
                     }
+                    return Ok(Some(work));
+                }
+                // A partition that awaits its first copy has nothing to save, and the manifest marks its table.
+                Err(refusal)
+                    if refusal.code == Code::TableLoading
+                        && watermarks.lacks_copy(&work.table)
+                        && self.level >= COMPLETENESS_LEVEL =>
+                {
                     return Ok(Some(work));
                 }
                 Err(refusal)
@@ -556,6 +591,7 @@ impl BackupCoordinator<'_> {
         written: Vec<PartitionTask>,
         earlier_tables: Vec<Table>,
         time: u64,
+        mut watermarks: Watermarks,
         cluster: &str,
     ) -> Result<Backup, Error> {
         let refused = |e: Refusal| Error::Rejected(e.text);
@@ -581,13 +617,20 @@ impl BackupCoordinator<'_> {
                 Some(table) => table.partitions.push(work.stored),
                 None => {
                     let Some(table) = now.get(&work.table.tid.0) else { continue };
-                    tables
-                        .push(TableBackup { table: table.clone(), partitions: vec![work.stored] });
+                    tables.push(TableBackup {
+                        table: table.clone(),
+                        partitions: vec![work.stored],
+                        complete_until: None,
+                    });
                 }
             }
         }
         // A table that was dropped during the backup and lacks partitions is omitted entirely.
         tables.retain(|t| t.partitions.len() == t.table.partition_num as usize);
+
+        watermarks.lower_to(Watermarks::read(self.client).await?);
+        tables.iter_mut().for_each(|saved| watermarks.annotate(saved, time));
+
         let partitions = || tables.iter().flat_map(|t| &t.partitions);
         let since = partitions()
             .map(PartitionBackup::earliest_restorable)
@@ -659,7 +702,7 @@ impl BackupCoordinator<'_> {
             return Err(Error::Rejected(text));
         }
         probe::read_back(self.location, &backup).await?;
-        backup.write(self.location).await?;
+        backup.for_storage().write(self.location).await?;
         // Remove the files that were only needed to resume. This is best effort: leftovers are removed when the backup
         // is deleted.
         let needed: BTreeSet<&str> = backup.chunks().map(|p| p.path.as_str()).collect();

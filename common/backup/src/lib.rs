@@ -18,13 +18,15 @@
 //! **Invariants**
 //! * A backup without `backup.json` is incomplete and is never restored. That file is written last, and lists every
 //!   chunk with its length and checksum.
-//! * All partitions of a backup reflect the same point in cluster time.
+//! * All partitions of a backup reflect the same point in cluster time. If a standby had not received a table up to that
+//!   time, `completeness` records how far it had.
 //! * Credentials never appear in a file, log or error.
 //! * Files are read and written only in folders that have a valid backup name, whatever paths a manifest or token
 //!   contains.
 
 pub mod catalog;
 pub mod chunk;
+mod completeness;
 pub mod create;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -36,7 +36,8 @@ pub struct Backup {
     pub of: String,
     /// The format level of the cluster. A version that does not support this level cannot read the chunks.
     pub level: Level,
-    /// The point in time that all partitions reflect, in milliseconds since the Unix epoch.
+    /// The point in time that all partitions reflect, in milliseconds since the Unix epoch. A standby may have lacked
+    /// earlier writes: see [`complete_until`](Self::complete_until).
     pub time: u64,
     /// The time at which the backup started.
     #[serde(rename = "begun")]
@@ -61,6 +62,10 @@ pub struct TableBackup {
     pub table: Table,
     /// The partitions, ordered by partition ID.
     pub partitions: Vec<PartitionBackup>,
+    /// If a standby had not received all writes up to the backup time, the time on the primary's clock up to which it
+    /// had, or 0 if it had no complete copy. Recorded from format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_until: Option<u64>,
 }
 
 /// A partition in a backup.
@@ -303,7 +308,11 @@ pub(crate) mod tests {
             since: 0,
             databases: vec!["db".into()],
             settings: vec![("auto_failover".into(), "true".into())],
-            tables: vec![TableBackup { table: Table::new("t", 1, 3), partitions }],
+            tables: vec![TableBackup {
+                table: Table::new("t", 1, 3),
+                partitions,
+                complete_until: None,
+            }],
             scheduled: false,
         }
     }

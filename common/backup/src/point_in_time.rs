@@ -51,6 +51,10 @@ pub(crate) enum RestoreError {
     BeforeRetainedLog { table: String, backup: String, earliest: u64 },
     #[error("backup {backup} has {table} at {}, and at no moment before: make backups with --log to keep those", format_timestamp(*end))]
     NoLog { table: String, backup: String, end: u64 },
+    #[error(
+        "in backup {backup}, {lag}: make a backup with --log once it has caught up, or omit --at to restore the rows that it had"
+    )]
+    StandbyLagged { backup: String, lag: String },
 }
 
 /// Formats a timestamp as RFC 3339 in UTC.
@@ -101,6 +105,12 @@ impl RestoreOptions {
         self.is_covered_by(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
     }
 
+    /// Counts the selected tables that a standby had not received up to `time` when it made `backup`.
+    fn count_lagging(&self, backup: &Backup, time: u64) -> usize {
+        let lagging = backup.tables.iter().filter(|saved| !saved.is_complete_at(time));
+        lagging.filter(|saved| self.selected_definition(saved, backup).is_some()).count()
+    }
+
     /// Explains why none of `backups` contains the requested tables.
     fn not_found_error(&self, url: &str, backups: &[Backup]) -> RestoreError {
         let dropped = backups.iter().rev().flat_map(|backup| &backup.tables);
@@ -149,9 +159,10 @@ pub(crate) fn plan_restore(
     if selection.at.is_some_and(|at| at > backup.time) {
         return Err(RestoreError::AfterBackup { backup: backup.name, end: backup.time });
     }
-    if selection.at.is_some() {
-        // A dropped table may only have been saved by a later backup, after its tablet came back.
-        let later = all.iter().filter(|other| other.id == backup.id && other.time > backup.time);
+    if let Some(at) = selection.at {
+        // A dropped table may only have been saved by a later backup, after its tablet came back, or by one that was
+        // passed over because its standby lagged.
+        let later = all.iter().filter(|other| other.id == backup.id && other.time >= at);
         for it in
             later.filter(|other| selection.is_covered_by(other)).flat_map(|other| &other.tables)
         {
@@ -187,7 +198,7 @@ fn backup_before_drop(
         let last = Some(at.saturating_sub(1));
         let has_it =
             it.partitions.iter().all(|partition| partition.required_chunks(last).is_some());
-        has_it.then(|| (other.clone(), last))
+        (has_it && it.complete_until.is_none()).then(|| (other.clone(), last))
     })
 }
 
@@ -216,9 +227,11 @@ fn choose_backup(
         (0, _) => None,
         (1, None) => newest(one),
         (1, Some(at)) => {
-            let mut of_one = candidates.iter().filter(|backup| backup.id == one);
-            let Some(first) = of_one.find(|backup| backup.time >= at) else {
-                let end = newest(one).map_or(0, |backup| backup.time);
+            // The earliest backup after that time covers it, unless a later one has what its standby still lacked.
+            let after = candidates.iter().filter(|backup| backup.id == one && backup.time >= at);
+            let Some(first) = after.min_by_key(|backup| selection.count_lagging(backup, at)) else {
+                let end =
+                    newest(one).map_or(0, |backup| backup.complete_until().unwrap_or(backup.time));
                 return Err(RestoreError::AfterNewestBackup { url: url.to_owned(), end });
             };
             Some(*first)
@@ -252,6 +265,13 @@ fn build_plan(
     let mut first_error = None;
     for it in &backup.tables {
         let Some(mut table) = selection.selected_definition(it, &backup) else { continue };
+        if selection.at.is_some_and(|at| !it.is_complete_at(at)) {
+            let lag = it.lag_warning().unwrap_or_default();
+            let error = RestoreError::StandbyLagged { backup: backup.name.clone(), lag };
+            lacks.push(error.to_string());
+            first_error.get_or_insert(error);
+            continue;
+        }
         let chunks = it.partitions.iter().map(|partition| partition.required_chunks(until));
         let Some(chunks) = chunks.collect::<Option<Vec<_>>>() else {
             let error = too_early_error(&backup, it);
@@ -293,7 +313,7 @@ fn build_plan(
             ..partition.clone()
         };
         let partitions = it.partitions.iter().zip(chunks).map(partition).collect();
-        tables.push(TableBackup { table, partitions });
+        tables.push(TableBackup { table, partitions, complete_until: it.complete_until });
     }
     if let (true, Some(error)) = (tables.is_empty(), first_error) {
         return Err(error);
@@ -387,7 +407,7 @@ mod tests {
             ..BackupChunk::default()
         };
         let partition = PartitionBackup { last: 9, chunks: vec![log], ..Default::default() };
-        TableBackup { table, partitions: vec![partition] }
+        TableBackup { table, partitions: vec![partition], complete_until: None }
     }
 
     fn of(name: &str, time: u64, tables: Vec<TableBackup>) -> Backup {
@@ -461,6 +481,32 @@ mod tests {
             let [short, gone] = &found.omissions[..] else { panic!("{:?}", found.omissions) };
             assert!(short.contains("short") && gone.contains("table gone was dropped"));
             assert!(found.databases.contains("old") && found.databases.contains("db"));
+        }
+    }
+
+    #[test]
+    fn lagging_table_is_taken_from_a_later_backup_or_reported() {
+        let tables = |complete_until| {
+            vec![
+                TableBackup { complete_until, ..table(1, "copied", 1, None) },
+                table(2, "local", 1, None),
+            ]
+        };
+        let plan = |all: &[Backup], at| {
+            let wanted = RestoreOptions { at: Some(at), ..RestoreOptions::default() };
+            plan_restore("/b", all.to_vec(), &wanted, "").unwrap()
+        };
+        let all = [
+            of("a", 100, tables(Some(0))),
+            of("b", 200, tables(Some(150))),
+            of("c", 300, tables(None)),
+        ];
+
+        assert_eq!([50, 150, 151].map(|at| plan(&all, at).backup.name), ["b", "b", "c"]);
+        for (count, at, text) in [(1, 50, "no complete copy"), (2, 200, "complete only until")] {
+            let partial = plan(&all[..count], at);
+            assert_eq!(names(&partial), [(2, "local")]);
+            assert!(partial.omissions[0].contains(text), "{:?}", partial.omissions);
         }
     }
 

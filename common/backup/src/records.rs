@@ -11,7 +11,7 @@ const LAST_VERIFIED_SETTING: &str = "backup_proven";
 /// The latest cluster-wide backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LastBackup {
-    /// The backup time, in milliseconds since the Unix epoch.
+    /// The time up to which the backup is complete, in milliseconds since the Unix epoch.
     pub time: u64,
     /// Whether the backup is known to be on remote storage rather than on a server's local disk.
     pub elsewhere: bool,
@@ -20,7 +20,7 @@ pub struct LastBackup {
 /// The latest backup that passed a test restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LastVerifiedBackup {
-    /// The backup time, in milliseconds since the Unix epoch.
+    /// The time up to which the backup is complete, in milliseconds since the Unix epoch.
     pub time: u64,
     /// The time of the test restore.
     pub at: u64,

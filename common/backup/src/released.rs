@@ -115,7 +115,11 @@ fn manifest_matches_released_format() {
             since: NOW - 4,
             databases: vec!["db1".into(), "db2".into()],
             settings: vec![("auto_failover".into(), "true".into())],
-            tables: vec![TableBackup { table, partitions }],
+            tables: vec![TableBackup {
+                table,
+                partitions,
+                complete_until: (level >= 5).then_some(NOW - 2),
+            }],
             scheduled: level >= 3,
         }
     };

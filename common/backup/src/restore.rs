@@ -53,7 +53,7 @@ pub struct TableName {
 /// The result of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreSummary {
-    /// The restored point in time, in milliseconds since the Unix epoch.
+    /// The restored point in time, in milliseconds since the Unix epoch. It is 0 if a table is complete up to no time.
     pub time: u64,
     /// The name of the backup that was used.
     pub backup: String,
@@ -63,6 +63,16 @@ pub struct RestoreSummary {
     pub notes: Vec<String>,
     /// Messages that describe what was in no backup or could not be restored.
     pub omissions: Vec<String>,
+}
+
+impl RestoreSummary {
+    /// Reports the writes that a table lacks because it was backed up on a lagging standby.
+    fn report_lag(&mut self, saved: &TableBackup) {
+        let Some(until) = saved.complete_until else { return };
+        self.time = self.time.min(until);
+        let messages = if until == 0 { &mut self.omissions } else { &mut self.notes };
+        messages.extend(saved.lag_warning());
+    }
 }
 
 /// A table that is being restored.
@@ -130,6 +140,9 @@ async fn run_restore(
         omissions: lacks,
         ..RestoreSummary::default()
     };
+    if options.at.is_none() {
+        tables.iter().for_each(|saved| restored.report_lag(saved));
+    }
     let mut unfilled = Vec::new();
     for it in &mut tables {
         apply_overrides(&mut it.table, options);
@@ -308,7 +321,7 @@ pub(crate) async fn create_hidden_table(
     client: &Client,
     saved: TableBackup,
 ) -> Result<RestoringTable, Error> {
-    let TableBackup { table, partitions } = saved;
+    let TableBackup { table, partitions, .. } = saved;
     let refused = |e: Refusal| {
         let remedy = match e.code {
             Code::TooFewTablets => ": start more of them, or give --replicas",
@@ -492,7 +505,11 @@ mod tests {
 
     #[test]
     fn a_backup_of_level_5_needs_a_cluster_at_that_level() {
-        let saved = TableBackup { table: Table::new("t", 1, 1), partitions: Vec::new() };
+        let saved = TableBackup {
+            table: Table::new("t", 1, 1),
+            partitions: Vec::new(),
+            complete_until: None,
+        };
 
         assert!(check_level(&saved, Level(4), Level(3)).is_ok());
         assert!(check_level(&saved, Level(5), Level(5)).is_ok());

@@ -82,7 +82,11 @@ async fn restore_all_partitions(
                 options: Options::default(),
                 ..it.table.clone()
             };
-            let scratch = TableBackup { table: scratch, partitions: vec![partition.clone()] };
+            let scratch = TableBackup {
+                table: scratch,
+                partitions: vec![partition.clone()],
+                complete_until: None,
+            };
             let pending = create_hidden_table(client, scratch).await?;
             let read = |more| {
                 let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
@@ -102,8 +106,12 @@ async fn restore_all_partitions(
         }
     }
     let is_own = source::identity(client).await.as_ref() == Some(&backup.id);
-    if is_own && backup.of.is_empty() && level >= TABLE_HISTORY_LEVEL {
-        LastVerifiedBackup { time: backup.time, at: wall_ms() }.record(client).await;
+    if is_own
+        && backup.of.is_empty()
+        && level >= TABLE_HISTORY_LEVEL
+        && let Some(time) = backup.complete_until()
+    {
+        LastVerifiedBackup { time, at: wall_ms() }.record(client).await;
     }
     Ok(summary)
 }

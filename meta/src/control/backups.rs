@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use stela_backup::create::{self, BackupOptions, BackupProgress};
 use stela_backup::location::Settings;
-use stela_backup::manifest::Backup;
+use stela_backup::manifest::{Backup, TableBackup};
 use stela_backup::records::{LastBackup, LastVerifiedBackup};
 use stela_backup::test_restore::{self, TestRestoreSummary};
 use stela_backup::{BackupLocation, Error, catalog};
@@ -98,15 +98,17 @@ pub fn last_verified(state: &State) -> Option<LastVerifiedBackup> {
 #[must_use]
 pub fn age(state: &State, now: u64) -> Option<u64> {
     let set = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
-    let since = [last_success_ms(state), set].into_iter().find(|at| *at != 0)?;
+    // The backup of a lagging standby is as old as its rows, however recently it was made.
+    let complete_until = last_success_ms(state).min(newest_ms(state).unwrap_or(0));
+    let since = [complete_until, set].into_iter().find(|at| *at != 0)?;
     Some(now.saturating_sub(since) / 1000)
 }
 
-/// Returns the time of the newest scheduled or manual backup of the whole cluster, as Unix time in ms.
+/// Returns the time up to which the newest backup of the whole cluster is complete, as Unix time in ms.
 #[must_use]
 pub fn newest_ms(state: &State) -> Option<u64> {
     // Earlier versions recorded only scheduled backups.
-    let newest = last_backup(state).map_or(0, |made| made.time).max(last_success_ms(state));
+    let newest = last_backup(state).map_or_else(|| last_success_ms(state), |made| made.time);
     (newest != 0).then_some(newest)
 }
 
@@ -250,6 +252,22 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
         made = made => made?,
         () = report_progress => unreachable!("it goes on until the backup is made"),
     };
+
+    // A backup that lacks a table must not displace the older ones that have it.
+    if let Some(warning) = backup
+        .visible_tables()
+        .filter(|saved| saved.complete_until == Some(0))
+        .find_map(TableBackup::lag_warning)
+    {
+        return Err(Error::Rejected(format!(
+            "in backup {}, {warning}: see stela replication status",
+            backup.name
+        )));
+    }
+    for warning in backup.lag_warnings() {
+        tracing::warn!(name = backup.name, warning, "a scheduled backup lacks recent writes");
+    }
+
     tracing::info!(
         name = backup.name,
         bytes = backup.bytes(),

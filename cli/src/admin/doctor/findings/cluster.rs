@@ -141,7 +141,7 @@ fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
                     Level::Warning,
                     format!("the last backup is {} old", duration(age)),
                     "The schedule requires more frequent backups.",
-                    "check why the last one failed",
+                    "check why the last one failed or, on a standby, why replication lags",
                 )
                 .suggest(facts.command("backup schedule"));
             return;
