@@ -59,6 +59,8 @@ mod filters;
 mod follower_reads;
 mod in_flight;
 #[cfg(feature = "internals")]
+mod index_entries;
+#[cfg(feature = "internals")]
 mod internals;
 mod key;
 mod level;

@@ -399,7 +399,7 @@ impl Client {
         Ok(page)
     }
 
-    async fn send_read<R: Answer>(
+    pub(super) async fn send_read<R: Answer>(
         &self,
         q: &ReadTarget<'_>,
         from: ReadFrom,

@@ -7,6 +7,7 @@
 pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod cert;
+mod check_indexes;
 pub(crate) mod cluster;
 pub(crate) mod doctor;
 mod dry_run;

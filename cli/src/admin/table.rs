@@ -1,4 +1,4 @@
-//! `stela table`: the options of a table, and merging its runs.
+//! `stela table`: the options of a table, merging its runs, and checking its indexes.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use stela_client::Client;
 use stela_types::schema::Options;
 
-use super::{Cluster, block_on, merge, with_prefix};
+use super::{Cluster, block_on, check_indexes, merge, with_prefix};
 use crate::options;
 use crate::print::Answer;
 
@@ -44,6 +44,13 @@ rewrites the whole table, one replica at a time, while it keeps serving requests
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Find the rows that are missing from some of a table's indexes, and repair them
+    #[command(after_help = "\
+The indexes of a row are in different partitions, so a failover or an unclean election can leave it in only some of them. \
+The command reads all rows while writes continue, and exits with status 1 if any remain missing or undecided.
+
+Example: stela table check-indexes shop.orders --repair --nameservers 10.0.0.1:6527")]
+    CheckIndexes(check_indexes::Args),
 }
 
 /// Runs the subcommand.
@@ -69,6 +76,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Merge { table, partition, cluster } => {
                 merge::run(&table, partition, &cluster).await
             }
+            Command::CheckIndexes(args) => check_indexes::run(&args).await,
             Command::Show { table, cluster } => {
                 let client = cluster.connect().await?;
                 cluster.print_answer(&Answer::table(options::options_table(

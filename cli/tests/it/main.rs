@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bad_input;
+mod check_indexes;
 mod clients;
 mod environment;
 mod http;

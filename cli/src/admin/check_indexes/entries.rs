@@ -1,0 +1,127 @@
+//! Derives the entries that a row has in each index, and looks them up.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use stela_client::{Client, Filter, ReadFrom, TableHandle, TimeMatch};
+use stela_common::clock::wall_ms;
+use stela_types::schema::{Index, limits};
+
+/// The number of reads in flight.
+pub(super) const MAX_CONCURRENT_READS: usize = 32;
+/// A row that expires this soon counts as expired, because the tablets' clocks may be ahead.
+const CLOCK_MARGIN_MS: u64 = 5000;
+
+/// A row in one index.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Entry {
+    pub(super) index: u32,
+    pub(super) key: Bytes,
+    /// The time in this index, or `None` if it is the time of the put, which an index with a time column does not store.
+    pub(super) time: Option<u64>,
+    pub(super) value: Bytes,
+}
+
+/// The indexes of the table that is being checked.
+pub(super) struct Indexes {
+    pub(super) client: Client,
+    pub(super) table: Arc<TableHandle>,
+    /// The definitions at the start of the check.
+    definitions: Vec<Index>,
+}
+
+impl Indexes {
+    pub(super) fn new(client: Client, table: Arc<TableHandle>) -> Self {
+        let definitions = table.schema().indexes.clone();
+        Self { client, table, definitions }
+    }
+
+    /// Iterates over the indexes that are neither dropped nor being backfilled.
+    pub(super) fn readable(&self) -> impl Iterator<Item = u32> {
+        let numbered = (0..).zip(&self.definitions);
+        numbered.filter(|(_, index)| !index.deleted && !index.added.filling).map(|(id, _)| id)
+    }
+
+    pub(super) fn definition(&self, index: u32) -> &Index {
+        &self.definitions[index as usize]
+    }
+
+    /// Returns the entries that a row should have in the other indexes. Like a backfill, this omits an index for which
+    /// the row has no valid key or time.
+    pub(super) fn counterparts(&self, row: &Entry) -> Result<Vec<Entry>> {
+        let schema = self.table.schema();
+        let values = self.table.decode(&row.value)?;
+        let found_in = (self.definition(row.index), row.time.unwrap_or(0));
+
+        let counterpart = |index| {
+            let definition = self.definition(index);
+            let key = schema.key(definition, &values);
+            let time = schema.time_beside(definition, &values, found_in);
+            let has_key = (1..=limits::KEY).contains(&key.len());
+            let has_time = time.is_some() || definition.ts.is_none();
+            (has_key && has_time).then(|| Entry { index, key, time, value: row.value.clone() })
+        };
+        Ok(self.readable().filter(|index| *index != row.index).filter_map(counterpart).collect())
+    }
+
+    /// Returns for each entry whether its index has it. Entries with the same key and time share one scan.
+    pub(super) async fn contain(&self, entries: impl Iterator<Item = &Entry>) -> Result<Vec<bool>> {
+        let mut scans: HashMap<_, HashMap<&[u8], Vec<usize>>> = HashMap::new();
+        let mut is_present = Vec::new();
+        for (position, entry) in entries.enumerate() {
+            let wanted = scans.entry((entry.index, &entry.key, entry.time)).or_default();
+            wanted.entry(&entry.value[..]).or_default().push(position);
+            is_present.push(false);
+        }
+
+        let scans = futures::stream::iter(scans)
+            .map(|((index, key, time), wanted)| self.search(index, key, time, wanted));
+        let mut scans = scans.buffer_unordered(MAX_CONCURRENT_READS);
+        while let Some(positions) = scans.try_next().await? {
+            positions.into_iter().for_each(|position| is_present[position] = true);
+        }
+        Ok(is_present)
+    }
+
+    /// Scans a key, and returns the positions of the `wanted` values that it has.
+    async fn search(
+        &self,
+        index: u32,
+        key: &[u8],
+        time: Option<u64>,
+        mut wanted: HashMap<&[u8], Vec<usize>>,
+    ) -> Result<Vec<usize>> {
+        let mut positions = Vec::new();
+        let visit = |value: &Bytes| {
+            positions.extend(wanted.remove(&value[..]).unwrap_or_default());
+            !wanted.is_empty()
+        };
+        self.client.visit_entries(&self.table, index, key, time, visit).await?;
+        Ok(positions)
+    }
+
+    /// Returns whether the TTL of its index explains that an entry is absent.
+    pub(super) async fn has_expired(&self, entry: &Entry) -> Result<bool> {
+        let Some(time) = entry.time else { return Ok(false) };
+        let retention = self.definition(entry.index).retention();
+        let now = wall_ms() + CLOCK_MARGIN_MS;
+        let expires_at = |position| retention.expired(time, position, now);
+        if expires_at(0) == expires_at(u64::MAX) {
+            return Ok(expires_at(0));
+        }
+
+        // Rows with the same time count as newer, because writing this one would otherwise evict one of them.
+        let not_older = Filter { et: time, et_kind: TimeMatch::Ge, ..Filter::default() };
+        let position = self.client.count(
+            &self.table,
+            entry.index,
+            &entry.key,
+            Some(not_older),
+            ReadFrom::Leader,
+        );
+        Ok(expires_at(position.await?))
+    }
+}

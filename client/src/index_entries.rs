@@ -1,0 +1,79 @@
+//! Requests for the entries of a single index, with which Stela's tools compare and repair indexes.
+
+use bytes::Bytes;
+use stela_proto::tablet as pb;
+use stela_types::code::Refusal;
+
+use super::read::{ReadTarget, ScanOptions};
+use super::write::PartitionWrite;
+use super::{Client, Range, ReadFrom, TableHandle, WriteError};
+
+impl Client {
+    /// Visits the stored bytes of a key's unexpired rows, oldest first, for as long as `visit` returns `true`. With
+    /// `time`, only the rows of exactly that time are visited.
+    ///
+    /// # Errors
+    /// See [`get`](Self::get).
+    pub async fn visit_entries(
+        &self,
+        table: &TableHandle,
+        index: u32,
+        key: &[u8],
+        time: Option<u64>,
+        mut visit: impl FnMut(&Bytes) -> bool,
+    ) -> Result<(), Refusal> {
+        // An upper bound of 0 would select all rows.
+        let mut range = time
+            .map_or_else(Range::default, |time| Range::default().oldest(time).newest(time.max(1)));
+        let options = ScanOptions { oldest_first: true, ..ScanOptions::default() };
+        loop {
+            let (page, _) =
+                self.scan_page(table, index, key, range, options, ReadFrom::Leader).await?;
+            for (row_time, value) in &page.rows {
+                if time.is_some_and(|time| time != *row_time) || !visit(value) {
+                    return Ok(());
+                }
+                range.skip = if *row_time == range.et { range.skip + 1 } else { 1 };
+                range.et = *row_time;
+            }
+
+            if page.finished || page.rows.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a page of a partition's log as `request` describes it. The request's target is filled in.
+    ///
+    /// # Errors
+    /// Fails like [`get`](Self::get), or with [`HistoryGone`](super::Code::HistoryGone) if the log was trimmed.
+    pub async fn logged_entries(
+        &self,
+        table: &TableHandle,
+        pid: u32,
+        request: pb::ChangesRequest,
+    ) -> Result<pb::ChangesReply, Refusal> {
+        let partition = ReadTarget { table, pid, index: request.index, key: &[], size: 0 };
+        let call = |epoch| {
+            let target = Some(pb::Target { epoch, ..partition.target() });
+            pb::call::Kind::Changes(pb::ChangesRequest { target, ..request.clone() })
+        };
+        self.send_read(&partition, ReadFrom::Leader, call).await
+    }
+
+    /// Deletes one row from one index.
+    ///
+    /// # Errors
+    /// See [`put`](Self::put).
+    pub async fn delete_entry(
+        &self,
+        table: &TableHandle,
+        entry: pb::DeletedRow,
+    ) -> Result<(), WriteError> {
+        let pid = table.partition_of(&entry.key);
+        let size = entry.key.len() + entry.value.len();
+        let table_version = table.routes.definition().version();
+        let request = pb::DeleteRequest { rows: vec![entry], table_version, ..Default::default() };
+        self.write(table, vec![(pid, PartitionWrite::Delete(request))], size).await.map(drop)
+    }
+}
