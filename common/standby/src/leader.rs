@@ -95,15 +95,11 @@ impl LeaderView {
     #[must_use]
     pub fn marker_to_append(&self, last: Option<Marker>) -> Option<Marker> {
         let own = self.own_marker()?;
-        // After a repair or a recovery of the metadata, the log may end with a higher marker of this cluster.
-        let is_forgotten = |last: Marker| {
-            let is_from_other_leader = (last.epoch, last.nonce) != (own.epoch, own.nonce);
-            let may_have_successor = last.is_seal && last.generation != own.generation;
-            last.generation.primary == own.generation.primary
-                && is_from_other_leader
-                && !may_have_successor
+        // After a repair or a recovery of the metadata, the log may end with a higher marker that no cluster remembers.
+        let is_inherited = |last: Marker| {
+            own.nonce.is_some() && (last.epoch, last.nonce) != (own.epoch, own.nonce)
         };
-        last.is_none_or(|last| own > last || is_forgotten(last)).then_some(own)
+        last.is_none_or(|last| own > last || is_inherited(last)).then_some(own)
     }
 
     /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry, given the last
@@ -311,7 +307,11 @@ mod tests {
         assert_eq!(install(Consent::ForcedRepair, "", 0), Action::Ignore);
 
         assert!(!primary(Consent::Repair).is_writable(log.last_marker()));
-        assert!(primary(Consent::None).marker_to_append(history("0.2..").last_marker()).is_some());
+        for repaired in ["0.2..", "0.f.s"] {
+            assert!(
+                primary(Consent::None).marker_to_append(history(repaired).last_marker()).is_some()
+            );
+        }
     }
 
     #[test]
