@@ -316,8 +316,8 @@ impl World {
 
     /// Sends the cluster's metadata to a leader.
     pub fn update_view(&mut self, cluster: usize, partition: usize) {
-        let is_implied =
-            !self.is_visible(cluster, partition) || self.makes(Mistake::FollowPrimaryBackwards);
+        let is_dropped = self.table(cluster, partition).is_some_and(|table| table.hidden.is_some());
+        let is_implied = is_dropped || self.makes(Mistake::FollowPrimaryBackwards);
         let cluster = &mut self.clusters[cluster];
         let state = &mut cluster.partitions[partition];
         state.repair = cluster.divergence.repairs.get(&self.streams[partition]).cloned();
