@@ -186,11 +186,12 @@ impl LeaderView {
             };
         }
 
-        // A leader answers only after its own marker, so a mere prefix of the log is a delayed reply.
-        let is_delayed = common == source.last() && common < log.last();
-        let is_followed =
-            source.last_marker().is_some_and(|marker| marker.generation == self.role.generation());
-        if is_delayed || !is_followed {
+        // A leader answers only after its own marker, so a mere prefix of what it has sent is a delayed reply.
+        let is_followed = |history: &History| {
+            history.last_marker().is_some_and(|marker| marker.generation == self.role.generation())
+        };
+        let is_delayed = common == source.last() && common < log.last() && is_followed(log);
+        if is_delayed || !is_followed(source) {
             Comparison::Stale
         } else if is_forced {
             self.replace_after(Offset(0), log, source)
@@ -287,6 +288,11 @@ mod tests {
         for source in ["0.12", "0.r", "0.r.....", "2"] {
             assert_eq!(compare(Consent::None, source), Comparison::Diverged, "{source}");
         }
+        let written_as_primary = history("0.f.");
+        assert_eq!(
+            view(STANDBY, 0).compare(&written_as_primary, &history("0.")),
+            Comparison::Diverged
+        );
         assert_eq!(compare(Consent::Repair, "0.r"), Comparison::ReplaceAfter(Offset(2)));
         assert_eq!(compare(Consent::Repair, "0.1.."), Comparison::Behind);
         assert_eq!(compare(Consent::ForcedRepair, "0.1.."), Comparison::ReplaceAfter(Offset(0)));
