@@ -64,6 +64,7 @@ impl World {
                 let empty = self.empty_partition(cluster);
                 self.clusters[cluster].partitions.push(empty);
             }
+            self.oracle.on_removal(&state.lost_and_found, self.time_ms);
             let restored = &self.clusters[cluster].partitions[partition].leader;
             self.oracle.on_removal(
                 state.leader.entries_missing_from(&restored.log[..restored.committed]),

@@ -42,9 +42,9 @@ mod tests {
         for mistake in Mistake::ALL {
             // The rarest violations start at a seed that is known to detect them, which only saves time.
             let first_seed = match mistake {
-                Mistake::NoMarkerAfterCleanElection => 1008,
-                Mistake::WatermarkAfterSeal => 1870,
-                Mistake::SendUncommitted => 10_299,
+                Mistake::NoMarkerAfterCleanElection => 834,
+                Mistake::WatermarkAfterSeal => 270,
+                Mistake::ReportUncommittedSeal => 918,
                 _ => 1,
             };
             let detected = mistake.find_detecting_seed(first_seed, 20_000);

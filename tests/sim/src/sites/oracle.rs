@@ -7,6 +7,7 @@
 //! 5. Every acknowledged write is in a table or in a `lost+found`, unless a fault destroyed its last copy.
 //! 6. A standby that shows a lag has every write that was acknowledged before it.
 //! 7. Without a failover or a repair, replication removes no write from a table.
+//! 8. No table diverges unless a cluster has gone backwards, or a user has undropped a table.
 //!
 //! If a fault or a repair removes a write from a log, its earlier acknowledgements are exempt from 2, 4 and 6. A table
 //! that a user has dropped is exempt from all but 3. A cluster that is restored to an earlier role may act as a second

@@ -24,6 +24,7 @@ pub(super) enum Event {
     Rewind,
     SnapshotInstalled,
     TableChange,
+    Undrop,
     Rollback,
     MetadataRecovery,
     PromotionWithoutCopy,
@@ -35,7 +36,7 @@ pub(super) enum Event {
 }
 
 impl Event {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::AcknowledgedWrite,
         Self::RetryRecognizedByAnotherCluster,
         Self::CompletedSwitchover,
@@ -47,6 +48,7 @@ impl Event {
         Self::Rewind,
         Self::SnapshotInstalled,
         Self::TableChange,
+        Self::Undrop,
         Self::Rollback,
         Self::MetadataRecovery,
         Self::PromotionWithoutCopy,

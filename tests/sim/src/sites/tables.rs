@@ -89,11 +89,9 @@ impl World {
             (Some(_), 0..3) => Command::Purge { tid: table.tid },
             (Some(_), _) => Command::Order(Order::Undrop { table: id, name: String::new() }),
         };
-        self.record(
-            Event::TableChange,
-            cluster,
-            format_args!("partition {partition}: {command:?}"),
-        );
+        let is_undrop = matches!(command, Command::Order(Order::Undrop { .. }));
+        let event = if is_undrop { Event::Undrop } else { Event::TableChange };
+        self.record(event, cluster, format_args!("partition {partition}: {command:?}"));
         self.clusters[cluster].apply(command, self.time_ms);
 
         if !self.is_visible(cluster, partition) {
@@ -175,6 +173,9 @@ impl World {
             }
             match change {
                 MirrorChange::Unlink(stream) => self.erase(cluster, self.partition_of(stream)),
+                MirrorChange::CreateTable(table, _) => {
+                    self.update_view(cluster, self.partition_of(table.stream.unwrap_or_default()))
+                }
                 MirrorChange::Record(record) if !record.held.is_empty() => {
                     self.record(Event::TableHeld, cluster, format_args!("{:?}", record.held))
                 }

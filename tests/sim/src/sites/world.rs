@@ -133,12 +133,31 @@ impl World {
         (0..STEPS_WITH_FAULTS).try_for_each(|_| self.step())?;
         self.recover()?;
 
+        self.check_false_alarms()?;
         self.oracle.check_readable(&self.surviving_writes())?;
         let lineage = self.clusters[0].role.generation().lineage;
         self.visible_partitions().try_for_each(|partition| {
             let copies: Vec<_> = self.clusters.iter().map(|c| &c.partitions[partition]).collect();
             self.oracle.check_final_state(lineage, partition, &copies)
         })
+    }
+
+    /// Checks that a standby has stopped following a table only if some cluster had gone backwards.
+    fn check_false_alarms(&self) -> Verdict {
+        let occurred =
+            |events: &[Event]| events.iter().any(|event| self.coverage.contains_key(event));
+        // A switchover does not wait for the last rows of a dropped table.
+        let causes = [
+            Event::UncleanElection,
+            Event::Rollback,
+            Event::MetadataRecovery,
+            Event::Failover,
+            Event::Undrop,
+        ];
+        match occurred(&[Event::Divergence, Event::TableHeld]) && !occurred(&causes) {
+            true => Err("a table has diverged, although no cluster has gone backwards".into()),
+            false => Ok(()),
+        }
     }
 
     fn visible_partitions(&self) -> impl Iterator<Item = usize> {
