@@ -382,6 +382,8 @@ impl LocalReplica {
         let header = snapshot.header();
         store.set_expires(self.store.expires());
         self.rebuild_count += 1;
+        // The snapshot of another history may be shorter than the committed log.
+        self.standing.truncated(header.offset);
         self.dedup = (&header.dedup).into();
         self.entries.installed(header, at);
         self.applied = header.offset;

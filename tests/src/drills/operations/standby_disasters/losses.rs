@@ -74,7 +74,10 @@ pub(super) async fn roll_back(east: &mut Cluster, west: &Cluster) -> Result<()> 
         Disk::real().rename(&server.dir.with_extension("snapshot"), &server.dir)?;
     }
     east.launch_all().await?;
-    put(east, "orders", 1200..1300).await?;
+    // The primary's log becomes longer than the one that will replace it.
+    for first in (1200..1300).step_by(10) {
+        put(east, "orders", first..first + 10).await?;
+    }
     put(east, "undone", 100..150).await?;
 
     await_line(east, "replication status", "diverged").await?;
