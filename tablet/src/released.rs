@@ -415,6 +415,7 @@ fn table(level: u32) -> Table {
     Table {
         tid: TableId(5),
         stream: (level >= 4).then_some(STREAM),
+        ttl_changed: if level >= 5 { 1_700_000_000_009 } else { 0 },
         db: "db1".into(),
         name: "t1".into(),
         columns: Vec::new(),

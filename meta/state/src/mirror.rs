@@ -10,7 +10,7 @@ use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
 use stela_types::ids::{StreamId, TableId, TabletId};
 use stela_types::locality::Zone;
-use stela_types::schema::{Hidden, Index, Options, Table, Ttl};
+use stela_types::schema::{Hidden, Index, Options, Table};
 
 use crate::divergence::{CatalogRecord, Divergence, Durability};
 use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
@@ -320,14 +320,15 @@ pub fn restored(held: &Table, own: &Table) -> Option<Table> {
     for (index, held) in table.indexes.iter_mut().zip(&held.indexes) {
         index.ttl = held.ttl;
     }
-    Some(table)
+    Some(Table { ttl_changed: held.ttl_changed, ..table })
 }
 
-/// Returns whether `source` may expire rows that `local` keeps.
+/// Returns whether `source` may expire rows that `local` keeps, or may have done so.
 #[must_use]
 pub fn has_other_ttl(source: &Table, local: &Table) -> bool {
     let mut indexes = source.indexes.iter().zip(&local.indexes);
-    indexes.any(|(source, local)| source.ttl != local.ttl && source.ttl != Ttl::default())
+    source.ttl_changed != local.ttl_changed
+        || indexes.any(|(source, local)| source.ttl != local.ttl)
 }
 
 /// Returns whether `source` can result from changes to `local`. After a failover, the old primary may have columns or
@@ -363,6 +364,7 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         columns: source.columns.clone(),
         added_columns: source.added_columns,
         hidden: source.hidden,
+        ttl_changed: source.ttl_changed,
         indexes,
         options,
         ..local.clone()

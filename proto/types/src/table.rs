@@ -202,6 +202,7 @@ impl From<&Table> for schema::Table {
     fn from(t: &Table) -> Self {
         Self {
             stream: None,
+            ttl_changed: 0,
             tid: t.tid,
             db: t.db.clone(),
             name: t.name.clone(),

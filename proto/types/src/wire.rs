@@ -345,6 +345,7 @@ impl From<&Table> for pb::Table {
             created: t.created,
             before: t.before.iter().map(Into::into).collect(),
             stream: t.stream.map_or(0, |stream| stream.0),
+            ttl_changed: t.ttl_changed,
             ..t.options.to_wire()
         }
     }
@@ -374,6 +375,7 @@ impl TryFrom<&pb::Table> for Table {
             created: t.created,
             before: t.before.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             stream: (t.stream != 0).then_some(StreamId(t.stream)),
+            ttl_changed: t.ttl_changed,
         })
     }
 }

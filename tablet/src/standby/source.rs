@@ -324,7 +324,7 @@ pub(super) fn ttl_hash(table: &Table) -> u64 {
         .indexes
         .iter()
         .flat_map(|index| [index.ttl.kind as u64, index.ttl.abs, index.ttl.lat]);
-    fields.fold(0, |hash, field| murmur64(&field.to_le_bytes(), hash))
+    fields.fold(table.ttl_changed, |hash, field| murmur64(&field.to_le_bytes(), hash))
 }
 
 /// Returns the table version up to which all added indexes have been backfilled.

@@ -208,6 +208,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
     Table {
         tid: TableId(0),
         stream: None,
+        ttl_changed: 0,
         db: String::new(),
         name: format!("t{number}"),
         columns: Vec::new(),

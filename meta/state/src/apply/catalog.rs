@@ -61,6 +61,7 @@ impl Step<'_> {
         table.created = if self.state.level >= Level(3) { self.now } else { 0 };
         table.before.clear();
         table.stream = None;
+        table.ttl_changed = 0;
         if matches!(table.hidden, Some(Hidden::Dropped(_))) {
             return Err(Code::InvalidParameter.into());
         }

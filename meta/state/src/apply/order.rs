@@ -462,6 +462,9 @@ impl Step<'_> {
                 for index in table.indexes.iter_mut().filter(|i| named(&i.name)) {
                     index.ttl = *ttl;
                 }
+                if table.stream.is_some() && self.state.level >= stela_standby::REPAIR_LEVEL {
+                    table.ttl_changed = self.now;
+                }
             }
             Alter::AddColumn(column) => {
                 if table.column(&column.name).is_some() {

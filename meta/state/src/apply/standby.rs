@@ -70,6 +70,7 @@ impl Step<'_> {
             && let Some(table) = self.state.tables.get_mut(&tid)
         {
             (table.stream, table.indexes) = (source.stream, source.indexes.clone());
+            table.ttl_changed = source.ttl_changed;
         }
         Ok(())
     }

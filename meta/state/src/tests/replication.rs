@@ -305,7 +305,6 @@ fn setting_a_lost_ttl_again_does_not_release_the_table() {
     let [mut primary, mut standby] = pair_with_table();
     primary.done(set_ttl(1));
     lose_change(&mut primary, &mut standby, set_ttl(60));
-    follow(&mut standby, &primary, READY);
     primary.done(set_ttl(60));
     assert!(follow(&mut standby, &primary, READY).followed.is_empty());
 }

@@ -212,6 +212,10 @@ pub struct Table {
     /// The ID of the table in replication between clusters, if it is replicated. Set from format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamId>,
+    /// The wall-clock time in ms at which a TTL last changed while the table was replicated, or 0. It tells a TTL that
+    /// was lost and set again from one that has always applied. Set from format level 5.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ttl_changed: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -270,6 +274,7 @@ impl Table {
             created: 0,
             before: vec![],
             stream: None,
+            ttl_changed: 0,
         }
     }
 
