@@ -111,6 +111,16 @@ impl History {
         self.last.0.saturating_sub(offset.0) > markers as u64
     }
 
+    /// Like [`common_offset`](Self::common_offset), but 0 if the other log lacks all nonces of this one. Its cluster
+    /// may have been rolled back to a format level at which markers repeat.
+    #[must_use]
+    pub fn verified_offset(&self, other: &Self) -> Offset {
+        let common = self.common_offset(other);
+        let is_unique =
+            |offset| self.marker_at(offset).is_some_and(|marker| marker.nonce.is_some());
+        if is_unique(self.last) && !is_unique(common) { Offset(0) } else { common }
+    }
+
     /// Returns the offset up to which two logs of the same partition are known to be identical. It is 0 unless they
     /// share a marker, because nothing identifies the entries before the first one.
     #[must_use]

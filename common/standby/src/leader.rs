@@ -173,18 +173,10 @@ impl LeaderView {
     /// Compares the log with the committed history of the primary or, on a primary, of the source of its repair.
     #[must_use]
     pub fn compare(&self, log: &History, source: &History) -> Comparison {
-        let common = log.common_offset(source);
-        let is_forced = self.consent == Consent::ForcedRepair;
         if self.role.mode() != Mode::Standby {
-            let undoes_entries = is_forced && common > Offset(0) && log.has_data_after(common);
-            let is_needed =
-                self.is_repairing() && (source.has_data_after(common) || undoes_entries);
-            return if is_needed {
-                self.replace_after(common, log, source)
-            } else {
-                Comparison::Stale
-            };
+            return self.compare_with_standby(log, source);
         }
+        let common = log.verified_offset(source);
 
         // A leader answers only after its own marker, so a mere prefix of what it has sent is a delayed reply.
         let is_followed = |history: &History| {
@@ -193,12 +185,26 @@ impl LeaderView {
         let is_delayed = common == source.last() && common < log.last() && is_followed(log);
         if is_delayed || !is_followed(source) {
             Comparison::Stale
-        } else if is_forced {
+        } else if self.consent == Consent::ForcedRepair {
             self.replace_after(Offset(0), log, source)
         } else if common == log.last() {
             Comparison::Behind
         } else {
             self.replace_after(common, log, source)
+        }
+    }
+
+    fn compare_with_standby(&self, log: &History, standby: &History) -> Comparison {
+        let kept = match self.consent {
+            Consent::None | Consent::Implied => return Comparison::Stale,
+            Consent::Repair => standby.verified_offset(log),
+            // Either side may have expired rows of the shared entries, so all of them are saved.
+            Consent::ForcedRepair => Offset(0),
+        };
+        if standby.has_data_after(kept) {
+            self.replace_after(kept, log, standby)
+        } else {
+            Comparison::Stale
         }
     }
 
@@ -309,7 +315,7 @@ mod tests {
         assert_eq!(install(Consent::Repair, "0.2..", 4), Action::Ignore);
         assert_eq!(install(Consent::None, "0.2..", 5), Action::Ignore);
         assert_eq!(install(Consent::Repair, "0.", 2), Action::Ignore);
-        assert_eq!(install(Consent::ForcedRepair, "0.", 2), Action::Install(Offset(2)));
+        assert_eq!(install(Consent::ForcedRepair, "0.", 2), Action::Install(Offset(0)));
         assert_eq!(install(Consent::ForcedRepair, "", 0), Action::Ignore);
 
         assert!(!primary(Consent::Repair).is_writable(log.last_marker()));

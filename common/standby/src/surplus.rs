@@ -60,7 +60,7 @@ impl Surplus {
     /// Explains the entries of `log` that `source` lacks.
     #[must_use]
     pub fn of_log(log: &History, source: &History) -> Self {
-        let common = log.common_offset(source);
+        let common = log.verified_offset(source);
         if !log.has_data_after(common) {
             return Self::Nothing;
         }
@@ -115,6 +115,7 @@ mod tests {
         assert_eq!(surplus("0.f.", "0..ff"), Surplus::Abandoned, "two standbys were promoted");
         assert_eq!(surplus("0...", "0.1."), Surplus::Unexplained, "an unclean election");
         assert_eq!(surplus("0.1.", "0.r.."), Surplus::Unexplained, "a rollback");
+        assert_eq!(surplus("0.r", "0."), Surplus::Unexplained, "a rollback of the upgrade");
         assert_eq!(surplus("0...", "0.1f"), Surplus::Unexplained, "a loss before the failover");
         assert_eq!(surplus("0...", "f."), Surplus::Unexplained, "a promotion without a copy");
     }

@@ -12,7 +12,7 @@ use stela_proto::standby::partition_data::Offer;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
 use stela_standby::history::History;
-use stela_standby::leader::{Action, Comparison, Consent};
+use stela_standby::leader::{Action, Comparison};
 use stela_standby::role::Mode;
 use stela_standby::watermark::Watermark;
 use stela_standby::wire::history;
@@ -174,7 +174,9 @@ fn decide(
     match *offer {
         Offer::Error(_) | Offer::NeedsAllMarkers(_) => Next::Wait,
         _ if leader.is_paused(&node.sites.sources()) => Next::Wait,
-        _ if leader.view.consent == Consent::ForcedRepair => copy(source.last()),
+        _ if leader.view.compare(&log, source) == Comparison::ReplaceAfter(Offset(0)) => {
+            copy(source.last())
+        }
         Offer::SnapshotReaching(reaching) => copy(Offset(reaching)),
         Offer::EntriesAfter(_) => {
             match leader.view.on_entries(&log, leader.replica.store.base(), source) {
@@ -248,8 +250,8 @@ fn record_reply(leader: &mut Leader<'_>, data: &pb::PartitionData, source: &Hist
     let state = &mut leader.replica.remote.fetch;
     (state.problem, state.source_last) = (None, source.last());
     state.sends_all_markers = matches!(data.offer, Some(Offer::NeedsAllMarkers(_)));
-    if let Some(watermark) = Watermark::new(source, data.watermark_time).filter(|w| w.time_ms != 0)
-    {
+    let is_valid = data.watermark_time != 0 && state.is_diverged != Some(true);
+    if let Some(watermark) = Watermark::new(source, data.watermark_time).filter(|_| is_valid) {
         state
             .completeness
             .receive(Watermark { filled_version: data.filled_version, ..watermark }, &committed);
