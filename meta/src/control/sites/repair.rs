@@ -35,6 +35,9 @@ impl Control {
                 return cancel(state, &replication, request);
             }
 
+            if state.partitions.values().any(|partition| partition.copies_unknown) {
+                return Err(invalid("the tablets may have newer tables and rows than the recovered metadata: run stela cluster adopt first"));
+            }
             let from = sites.connected_source(&replication, &request.from)?;
             if replication.is_standby() {
                 return repair_standby(state, from, request);

@@ -53,7 +53,13 @@ impl Step<'_> {
             self.create_database(&table.db)?;
         }
         self.state.counters.table = self.state.counters.table.max(tid.0);
-        let stream = table.stream.filter(|_| self.state.replication().is_some());
+        // A repair may have restored the table from a standby under another table ID.
+        let is_taken = |stream| {
+            self.state.level >= stela_standby::REPAIR_LEVEL
+                && self.state.table_of_stream(stream).is_some()
+        };
+        let stream =
+            table.stream.filter(|stream| self.state.replication().is_some() && !is_taken(*stream));
         self.state.tables.insert(tid, Table { hidden: None, stream, ..table.clone() });
         self.changed.insert(Key::Table(tid));
         for (pid, (epoch, leader, tablets)) in (0..).zip(placed) {
