@@ -87,6 +87,8 @@ pub struct Repair {
     pub partitions: BTreeSet<PartitionId>,
     /// Whether a partition is replaced even if its log has not diverged.
     pub is_forced: bool,
+    /// On a primary, the table version up to which both sides have their backfills. Later indexes are backfilled again.
+    pub filled_version: Option<u32>,
 }
 
 /// The definition of a standby's table, which the primary adopts before it copies the rows.

@@ -309,7 +309,7 @@ fn offer(
         watermark_time: Watermark::new(&committed, time_ms)
             .filter(|_| has_permits)
             .map_or(0, |w| w.time_ms),
-        filled_version: filled_version(table),
+        filled_version: table.filled_version(),
         ttl_hash: Some(ttl_hash(table)),
         columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
         indexes: u32::try_from(table.indexes.len()).unwrap_or(u32::MAX),
@@ -325,9 +325,4 @@ pub(super) fn ttl_hash(table: &Table) -> u64 {
         .iter()
         .flat_map(|index| [index.ttl.kind as u64, index.ttl.abs, index.ttl.lat]);
     fields.fold(table.ttl_changed, |hash, field| murmur64(&field.to_le_bytes(), hash))
-}
-
-/// Returns the table version up to which all added indexes have been backfilled.
-fn filled_version(table: &Table) -> u32 {
-    table.filling().map_or(table.version(), |(_, index)| index.added.version.saturating_sub(1))
 }

@@ -154,6 +154,9 @@ impl SitesState {
         let restored = held.map(|held| restored_table(state, stream, &held, place)).transpose()?;
         // Under its own TTL, the primary may have expired rows without its log having diverged.
         let repair = new_repair(from, partitions, source.has_other_ttl);
+        let own_version = state.table_of_stream(stream).map_or(u32::MAX, Table::filled_version);
+        let repair =
+            Repair { filled_version: Some(own_version.min(source.filled_version)), ..repair };
         Ok(ReplicationChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
     }
 
@@ -209,7 +212,7 @@ impl SitesState {
 }
 
 fn new_repair(from: ClusterId, partitions: BTreeSet<PartitionId>, is_forced: bool) -> Repair {
-    Repair { id: rand::random::<u64>().max(1), from, partitions, is_forced }
+    Repair { id: rand::random::<u64>().max(1), from, partitions, is_forced, filled_version: None }
 }
 
 fn replicated_table<'a>(

@@ -147,6 +147,7 @@ impl SitesState {
         let catalog = self.standby.catalog(generation).map(|(catalog, _)| catalog);
 
         for (progress, (stream, table)) in tables.iter_mut().zip(state.replicated_tables()) {
+            progress.filled_version = table.filled_version();
             progress.repairing = repairs.contains_key(&stream);
             if let Some(conflict) = held.get(&stream) {
                 let source = catalog.and_then(|catalog| catalog.tables.get(&stream));

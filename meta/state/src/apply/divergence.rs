@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_standby::REPAIR_LEVEL;
-use stela_standby::generation::ClusterId;
 use stela_standby::revisions::Revisions;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
 use stela_types::route::murmur64;
-use stela_types::schema::OptionChanges;
+use stela_types::schema::{Index, OptionChanges};
 
 use super::Step;
 use super::replication::{invalid, not_replicating};
@@ -142,7 +141,6 @@ impl Step<'_> {
         } else {
             self.create_mirror(table, placement)?;
         }
-        self.resume_backfills();
         self.revise_catalog();
         Ok(())
     }
@@ -153,15 +151,38 @@ impl Step<'_> {
             for repair in divergence.repairs.values_mut().filter(|repair| repair.id == id) {
                 repair.partitions.retain(|pid| !partitions.contains(pid));
             }
-            divergence.repairs.retain(|_, repair| !repair.partitions.is_empty());
         });
+        self.remove_repairs(|repair| repair.partitions.is_empty());
     }
 
-    /// Cancels the repairs whose source is no longer valid.
-    pub(super) fn cancel_repairs(&mut self, is_invalid: impl Fn(ClusterId) -> bool) {
+    /// Removes the repairs that have finished or are canceled.
+    pub(super) fn remove_repairs(&mut self, has_ended: impl Fn(&Repair) -> bool) {
+        let repairs = self.state.divergence().repairs;
         self.update_divergence(|divergence| {
-            divergence.repairs.retain(|_, repair| !is_invalid(repair.from))
+            divergence.repairs.retain(|_, repair| !has_ended(repair))
         });
+        for (stream, repair) in repairs.into_iter().filter(|(_, repair)| has_ended(repair)) {
+            self.repeat_backfills(stream, repair.filled_version.unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Backfills the indexes that were added after `filled_version` again, because some of the rows lack them.
+    fn repeat_backfills(&mut self, stream: StreamId, filled_version: u32) {
+        let table = self.state.table_of_stream(stream);
+        let Some(mut table) =
+            table.filter(|table| table.has_schema() && table.hidden.is_none()).cloned()
+        else {
+            return;
+        };
+        let is_incomplete = |index: &Index| !index.deleted && index.added.version > filled_version;
+        if !table.indexes.iter().any(is_incomplete) {
+            return;
+        }
+
+        table.indexes.iter_mut().for_each(|index| index.added.filling |= is_incomplete(index));
+        let tid = table.tid;
+        self.redefine(table);
+        self.start_backfill(tid);
     }
 
     /// Forgets the divergence and the repair of a table that is no longer replicated.

@@ -223,7 +223,7 @@ impl Step<'_> {
         change(&mut replication)?;
 
         if replication.role.generation() != generation {
-            self.cancel_repairs(|_| true);
+            self.remove_repairs(|_| true);
         }
         if !replication.is_standby() {
             replication.reconciled = replication.role.generation().lineage;
@@ -302,7 +302,7 @@ impl Step<'_> {
             replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
         let (cluster, _) = found.ok_or_else(|| unknown_alias(alias))?;
         replication.membership.sites.remove(&cluster);
-        self.cancel_repairs(|from| from == cluster);
+        self.remove_repairs(|repair| repair.from == cluster);
         self.update_peer_record(|record| _ = record.removed.insert(cluster));
         if replication.membership.sites.len() > 1 {
             self.store_setting(REPLICATION, &replication);
@@ -411,7 +411,7 @@ impl Step<'_> {
     }
 
     /// Starts the backfills that a former primary has not finished.
-    pub(super) fn resume_backfills(&mut self) {
+    fn resume_backfills(&mut self) {
         let unfinished = self
             .state
             .replicated_tables()

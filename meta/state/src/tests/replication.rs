@@ -285,6 +285,7 @@ fn standby_holds_a_table_whose_change_the_primary_has_lost() {
             from: site(0).0,
             partitions: [PartitionId(0)].into(),
             is_forced: false,
+            filled_version: None,
         };
         standby.done(Command::Replication(ReplicationChange::BeginRepair {
             stream,
@@ -335,4 +336,31 @@ fn stream_id_does_not_repeat_after_a_rollback() {
         primary.state.table("db", "u").unwrap().stream
     });
     assert_ne!(first, second);
+}
+
+#[test]
+fn repair_backfills_the_indexes_that_the_standby_lacked() {
+    let [mut primary, _] = pair_with_table();
+    primary.done(alter("t", Alter::AddIndex(Index::new("by_b", &["b"]))));
+    end_backfills(&mut primary);
+    let table = |world: &World| world.state.table("db", "t").unwrap().clone();
+
+    let stream = table(&primary).stream.unwrap();
+    let repair = Repair {
+        id: 1,
+        from: site(1).0,
+        partitions: [PartitionId(0)].into(),
+        is_forced: false,
+        filled_version: Some(0),
+    };
+    let end = ReplicationChange::EndRepair { id: 1, partitions: repair.partitions.clone() };
+    primary.done(Command::Replication(ReplicationChange::BeginRepair {
+        stream,
+        repair,
+        restored: None,
+    }));
+    primary.done(Command::Replication(end));
+    assert!(table(&primary).filling().is_some());
+    end_backfills(&mut primary);
+    assert!(table(&primary).filling().is_none());
 }

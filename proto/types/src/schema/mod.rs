@@ -313,6 +313,12 @@ impl Table {
         self.indexes.iter().map(|i| i.added.version).max().unwrap_or(0)
     }
 
+    /// Returns the version up to which all added indexes have been backfilled.
+    #[must_use]
+    pub fn filled_version(&self) -> u32 {
+        self.filling().map_or(self.version(), |(_, index)| index.added.version.saturating_sub(1))
+    }
+
     /// Returns the format level that the table's options, indexes and key encoding require.
     #[must_use]
     pub fn level(&self) -> Level {

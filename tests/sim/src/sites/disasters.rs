@@ -134,6 +134,7 @@ impl World {
             from: ClusterId(source as u64),
             partitions: [PartitionId(0)].into(),
             is_forced: false,
+            filled_version: None,
         };
         if self.change(target, ReplicationChange::BeginRepair { stream, repair, restored }) {
             let event = if target == primary { Event::PrimaryRepair } else { Event::StandbyRepair };

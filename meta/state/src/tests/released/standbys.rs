@@ -107,7 +107,13 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
 }
 
 fn repair() -> Repair {
-    Repair { id: 7, from: EAST, partitions: BTreeSet::from([PartitionId(0)]), is_forced: true }
+    Repair {
+        id: 7,
+        from: EAST,
+        partitions: BTreeSet::from([PartitionId(0)]),
+        is_forced: true,
+        filled_version: Some(2),
+    }
 }
 
 fn catalog_record() -> CatalogRecord {
