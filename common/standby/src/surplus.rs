@@ -52,8 +52,8 @@ pub struct TableFacts {
     pub is_dropped: bool,
     /// Whether the primary had the standby's version of the table, so that a user has caused the conflict.
     pub was_known: bool,
-    /// Whether a failover has happened since the primary last had all of the standby's tables.
-    pub has_failed_over: bool,
+    /// Whether the table may have writes that the primary never had, as after a failover.
+    pub may_have_lost_writes: bool,
 }
 
 impl Surplus {
@@ -83,8 +83,10 @@ impl Surplus {
             facts.is_dropped || (facts.was_known && conflict != Conflict::Definition);
         match conflict {
             _ if !is_deliberate => Self::Unexplained,
-            // The table may have writes that the failover lost, and there is no log left to compare it with.
-            Conflict::Missing | Conflict::Definition if facts.has_failed_over => Self::Abandoned,
+            // There is no log left to compare the table with.
+            Conflict::Missing | Conflict::Definition if facts.may_have_lost_writes => {
+                Self::Abandoned
+            }
             _ => Self::Removed,
         }
     }

@@ -204,10 +204,12 @@ impl MirrorPlan {
 
         let has_diverged = known.record.held.contains_key(&stream)
             || known.divergence.partitions.contains_key(&stream);
+        // The catalog of a primary at format level 4 has no history that could show a rollback.
+        let is_unverified = catalog.revisions.ids().is_empty() && local.hidden.is_none();
         let facts = TableFacts {
             is_dropped: local.hidden.is_some(),
             was_known: !has_diverged && catalog.revisions.continues(&known.record.revisions),
-            has_failed_over: known.has_failed_over,
+            may_have_lost_writes: known.has_failed_over || is_unverified,
         };
         let surplus = Surplus::of_table(conflict, facts);
         if surplus == Surplus::Unexplained {

@@ -364,3 +364,13 @@ fn repair_backfills_the_indexes_that_the_standby_lacked() {
     end_backfills(&mut primary);
     assert!(table(&primary).filling().is_none());
 }
+
+#[test]
+fn table_that_a_primary_at_level_4_has_lost_is_saved() {
+    let [mut primary, mut standby] = pair();
+    let tables = primary.state.tables.clone();
+    primary.done(create("db", "t"));
+    follow(&mut standby, &primary, READY);
+    primary.state.tables = tables;
+    assert_eq!(follow(&mut standby, &primary, TableReadiness::default()).abandoned.len(), 1);
+}
