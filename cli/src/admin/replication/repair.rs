@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use stela_client::{Admin, Client};
+use stela_client::{Admin, Client, Code};
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::nameserver::{
@@ -118,6 +118,11 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     // The order comes before the elections, so that an elected replica accepts no write before it has the rows.
     if running_repair(&status, &request).is_none_or(|repair| repair.from != request.from) {
         let started = retry_while_behind(&admin, &Change::Repair(request.clone())).await;
+        ensure!(
+            !started.as_ref().is_err_and(|refusal| refusal.code == Code::Malformed),
+            "the nameservers of {} do not support repairs: upgrade all clusters, and let their format level rise",
+            target.alias
+        );
         started.map_err(with_prefix("cannot start the repair"))?;
     }
     for Election { pid, endpoint, version } in &elections {
@@ -243,13 +248,18 @@ fn standby_rows<'a>(
 /// Waits until the partitions are repaired, and the standby follows the table again. A copy may take any time, but a
 /// problem may last only for `timeout`.
 async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result<()> {
-    let started_at_ms = fetch_status(admin).await?.time;
+    let start = fetch_status(admin).await?;
     let mut deadline = Instant::now() + timeout;
     loop {
         let status = fetch_status(admin).await?;
+        let has_source = status.clusters.iter().any(|row| row.alias == request.from);
+        ensure!(
+            has_source && status.generation == start.generation,
+            "the repair was canceled, because a cluster was removed or promoted: see stela replication status"
+        );
+
         let is_unfinished = |table: &&SiteTableRow| {
-            request.partitions.is_empty()
-                && (table.diverged || table.complete_until < started_at_ms)
+            request.partitions.is_empty() && (table.diverged || table.complete_until < start.time)
         };
         let unfinished = standby_rows(&status, request).find(is_unfinished);
         let problem = match (running_repair(&status, request), unfinished) {

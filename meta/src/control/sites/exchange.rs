@@ -145,7 +145,7 @@ fn check_sender(state: &State, site: &pb::Site) -> Result<(), Refusal> {
             "another cluster is at this address now, for example one that was restored from a backup: remove the standby, drop its tables, and add it again"
         }
         None => {
-            "the other cluster no longer replicates with this one: run stela replication remove on this cluster"
+            "the other cluster no longer replicates with this one: run stela replication remove on this cluster, but keep its tables if the other one was rolled back, because they may be the last copy"
         }
         Some(replication) if is_member(state, &replication, site)? => return Ok(()),
         Some(_) => {

@@ -280,7 +280,7 @@ fn restored_table(
         return Err(Refusal::new(Code::TableExists, text));
     }
     if let Some(own) = state.table_of_stream(stream) {
-        let text = "the clusters have made incompatible changes to the table's columns or indexes: export the table on the standby, repair the standby from the primary, and import the rows";
+        let text = "the clusters have made incompatible changes to the table's columns or indexes: repair the standby from the primary, and then merge its saved rows with stela lost insert --table";
         let table = mirror::restored(held, own).ok_or_else(|| invalid(text))?;
         return Ok(RestoredTable { table, placement: Vec::new() });
     }
