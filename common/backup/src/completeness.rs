@@ -33,6 +33,19 @@ impl Watermarks {
                 rows.filter_map(|row| Some((TableId(row.table?.tid), row.complete_until?))),
             );
         }
+
+        // The tablets may keep copying while the standby cannot learn of new tables.
+        if !times.is_empty() {
+            let status = client.admin().show_replication().await;
+            let status = status
+                .map_err(|e| Error::Rejected(format!("cannot show the replication: {}", e.text)))?;
+            if let Some(primary) =
+                status.clusters.iter().find(|row| row.is_primary && !row.connected)
+            {
+                let last_contact = status.time.saturating_sub(primary.age_ms);
+                times.values_mut().for_each(|time| *time = last_contact.min(*time));
+            }
+        }
         Ok(Self(times))
     }
 

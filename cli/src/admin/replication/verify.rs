@@ -42,6 +42,10 @@ pub(super) async fn run(
         !standbys.is_empty(),
         "there is no such standby to compare: stela replication status lists the standbys"
     );
+    ensure!(
+        reply.clusters.iter().any(|row| row.is_primary && row.connected),
+        "the primary's nameservers are unreachable, so this standby may lack entire tables: see stela replication status"
+    );
     let only = match table {
         Some(name) => Some(resolve_table(&client, name).await?),
         None => None,
