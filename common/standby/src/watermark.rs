@@ -47,8 +47,7 @@ impl Completeness {
     pub fn receive(&mut self, watermark: Watermark, committed: &History) {
         if let Some(pending) = self.pending.take_if(|pending| pending.is_reached_by(committed)) {
             let reached = self.reached.filter(|reached| reached.is_reached_by(committed));
-            self.reached =
-                reached.into_iter().chain([pending]).max_by_key(|w| (w.offset, w.time_ms));
+            self.reached = reached.into_iter().chain([pending]).max_by_key(|w| w.offset);
         }
         // The entries of another marker may never arrive.
         if self.pending.is_none_or(|pending| pending.marker != watermark.marker) {
@@ -63,7 +62,7 @@ impl Completeness {
             watermark.marker.generation.lineage == generation.lineage
                 && watermark.is_reached_by(committed)
         };
-        self.reached.into_iter().chain(self.pending).filter(is_valid).max_by_key(|w| w.time_ms)
+        self.reached.into_iter().chain(self.pending).filter(is_valid).max_by_key(|w| w.offset)
     }
 }
 
@@ -86,6 +85,19 @@ mod tests {
         assert_eq!([17, 18, 14].map(|n| until(generation, log(n))), [Some(15), Some(18), None]);
         assert_eq!(until(generation.after_switchover(ClusterId(2)), log(17)), Some(15));
         assert_eq!(until(generation.after_failover(ClusterId(2)), log(17)), None);
+    }
+
+    #[test]
+    fn time_follows_a_clock_that_is_set_back() {
+        let log = history("0.");
+        let mut completeness = Completeness::default();
+        for time_ms in [900, 5, 6] {
+            completeness.receive(Watermark::new(&log, time_ms).unwrap(), &log);
+            assert_eq!(
+                completeness.latest(Generation::first(ClusterId(1)), &log).unwrap().time_ms,
+                time_ms
+            );
+        }
     }
 
     #[test]

@@ -58,7 +58,9 @@ impl Progress {
             is_awaited |= report.repaired != previous.map_or(0, |previous| previous.repaired);
             // A new leader starts without a watermark, although it has all committed entries (X8).
             if let Some(previous) = previous {
-                report.complete_until = report.complete_until.max(previous.complete_until);
+                if report.complete_until == 0 {
+                    report.complete_until = previous.complete_until;
+                }
                 report.filled_version = report.filled_version.max(previous.filled_version);
             }
             self.0.insert(key, Entry { report, generation, rollbacks, received_at: Millis::now() });
@@ -136,7 +138,9 @@ impl Progress {
             let reported = self
                 .of_table(state, current, tid)
                 .map(|entry| entry.map_or(0, |e| e.report.complete_until));
-            (tid, reported.min().max(stored.get(&tid).copied()).unwrap_or(0))
+            // The stored time may be later, if the primary's clock has been set back since.
+            let reported = reported.min().filter(|time| *time != 0);
+            (tid, reported.or(stored.get(&tid).copied()).unwrap_or(0))
         };
         state.replicated_tables().map(|(_, table)| time_of(table.tid)).collect()
     }
