@@ -10,7 +10,7 @@ use stela_standby::generation::ClusterId;
 use stela_standby::revisions::Revisions;
 use stela_standby::surplus::Conflict;
 use stela_types::ids::{PartitionId, PartitionKey, StreamId, TabletId};
-use stela_types::schema::{Ack, Table};
+use stela_types::schema::{Ack, Sync, Table};
 
 use crate::state::State;
 
@@ -45,6 +45,8 @@ pub struct Durability {
     pub min_insync: u32,
     /// The option `ack`.
     pub ack: Ack,
+    /// The option `sync`.
+    pub sync: Sync,
 }
 
 impl Durability {
@@ -55,6 +57,7 @@ impl Durability {
             replica_num: table.replica_num,
             min_insync: table.options.min_insync,
             ack: table.options.ack,
+            sync: table.options.sync,
         }
     }
 
@@ -63,6 +66,7 @@ impl Durability {
         table.replica_num = table.replica_num.max(self.replica_num);
         table.options.min_insync = self.min_insync.min(table.replica_num);
         table.options.ack = self.ack;
+        table.options.sync = self.sync;
         table.options.min_insync_zones = 1;
     }
 }

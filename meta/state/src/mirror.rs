@@ -360,6 +360,7 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
     options.min_insync = options.min_insync.min(local.replica_num);
     if min_insync_zones > 1 {
         options.ack = local.options.ack;
+        options.sync = local.options.sync;
     }
     Table {
         name: source.name.clone(),

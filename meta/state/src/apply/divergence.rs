@@ -67,6 +67,7 @@ impl Step<'_> {
             if let Some(declared) = record.declared.get_mut(&stream) {
                 declared.min_insync = changes.min_insync.unwrap_or(declared.min_insync);
                 declared.ack = changes.ack.unwrap_or(declared.ack);
+                declared.sync = changes.sync.unwrap_or(declared.sync);
             }
         });
     }
