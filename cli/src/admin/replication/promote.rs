@@ -100,7 +100,12 @@ fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
         )];
     }
 
-    let mut warnings = Vec::new();
+    let describe_unlisted = |alias| {
+        format!(
+            "the standby {alias} was added while this one was unreachable, so it is probably further ahead"
+        )
+    };
+    let mut warnings: Vec<String> = reply.unlisted.iter().map(describe_unlisted).collect();
     for other in reply.clusters.iter().filter(|row| !row.is_primary && !row.is_self) {
         let alias = &other.alias;
         let tables = reply

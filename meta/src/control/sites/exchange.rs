@@ -98,6 +98,7 @@ impl SitesState {
             group: replication.group,
             cluster: replication.role.cluster().0,
             to_cluster: to.0,
+            alias: replication.membership.alias_of(replication.role.cluster()),
             generation: Some(generation.into()),
             primary: replication.primary().map(|primary| encode_site(generation.primary, primary)),
             ..Default::default()
@@ -155,13 +156,15 @@ fn check_sender(state: &State, site: &pb::Site) -> Result<(), Refusal> {
     Err(Refusal::new(Code::WrongCluster, text))
 }
 
-/// Returns whether the sender and its primary belong to the group. A cluster with a higher generation may have joined
-/// while this one was unreachable. Below format level 5, nothing would tell it from one that was removed.
+/// Returns whether the sender and its primary belong to the group. They may have joined while this cluster was
+/// unreachable. Below format level 5, nothing would tell them from removed ones.
 fn is_member(state: &State, replication: &Replication, site: &pb::Site) -> Result<bool, Malformed> {
     let sender = ClusterId(site.cluster);
     let generation = generation(site.generation)?;
     let is_listed = |id: ClusterId| replication.membership.sites.contains_key(&id);
-    if generation <= replication.role.generation() || state.level < REPAIR_LEVEL {
+    let own = replication.role.generation();
+    let may_be_new = generation > own || (generation == own && replication.is_standby());
+    if !may_be_new || state.level < REPAIR_LEVEL {
         return Ok(is_listed(sender));
     }
 

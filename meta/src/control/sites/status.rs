@@ -71,6 +71,7 @@ impl Control {
                 users: membership.users,
                 clusters,
                 successor,
+                unlisted: sites.unlisted_standbys(replication),
                 time,
                 repairs: sites.repair_rows(state, replication),
                 ..Default::default()
@@ -86,6 +87,12 @@ impl Control {
 }
 
 impl SitesState {
+    fn unlisted_standbys(&self, replication: &Replication) -> Vec<String> {
+        let connected = self.peers.iter().filter(|(_, peer)| peer.is_connected(Millis::now()));
+        let unlisted = connected.filter(|(id, _)| !replication.membership.sites.contains_key(id));
+        unlisted.map(|(_, peer)| peer.site.alias.clone()).collect()
+    }
+
     /// Returns how far a cluster's clock is ahead of this one's, as last measured.
     fn clock_skew_ms(&self, state: &State, id: ClusterId) -> i64 {
         let measured = self.peers.get(&id).and_then(|peer| peer.clock_skew_ms);
