@@ -218,6 +218,7 @@ impl<'a> WatchedPartition<'a> {
                 keys: self.keys.clone(),
                 filter: sent_filter.map(RowFilter::to_wire),
                 wait_ms: u32::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(0),
+                with_deletes: false,
             })
         };
         let reply = self

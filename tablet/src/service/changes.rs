@@ -24,6 +24,7 @@ use stela_types::wire;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
+use super::lost::encode_delete;
 use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
 use super::requests::REPLY_COPIES;
 use crate::node::Node;
@@ -40,6 +41,8 @@ const READ_BATCH_BYTES: usize = 256 << 10;
 const MAX_SHORT_BATCH_BYTES: usize = 2 * READ_BATCH_BYTES;
 /// The memory of a row in a reply, besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 176;
+/// The memory of a delete in a reply, besides its key, if it has an entry to itself.
+const DELETE_OVERHEAD_BYTES: usize = 640;
 /// A watch moves each row through this many vectors.
 const CALLER_ROW_COPIES: usize = 3;
 const MAX_WATCHED_KEYS: usize = 10_000;
@@ -59,7 +62,7 @@ pub(super) async fn serve_changes(
         let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
             return reply;
         };
-        if !reply.rows.is_empty() || Instant::now() >= deadline {
+        if !reply.rows.is_empty() || !reply.deletes.is_empty() || Instant::now() >= deadline {
             return reply;
         }
         // The entries had no row for this client, but more may follow. Yield to other tasks first.
@@ -86,6 +89,7 @@ pub(super) struct FoundChanges {
     filter: Option<RowFilter>,
     offset: Offset,
     uncleans: u64,
+    with_deletes: bool,
 }
 
 /// Returns a row's key and timestamp in `index`, if the row is in that index and its key is watched.
@@ -176,8 +180,15 @@ impl Read for pb::ChangesRequest {
         let ReadPosition { unclean_elections: uncleans, offset: last } = p.visible_position();
         let (index, keys) = (self.index as usize, self.keys.iter().cloned().collect());
         let filter = p.store.filter(self.filter.as_deref())?;
-        let mut found =
-            FoundChanges { records: vec![], index, keys, filter, offset: last, uncleans };
+        let mut found = FoundChanges {
+            records: vec![],
+            index,
+            keys,
+            filter,
+            offset: last,
+            uncleans,
+            with_deletes: self.with_deletes,
+        };
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
         if lost || after.next() < p.entries.floor() {
@@ -212,11 +223,28 @@ impl Read for pb::ChangesRequest {
         memory: &impl ReadMemory,
     ) -> Result<(pb::ChangesReply, usize), ReadFailure> {
         let mut rows = Vec::new();
+        let mut deletes = Vec::new();
         let mut bytes = 0;
         let mut has_memory = true;
         for (record, refused) in &found.records {
             let entry = Entry::parse(record.body());
             let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
+            if found.with_deletes
+                && let Content::Deletes(items) = entry.content()
+            {
+                let mut encoded = pb::LostEntry {
+                    offset: record.offset().0,
+                    everywhere: Some(items.everywhere),
+                    ..Default::default()
+                };
+                for delete in items.filter_map(encode_delete) {
+                    bytes += DELETE_OVERHEAD_BYTES + REPLY_COPIES * delete.key.len();
+                    has_memory = has_memory && memory.ensure(bytes).is_ok();
+                    encoded.deletes.extend(has_memory.then_some(delete));
+                }
+                deletes.push(encoded);
+            }
+
             let Content::Rows(stored) = entry.content() else { continue };
             for (place, row) in (0..).zip(stored) {
                 if let Some((key, ts)) = watched_key_and_ts(&row, found.index, &found.keys)
@@ -246,7 +274,18 @@ impl Read for pb::ChangesRequest {
         }
 
         let (offset, uncleans) = (found.offset.0, found.uncleans);
-        Ok((pb::ChangesReply { rows, offset, uncleans, ..Default::default() }, 0))
+        let with_deletes = found.with_deletes;
+        Ok((
+            pb::ChangesReply {
+                rows,
+                offset,
+                uncleans,
+                deletes,
+                with_deletes,
+                ..Default::default()
+            },
+            0,
+        ))
     }
 
     fn reply(outcome: Result<pb::ChangesReply, Refusal>, about: ReplyMetadata) -> pb::ChangesReply {

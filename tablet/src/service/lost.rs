@@ -271,7 +271,7 @@ fn encode_row(row: Row<'_>) -> pb::LostRow {
     pb::LostRow { dimensions: dimensions.collect(), value: row.value.to_vec().into() }
 }
 
-fn encode_delete(delete: Delete<'_>) -> Option<pb::LostDelete> {
+pub(super) fn encode_delete(delete: Delete<'_>) -> Option<pb::LostDelete> {
     let key = delete.which.key().unwrap_or_default().to_vec().into();
     let of_key = pb::LostDelete { index: index(delete.index), key, ..Default::default() };
     match delete.which {
