@@ -24,6 +24,7 @@ mod placement;
 pub(crate) mod quota;
 mod recover;
 pub(crate) mod replication;
+mod row_history;
 mod size;
 pub(crate) mod table;
 pub(crate) mod user;

@@ -97,6 +97,51 @@ fn deleted_rows_are_not_written_again() {
 }
 
 #[test]
+fn delete_of_a_row_that_never_arrived_is_not_undone() {
+    let fixture = Fixture::with_three_indexes();
+    fixture.put(1..3, &[2]);
+    fixture.delete(0, "a1", Deletion::default());
+    fixture.delete(0, "a2", Deletion { oldest: Some(2), ..Deletion::default() });
+
+    assert_check(&fixture.cluster, &["--repair"], 1, "repaired", &[1, 1, 0]);
+    assert_check(&fixture.cluster, &[], 1, "undecided", &[1, 1, 0]);
+}
+
+#[test]
+fn rows_that_were_put_again_do_not_count_as_deleted() {
+    let fixture = Fixture::with_three_indexes();
+    fixture.put(1..4, &[0, 1, 2]);
+    fixture.delete(2, "c", Deletion::default());
+    fixture.put(1..4, &[0, 2]);
+
+    assert_check(&fixture.cluster, &["--repair"], 1, "undecided", &[0, 3, 0]);
+    assert_check(&fixture.cluster, &["--repair", "--include-undecided"], 0, "repaired", &[0, 3, 0]);
+}
+
+#[test]
+fn lost_row_with_the_time_of_a_kept_one_is_reported() {
+    let fixture = Fixture::new(|table| table.index("b", &["b"], None).index("c", &["c"], None));
+    fixture.cluster.command_in_db("setttl t latest 1 c");
+    fixture.put(1..4, &[0, 1, 2]);
+    assert_check(&fixture.cluster, &[], 0, "deleted", &[0; 3]);
+
+    fixture.put(4..5, &[0, 1]);
+    assert_check(&fixture.cluster, &["--repair"], 1, "undecided", &[0, 0, 1]);
+    assert_check(&fixture.cluster, &["--repair", "--include-undecided"], 0, "repaired", &[0, 0, 1]);
+    assert_check(&fixture.cluster, &[], 0, "undecided", &[0; 3]);
+}
+
+#[test]
+fn identical_rows_count_as_one_repair() {
+    let fixture = Fixture::with_three_indexes();
+    fixture.put(1..7, &[0, 1]);
+    fixture.put(1..7, &[0, 1]);
+
+    assert_check(&fixture.cluster, &["--repair"], 0, "repaired", &[0, 0, 6]);
+    assert_check(&fixture.cluster, &[], 0, "rows", &[12, 12, 6]);
+}
+
+#[test]
 fn expired_rows_are_not_missing() {
     let fixture = Fixture::with_three_indexes();
     fixture.cluster.command_in_db("setttl t absolute 1 b");

@@ -10,20 +10,12 @@ use stela_client::{Client, Filter, ReadFrom, TableHandle, TimeMatch};
 use stela_common::clock::wall_ms;
 use stela_types::schema::{Index, limits};
 
+pub(super) use crate::admin::row_history::Entry;
+
 /// The number of reads in flight.
 pub(super) const MAX_CONCURRENT_READS: usize = 32;
 /// A row that expires this soon counts as expired, because the tablets' clocks may be ahead.
 const CLOCK_MARGIN_MS: u64 = 5000;
-
-/// A row in one index.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Entry {
-    pub(super) index: u32,
-    pub(super) key: Bytes,
-    /// The time in this index, or `None` if it is the time of the put, which an index with a time column does not store.
-    pub(super) time: Option<u64>,
-    pub(super) value: Bytes,
-}
 
 /// The indexes of the table that is being checked.
 pub(super) struct Indexes {
@@ -103,8 +95,18 @@ impl Indexes {
         Ok(positions)
     }
 
-    /// Returns whether the TTL of its index explains that an entry is absent.
+    /// Returns whether the TTL of its index excludes an entry, whenever it was written.
     pub(super) async fn has_expired(&self, entry: &Entry) -> Result<bool> {
+        self.expires_after(entry, TimeMatch::Gt).await
+    }
+
+    /// Returns whether the TTL excludes an entry if the other rows with its key and time were written later.
+    pub(super) async fn may_have_expired(&self, entry: &Entry) -> Result<bool> {
+        self.expires_after(entry, TimeMatch::Ge).await
+    }
+
+    /// Returns whether the TTL excludes an entry that ranks after the rows whose times match its own in this way.
+    async fn expires_after(&self, entry: &Entry, et_kind: TimeMatch) -> Result<bool> {
         let Some(time) = entry.time else { return Ok(false) };
         let retention = self.definition(entry.index).retention();
         let now = wall_ms() + CLOCK_MARGIN_MS;
@@ -113,15 +115,9 @@ impl Indexes {
             return Ok(expires_at(0));
         }
 
-        // Rows with the same time count as newer, because writing this one would otherwise evict one of them.
-        let not_older = Filter { et: time, et_kind: TimeMatch::Ge, ..Filter::default() };
-        let position = self.client.count(
-            &self.table,
-            entry.index,
-            &entry.key,
-            Some(not_older),
-            ReadFrom::Leader,
-        );
+        let newer = Filter { et: time, et_kind, ..Filter::default() };
+        let position =
+            self.client.count(&self.table, entry.index, &entry.key, Some(newer), ReadFrom::Leader);
         Ok(expires_at(position.await?))
     }
 }

@@ -13,6 +13,7 @@ mod repair;
 mod report;
 mod verdict;
 
+use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -128,19 +129,29 @@ async fn check(indexes: &Indexes, args: &Args) -> Result<Report> {
 /// Decides the cause of each gap that outlasts the writes in progress, and repairs it if that is requested.
 async fn resolve(
     indexes: &Indexes,
-    gaps: Vec<Gap>,
+    mut gaps: Vec<Gap>,
     args: &Args,
     report: &mut Report,
 ) -> Result<()> {
+    // Identical rows are written once, so they must be counted once.
+    let mut seen = HashSet::new();
+    gaps.retain(|gap| seen.insert(gap.absent.clone()));
+    drop(seen);
+
     let gaps = settle(indexes, gaps, args.settle_time()).await?;
     let verdicts = verdict::decide(indexes, &gaps).await?;
 
     let mut repairs = Vec::new();
     for (gap, verdict) in gaps.into_iter().zip(verdicts) {
+        let Some(verdict) = verdict else { continue };
         let is_selected = match verdict {
             Verdict::Missing => args.repair,
-            Verdict::LogTrimmed | Verdict::DeletedElsewhere => args.include_undecided,
-            Verdict::Deleted | Verdict::TimeUnknown => false,
+            Verdict::LogTrimmed
+            | Verdict::DeletedElsewhere
+            | Verdict::PossiblyDeleted
+            | Verdict::PossiblyRewritten
+            | Verdict::WouldEvict => args.include_undecided,
+            Verdict::Deleted | Verdict::TimeUnknown | Verdict::PossiblyEvicted => false,
         };
         if is_selected {
             repairs.push(gap);

@@ -43,7 +43,7 @@ fn row_for(entry: &Entry) -> Option<Row> {
 async fn undo_for_deleted_rows(indexes: &Indexes, written: Vec<Gap>) -> Result<Vec<Gap>> {
     let (mut repaired, vanished) = gaps::split_by_source(indexes, written).await?;
     for gap in vanished {
-        if indexes.has_expired(&gap.present).await? {
+        if indexes.may_have_expired(&gap.present).await? {
             repaired.push(gap);
             continue;
         }

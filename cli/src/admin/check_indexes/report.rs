@@ -55,9 +55,7 @@ impl Report {
         match verdict {
             Verdict::Missing => counts.missing += 1,
             Verdict::Deleted => counts.deleted += 1,
-            Verdict::LogTrimmed | Verdict::DeletedElsewhere | Verdict::TimeUnknown => {
-                counts.undecided += 1
-            }
+            _ => counts.undecided += 1,
         }
 
         self.examples.entry((gap.absent.index, verdict)).or_insert_with(|| {
@@ -115,6 +113,18 @@ fn explanation(verdict: Verdict) -> &'static str {
         }
         Verdict::DeletedElsewhere => {
             "another index has deleted them; repeat that deletion, or write them with --repair --include-undecided"
+        }
+        Verdict::PossiblyDeleted => {
+            "it has a deletion of their key that may be newer; delete the unwanted rows through the index that still has them, and then write the rest with --repair --include-undecided"
+        }
+        Verdict::PossiblyRewritten => {
+            "it has deleted them, but they may have been put again since; delete the unwanted rows through the index that still has them, and then write the rest with --repair --include-undecided"
+        }
+        Verdict::WouldEvict => {
+            "it never received them, and its TTL keeps other rows with the same time, which may be newer; --repair --include-undecided writes them and evicts those"
+        }
+        Verdict::PossiblyEvicted => {
+            "its TTL keeps other rows with the same time, and its log no longer shows which are newer; if it has the outdated ones, put the current rows again"
         }
         Verdict::TimeUnknown => {
             "no other index has the time of their put, so they cannot be repaired; unless they have expired, delete them and put them again"

@@ -1,17 +1,18 @@
 //! Tells a lost write from a deletion.
 //!
 //! Both leave a row in only some indexes, so the evidence is the log of the partition that lacks the row. If the log
-//! has the row's put, the index has dropped the row since. If the log is complete and has no such put, the row never
-//! arrived.
+//! has the row's put, the index has dropped the row since. If the log is complete and has neither such a put nor a
+//! delete that selects the row, the row never arrived. The logs of two partitions have no common order, so the other
+//! cases stay undecided.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashSet;
 
 use anyhow::Result;
-use stela_proto::tablet::{ChangesReply, ChangesRequest};
-use stela_types::code::{Code, Refusal};
+use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::entries::{Entry, Indexes};
+use super::entries::{Entry, Indexes, MAX_CONCURRENT_READS};
 use super::gaps::Gap;
+use crate::admin::row_history::{self, History};
 
 /// The reason why an index lacks a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -26,98 +27,77 @@ pub(super) enum Verdict {
     DeletedElsewhere,
     /// The index orders rows by the time of their put, which no other index has stored.
     TimeUnknown,
+    /// The log has no put of the row, but has a delete that selects it and may be newer.
+    PossiblyDeleted,
+    /// The index has dropped the row, but may have missed a later put of it.
+    PossiblyRewritten,
+    /// The index never received the row, and its TTL would evict another one with the same time, which may be newer.
+    WouldEvict,
+    /// The trimmed log does not show whether the row was lost, or evicted by another one with the same time.
+    PossiblyEvicted,
 }
 
-/// Returns the verdict for each gap.
-pub(super) async fn decide(indexes: &Indexes, gaps: &[Gap]) -> Result<Vec<Verdict>> {
-    let mut by_log: BTreeMap<(u32, u32), HashSet<Entry>> = BTreeMap::new();
-    for Gap { absent, .. } in gaps {
-        let pid = indexes.table.partition_of(&absent.key);
-        by_log.entry((pid, absent.index)).or_default().insert(absent.clone());
+/// Returns the verdict for each gap, or `None` if the TTL explains it.
+pub(super) async fn decide(indexes: &Indexes, gaps: &[Gap]) -> Result<Vec<Option<Verdict>>> {
+    let entries = gaps.iter().flat_map(|gap| [gap.absent.clone(), gap.present.clone()]).collect();
+    let histories = row_history::read(&indexes.client, &indexes.table, entries, |_| 0).await?;
+
+    // A row is tied if it competes with rows of the same time for the last position that the TTL keeps.
+    let checks = futures::stream::iter(gaps).map(|gap| indexes.may_have_expired(&gap.absent));
+    let ties: Vec<bool> = checks.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+
+    let slot = |entry: &Entry| (entry.index, entry.key.clone(), entry.time);
+    let mut disputed = HashSet::new();
+    let mut deleted = HashSet::new();
+    for (gap, &is_tied) in gaps.iter().zip(&ties) {
+        let absent = histories[&gap.absent];
+        if is_tied {
+            disputed.insert(slot(&gap.present));
+        }
+        if absent.has_delete || (absent.puts > 0 && !is_tied) {
+            deleted.insert(&gap.present);
+        }
     }
 
-    let mut unlogged = HashMap::new();
-    for ((pid, index), mut entries) in by_log {
-        let log = IndexLog::open(indexes, pid, index).await?;
-        let verdict = log.remove_logged(&mut entries).await?;
-        unlogged.extend(entries.into_iter().map(|entry| (entry, verdict)));
-    }
+    let verdict = |(gap, is_tied): (&Gap, bool)| {
+        let absent = histories[&gap.absent];
+        let present = histories[&gap.present];
+        if is_tied {
+            return decide_tie(absent, present, disputed.contains(&slot(&gap.absent)));
+        }
 
-    let deleted = gaps.iter().filter(|gap| !unlogged.contains_key(&gap.absent));
-    let deleted: HashSet<&Entry> = deleted.map(|gap| &gap.present).collect();
-    let verdict = |gap: &Gap| match unlogged.get(&gap.absent) {
-        None => Verdict::Deleted,
-        Some(_) if gap.absent.time.is_none() => Verdict::TimeUnknown,
-        Some(_) if deleted.contains(&gap.present) => Verdict::DeletedElsewhere,
-        Some(verdict) => *verdict,
+        Some(match decide_by_logs(absent, present) {
+            Verdict::Deleted => Verdict::Deleted,
+            _ if gap.absent.time.is_none() => Verdict::TimeUnknown,
+            Verdict::Missing | Verdict::LogTrimmed if deleted.contains(&gap.present) => {
+                Verdict::DeletedElsewhere
+            }
+            verdict => verdict,
+        })
     };
-    Ok(gaps.iter().map(verdict).collect())
+    Ok(gaps.iter().zip(ties).map(verdict).collect())
 }
 
-/// The puts to one index in the log of one partition.
-struct IndexLog<'a> {
-    indexes: &'a Indexes,
-    pid: u32,
-    index: u32,
-    /// The last offset when the log was opened.
-    end: u64,
-    /// The number of unclean elections, which identifies the history that the offsets belong to.
-    uncleans: u64,
+/// Compares a row's history in the index that lacks it with its history in the index that has it.
+fn decide_by_logs(absent: History, present: History) -> Verdict {
+    let may_lack_a_put =
+        present.puts > absent.puts || (absent.has_delete_everywhere && !present.is_complete);
+    match absent.puts {
+        0 if absent.has_delete => Verdict::PossiblyDeleted,
+        0 if absent.is_complete => Verdict::Missing,
+        0 => Verdict::LogTrimmed,
+        _ if may_lack_a_put => Verdict::PossiblyRewritten,
+        _ => Verdict::Deleted,
+    }
 }
 
-impl<'a> IndexLog<'a> {
-    async fn open(indexes: &'a Indexes, pid: u32, index: u32) -> Result<Self> {
-        let request = ChangesRequest { index, ..ChangesRequest::default() };
-        let reply = indexes.client.logged_entries(&indexes.table, pid, request).await?;
-        Ok(Self { indexes, pid, index, end: reply.offset, uncleans: reply.uncleans })
+/// Decides about a tied row. `is_disputed` means that the row which the index keeps instead has lost a tie elsewhere.
+fn decide_tie(absent: History, present: History, is_disputed: bool) -> Option<Verdict> {
+    let may_lack_a_put = present.puts > absent.puts;
+    if absent.is_complete {
+        return (may_lack_a_put || absent.puts == 0).then_some(Verdict::WouldEvict);
     }
 
-    /// Removes the entries whose put is in the log, and returns the verdict for the others.
-    async fn remove_logged(&self, entries: &mut HashSet<Entry>) -> Result<Verdict> {
-        let mut verdict = Verdict::Missing;
-        let mut offset = 0;
-        while offset < self.end && !entries.is_empty() {
-            let Some(page) = self.read_after(offset).await? else {
-                verdict = Verdict::LogTrimmed;
-                offset = self.first_readable_after(offset).await?;
-                continue;
-            };
-
-            offset = page.offset;
-            for row in page.rows {
-                let entry =
-                    Entry { index: self.index, key: row.key, time: Some(row.ts), value: row.value };
-                entries.remove(&entry);
-                entries.remove(&Entry { time: None, ..entry });
-            }
-        }
-        Ok(verdict)
-    }
-
-    /// Finds the start of the retained log by bisection.
-    async fn first_readable_after(&self, mut trimmed: u64) -> Result<u64> {
-        let mut readable = self.end;
-        while trimmed + 1 < readable {
-            let middle = trimmed.midpoint(readable);
-            match self.read_after(middle).await? {
-                Some(_) => readable = middle,
-                None => trimmed = middle,
-            }
-        }
-        Ok(readable)
-    }
-
-    /// Reads the page after an offset, or returns `None` if the log no longer has it.
-    async fn read_after(&self, offset: u64) -> Result<Option<ChangesReply>, Refusal> {
-        let request = ChangesRequest {
-            index: self.index,
-            after: Some(offset),
-            uncleans: self.uncleans,
-            ..ChangesRequest::default()
-        };
-        match self.indexes.client.logged_entries(&self.indexes.table, self.pid, request).await {
-            Err(refusal) if refusal.code == Code::HistoryGone => Ok(None),
-            page => page.map(Some),
-        }
-    }
+    // Healthy tables have ties too, so a trimmed log alone is no reason to report one.
+    (may_lack_a_put || (is_disputed && absent.puts == 0)).then_some(Verdict::PossiblyEvicted)
 }

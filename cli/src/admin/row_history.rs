@@ -1,0 +1,175 @@
+//! Searches the logs of a table for the puts and deletes of some index entries.
+//!
+//! A table's content does not show whether an absent row was lost or deleted, so the commands that write rows again
+//! consult the logs first.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+use stela_client::{Client, TableHandle};
+use stela_proto::tablet::{ChangesReply, ChangesRequest, LostDelete};
+use stela_tablet::store::entry::hash;
+use stela_types::code::{Code, Refusal};
+
+/// A row in one index.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Entry {
+    pub(super) index: u32,
+    pub(super) key: Bytes,
+    /// The time in this index, or `None` if it is the time of the put, which an index with a time column does not store.
+    pub(super) time: Option<u64>,
+    pub(super) value: Bytes,
+}
+
+/// The events in a partition's log that concern one entry.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct History {
+    pub(super) puts: u64,
+    /// Whether a delete selects the entry, even if the index did not have it at that time.
+    pub(super) has_delete: bool,
+    /// Whether such a delete may have been meant for all indexes.
+    pub(super) has_delete_everywhere: bool,
+    /// Whether the log showed all puts and deletes after the requested offset.
+    pub(super) is_complete: bool,
+}
+
+/// Returns the history of each entry. `start` returns the offset after which a partition's log is searched.
+pub(super) async fn read(
+    client: &Client,
+    table: &TableHandle,
+    entries: Vec<Entry>,
+    start: impl Fn(u32) -> u64,
+) -> Result<HashMap<Entry, History>, Refusal> {
+    let mut searches: BTreeMap<(u32, u32), Search> = BTreeMap::new();
+    for entry in entries {
+        let pid = table.partition_of(&entry.key);
+        searches.entry((pid, entry.index)).or_default().add(entry);
+    }
+
+    let mut histories = HashMap::new();
+    for ((pid, index), mut search) in searches {
+        let request = ChangesRequest { index, with_deletes: true, ..ChangesRequest::default() };
+        let end = client.logged_entries(table, pid, request).await?;
+        let log = IndexLog { client, table, pid, index, end };
+        let is_complete = log.replay(start(pid), &mut search).await?;
+
+        for ((key, time), values) in search.entries {
+            for (value, history) in values {
+                let entry = Entry { index, key: key.clone(), time, value };
+                histories.insert(entry, History { is_complete, ..history });
+            }
+        }
+    }
+    Ok(histories)
+}
+
+/// The wanted entries of one index in one partition.
+#[derive(Default)]
+struct Search {
+    /// The histories by key and time, and then by value.
+    entries: BTreeMap<(Bytes, Option<u64>), HashMap<Bytes, History>>,
+}
+
+impl Search {
+    fn add(&mut self, entry: Entry) {
+        self.entries.entry((entry.key, entry.time)).or_default().entry(entry.value).or_default();
+    }
+
+    fn record_page(&mut self, index: u32, page: &ChangesReply) {
+        for row in &page.rows {
+            for time in [Some(row.ts), None] {
+                let values = self.entries.get_mut(&(row.key.clone(), time));
+                if let Some(history) = values.and_then(|values| values.get_mut(&row.value)) {
+                    history.puts += 1;
+                }
+            }
+        }
+
+        for logged in &page.deletes {
+            for delete in logged.deletes.iter().filter(|delete| delete.index == index) {
+                // A deletion reaches the other partitions of its rows as deletes by value.
+                self.record_delete(
+                    delete,
+                    logged.everywhere == Some(true) || delete.value_hash.is_some(),
+                );
+            }
+        }
+    }
+
+    fn record_delete(&mut self, delete: &LostDelete, is_everywhere: bool) {
+        let oldest = delete.oldest.map_or(0, |excluded| excluded.saturating_add(1));
+        let newest = delete.newest.unwrap_or(u64::MAX);
+
+        // An empty key selects all keys. An entry without a time is never written, so its deletes do not matter.
+        let candidates = self.entries.range_mut((delete.key.clone(), Some(oldest))..);
+        let selected = candidates
+            .take_while(|((key, time), _)| {
+                delete.key.is_empty() || (*key == delete.key && *time <= Some(newest))
+            })
+            .filter(|((_, time), _)| time.is_some_and(|time| (oldest..=newest).contains(&time)));
+
+        for (value, history) in selected.flat_map(|(_, values)| values) {
+            if delete.value_hash.is_none_or(|wanted| wanted == hash(value)) {
+                history.has_delete = true;
+                history.has_delete_everywhere |= is_everywhere;
+            }
+        }
+    }
+}
+
+/// The changes to one index in the log of one partition.
+struct IndexLog<'a> {
+    client: &'a Client,
+    table: &'a TableHandle,
+    pid: u32,
+    index: u32,
+    /// The position of the log when the search started.
+    end: ChangesReply,
+}
+
+impl IndexLog<'_> {
+    /// Records the changes after an offset, and returns whether the log showed all of them.
+    async fn replay(&self, mut offset: u64, search: &mut Search) -> Result<bool, Refusal> {
+        let mut is_complete = self.end.with_deletes && offset <= self.end.offset;
+        while offset < self.end.offset {
+            let Some(page) = self.read_after(offset).await? else {
+                is_complete = false;
+                offset = self.first_readable_after(offset).await?;
+                continue;
+            };
+
+            is_complete &= page.with_deletes;
+            offset = page.offset;
+            search.record_page(self.index, &page);
+        }
+        Ok(is_complete)
+    }
+
+    /// Finds the start of the retained log by bisection.
+    async fn first_readable_after(&self, mut trimmed: u64) -> Result<u64, Refusal> {
+        let mut readable = self.end.offset;
+        while trimmed + 1 < readable {
+            let middle = trimmed.midpoint(readable);
+            match self.read_after(middle).await? {
+                Some(_) => readable = middle,
+                None => trimmed = middle,
+            }
+        }
+        Ok(readable)
+    }
+
+    /// Reads the page after an offset, or returns `None` if the log no longer has it.
+    async fn read_after(&self, offset: u64) -> Result<Option<ChangesReply>, Refusal> {
+        let request = ChangesRequest {
+            index: self.index,
+            after: Some(offset),
+            uncleans: self.end.uncleans,
+            with_deletes: true,
+            ..ChangesRequest::default()
+        };
+        match self.client.logged_entries(self.table, self.pid, request).await {
+            Err(refusal) if refusal.code == Code::HistoryGone => Ok(None),
+            page => page.map(Some),
+        }
+    }
+}
