@@ -12,7 +12,7 @@ use stela_types::wire;
 
 use super::connect;
 use crate::admin::{Cluster, with_prefix};
-use crate::print::{Answer, Cell, Table};
+use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// The tables of a cluster by ID, including dropped ones that have not been purged.
 pub(super) struct Catalog(BTreeMap<u32, Definition>);
@@ -64,7 +64,12 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
     for cause in &answer.causes {
         crate::eprint_error(cause);
     }
-    answer.parts.push(crate::print::AnswerPart::Plain(output));
+
+    // The JSON form of a failed answer consists only of its lines.
+    if cluster.output == "json" {
+        answer.parts.extend(answer.causes.iter().cloned().map(AnswerPart::Line));
+    }
+    answer.parts.push(AnswerPart::Plain(output));
     cluster.print_answer(&answer)
 }
 
