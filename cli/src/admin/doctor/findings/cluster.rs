@@ -112,6 +112,11 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
             Level::Warning,
             "They may include rows that this cluster acknowledged before another one took over in a failover.",
         ),
+        // A finished repair leaves no record, so any cluster of a replication group may have had one.
+        false if facts.replication.clusters.len() > 1 => (
+            Level::Warning,
+            "They may include acknowledged rows, if a repair overwrote their table with the copy of another cluster.",
+        ),
         false => (
             Level::Note,
             "They were never acknowledged, unless their table has ack=leader or sync=interval, or was overwritten with the copy of another cluster.",
