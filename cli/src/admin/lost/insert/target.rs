@@ -101,10 +101,21 @@ async fn primary_of(cluster: &Cluster, local: &Client, db: &str) -> Result<Optio
     };
     let is_replicated =
         status.databases.is_empty() || status.databases.iter().any(|name| name == db);
-    match status.clusters.iter().find(|row| row.is_primary && !row.is_self && is_replicated) {
-        Some(primary) => Ok(Some(cluster.connect_to(primary).await?)),
-        None => Ok(None),
-    }
+    let primary =
+        status.clusters.iter().find(|row| row.is_primary && !row.is_self && is_replicated);
+    let Some(primary) = primary else { return Ok(None) };
+
+    let cause = match cluster.connect_to(primary).await {
+        Ok(client) => match client.admin().show_table(db, "", false).await {
+            Err(error) if error.code == Code::NotAllowed => error.text,
+            _ => return Ok(Some(client)),
+        },
+        Err(error) => format!("{error:#}"),
+    };
+    bail!(
+        "cannot write to the primary {}: {cause}; if the clusters have separate users, add an admin with the same name and password to both, and log in with --user and --password_file",
+        primary.alias
+    )
 }
 
 /// The rows that an index has for one key and time.
