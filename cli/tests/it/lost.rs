@@ -27,6 +27,14 @@ fn restart(cluster: &mut Cluster) {
     cluster.tablets[0] = cluster.start_tablet(0, &[]);
 }
 
+fn replicate(east: &Cluster, west: &Cluster) {
+    let standby = west.nameserver_endpoint();
+    east.stela(&["replication", "add", "west", "--standby", &standby, "--primary-alias=east"]);
+    wait_until("the standby is connected", || {
+        east.try_stela(&["replication", "status"]).out.contains(r#""state":"connected""#)
+    });
+}
+
 /// Imports lines of values, all with the same time.
 fn put(cluster: &Cluster, table: &str, columns: &str, lines: &[impl AsRef<str>]) {
     let lines: String = lines.iter().map(|line| format!("{},{TIME}\n", line.as_ref())).collect();
@@ -70,26 +78,22 @@ fn the_writes_that_a_failover_lost_are_restored() {
     let mut west = Cluster::start(1);
     east.command("create updated 0 1 1 replace=time");
     east.command("create indexed 0 2 1 a:string:index b:string:index");
+    east.command("create repeated 0 1 1");
     east.command("create altered 0 1 1 a:string:index");
-    east.stela(&[
-        "replication",
-        "add",
-        "west",
-        "--standby",
-        &west.nameserver_endpoint(),
-        "--primary-alias=east",
-    ]);
-    wait_until("the standby is connected", || {
-        east.try_stela(&["replication", "status"]).out.contains(r#""state":"connected""#)
-    });
+    replicate(&east, &west);
     put(&east, "updated", "key,value", &["mine,old", "both,old"]);
     put(&east, "altered", "a", &["shared"]);
+    east.command("delete repeated reloaded");
+    put(&east, "repeated", "key,value", &["twice,v"]);
     wait_until("the standby has the rows", || {
-        content(&west, "updated").len() == 2 && content(&west, "altered").len() == 1
+        content(&west, "repeated").len() == 1
+            && content(&west, "updated").len() == 2
+            && content(&west, "altered").len() == 1
     });
 
     stop(&mut west);
     put(&east, "updated", "key,value", &["mine,first", "mine,east", "both,east"]);
+    put(&east, "repeated", "key,value", &["twice,v", "erased,v", "reloaded,v"]);
     let twice: Vec<_> = (0..40).map(|n| format!("a{},b{}", n % 20, n % 5)).collect();
     put(&east, "indexed", "a,b", &twice);
     east.command("delete indexed b0 b");
@@ -107,11 +111,18 @@ fn the_writes_that_a_failover_lost_are_restored() {
     put(&west, "updated", "key,value", &["both,west"]);
     put(&west, "indexed", "a,b", &["a1,b1"]);
     west.command("delete altered shared a");
+    west.command("delete repeated erased");
+
     restart(&mut east);
-    wait_until("all partitions are saved", || rows(&east.stela(&["lost", "list"])).len() == 4);
+    wait_until("the repair of the altered table starts", || {
+        east.try_stela(&["replication", "repair", "--table=altered", "--from=west", "--yes"]).status
+            == 0
+    });
+    wait_until("all partitions are saved", || rows(&east.stela(&["lost", "list"])).len() == 5);
     wait_until("the altered table is replaced", || content(&east, "altered").is_empty());
 
     check_updates(&east, &west);
+    check_deleted_and_identical_rows(&east, &west);
     check_rows_across_partitions(&east, &west, &indexed);
     check_abandoned_table(&east, &west, &altered);
 }
@@ -124,6 +135,23 @@ fn check_updates(east: &Cluster, west: &Cluster) {
 
     insert(east, file, &["--overwrite"], 0, "1 rows written");
     assert_eq!(west.scan("updated", "both"), ["east"]);
+}
+
+fn check_deleted_and_identical_rows(east: &Cluster, west: &Cluster) {
+    let file = &files(east, "repeated")[0];
+    let copies = || {
+        ["twice", "erased", "reloaded"]
+            .map(|key| content(west, "repeated").iter().filter(|row| row.starts_with(key)).count())
+    };
+    assert!(!insert(east, file, &[], 1, "1 rows conflict with deletes"));
+    assert!(!insert(east, file, &[], 1, "1 rows equal rows that the table had"));
+    assert_eq!(copies(), [1, 0, 1]);
+
+    for text in ["2 rows written", "3 were there already"] {
+        assert!(insert(east, file, &["--duplicates", "--all-missing"], 0, text));
+    }
+    assert!(insert(east, file, &[], 0, "3 were there already"));
+    assert_eq!(copies(), [2, 1, 1]);
 }
 
 fn check_rows_across_partitions(east: &Cluster, west: &Cluster, expected: &[String]) {
@@ -155,6 +183,38 @@ fn check_abandoned_table(east: &Cluster, west: &Cluster, expected: &[String]) {
         assert!(insert(east, file, &["--table=recovered", "--create"], 0, text));
     }
     assert_eq!(content(west, "recovered"), expected);
+}
+
+#[test]
+fn the_log_that_a_repair_saved_does_not_restore_deleted_rows() {
+    let east = Cluster::start(1);
+    let west = Cluster::start(1);
+    east.command("create t 0 1 1");
+    replicate(&east, &west);
+    put(&east, "t", "key,value", &["kept,v"]);
+    wait_until("the standby has the table", || content(&west, "t").len() == 1);
+    put(&east, "t", "key,value", &["erased,v"]);
+    wait_until("the standby has the rows", || content(&west, "t").len() == 2);
+
+    wait_until("the repair", || {
+        west.try_stela(&["replication", "repair", "--table=t", "--from=east", "--yes"]).status == 0
+    });
+    east.command("delete t erased");
+
+    wait_until("the log is saved", || !files(&west, "t").is_empty());
+    let saved = files(&west, "t");
+    assert!(!insert(&west, saved.last().unwrap(), &[], 1, "the file has a whole partition"));
+    assert_eq!(content(&east, "t").len(), 1);
+    assert!(west.finding("lost-found").unwrap().to_string().contains("if a repair overwrote"));
+}
+
+#[test]
+fn a_failed_list_names_the_unreachable_tablets() {
+    let mut cluster = Cluster::start(1);
+    cluster.tablets[0].kill();
+
+    let outcome = cluster.try_stela(&["lost", "list"]);
+    assert!(outcome.status == 1 && outcome.out.contains("could not be queried"), "{outcome:?}");
 }
 
 #[test]

@@ -26,6 +26,8 @@ pub(super) struct SavedFile {
     pub current: Option<Table>,
     /// The tails that were saved together with the file, in log order. They include the file if it is a tail.
     pub tails: Vec<LostFile>,
+    /// Whether the tails continue a snapshot that was saved with them.
+    follows_snapshot: bool,
     endpoint: String,
     tablet: TabletClient<Channel>,
 }
@@ -49,7 +51,12 @@ impl SavedFile {
         }
         let table = saved.or_else(|| current.clone());
 
+        let mut snapshots = listed.iter().filter(|other| other.kind() == LostKind::Snapshot);
+        let follows_snapshot =
+            snapshots.any(|snapshot| snapshot.save_id != 0 && snapshot.save_id == listing.save_id);
+
         Ok(Self {
+            follows_snapshot,
             tails: tails_saved_with(&listing, &listed),
             listing,
             is_defined: table.is_some(),
@@ -62,6 +69,21 @@ impl SavedFile {
 
     pub(super) fn is_tail(&self) -> bool {
         self.listing.kind() == LostKind::Tail
+    }
+
+    pub(super) fn is_table_dropped(&self) -> bool {
+        self.current.as_ref().is_none_or(|table| table.hidden.is_some())
+    }
+
+    /// Returns the last offset that the saved replica shared with its table, or `None` if the whole partition was saved.
+    pub(super) fn divergence(&self) -> Option<u64> {
+        if !self.is_tail() || self.follows_snapshot || self.is_table_dropped() {
+            return None;
+        }
+
+        // A repair from another cluster saves the log from its start, however much of it both clusters have.
+        let offset = self.tails.first()?.first.saturating_sub(1);
+        (offset > 0 || self.table.stream.is_none()).then_some(offset)
     }
 
     /// Starts reading this file, or one of its [tails](Self::tails).

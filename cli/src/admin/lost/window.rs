@@ -48,6 +48,8 @@ pub(super) struct SavedRow {
     pub value: Bytes,
     /// Whether the row is from a compare-and-put that may have failed.
     pub is_uncertain: bool,
+    /// Whether the row is from a put that may have been skipped because an identical row existed.
+    pub is_if_absent: bool,
     is_stored: bool,
 }
 
@@ -114,6 +116,7 @@ impl<'a> Window<'a> {
             keys,
             value: row.value.clone(),
             is_uncertain: false,
+            is_if_absent: false,
             is_stored: false,
         });
     }
@@ -168,6 +171,7 @@ impl<'a> Window<'a> {
 
         if let Some(position) = position {
             self.rows[position].is_uncertain = put.if_newest;
+            self.rows[position].is_if_absent = put.if_absent;
             self.store(position);
         } else if !put.if_newest {
             for entry in entries().filter(|entry| self.tracked.contains_key(entry)) {

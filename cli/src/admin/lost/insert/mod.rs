@@ -1,10 +1,11 @@
 //! `stela lost insert`: writes the rows of a file that a table lacks, through the normal write path.
 //!
 //! **Invariants**
-//! * Afterwards, each index has at least as many copies of a row as the saved data. Only the table's content decides what
-//!   is written, so an insert can be interrupted and repeated.
+//! * Afterwards, each index has at least as many copies of a row as the saved data. Only the table's content and logs
+//!   decide what is written, so an insert can be interrupted and repeated.
 //! * No row of the table is deleted. Without `--overwrite`, a row is replaced only if it is known to be older.
 
+mod evidence;
 mod mapping;
 mod pass;
 mod report;
@@ -30,9 +31,12 @@ pub(crate) struct Options {
     /// Create that table with the saved columns and indexes, unless it exists
     #[arg(long, requires = "table")]
     create: bool,
-    /// Write the missing rows of a snapshot or a dropped table, although they may have been deleted on purpose
+    /// Write all missing rows, including those that may have been deleted on purpose
     #[arg(long)]
     all_missing: bool,
+    /// Write saved rows even if the table has identical ones from before the histories diverged
+    #[arg(long)]
+    duplicates: bool,
     /// Resolve conflicts in favor of the saved rows
     #[arg(long)]
     overwrite: bool,
@@ -64,9 +68,13 @@ pub(super) async fn run(
         destination.create(&file.table).await?;
     }
     let target = destination.open().await?;
+    let is_same_table = continues_saved_table(&target.table, &file, options);
+    let has_shared_rows = file.divergence().is_none() && !file.listing.shares_no_rows;
     let policy = Policy {
-        writes_missing: options.all_missing
-            || !may_have_deleted_rows(&target.table, &file, options),
+        writes_missing: options.all_missing || !(is_same_table && has_shared_rows),
+        reads_logs: is_same_table && !has_shared_rows,
+        writes_deleted: options.all_missing || (options.overwrite && target.replaces_rows()),
+        writes_duplicates: options.duplicates,
         replaces_older: options.table.is_none(),
         overwrites: options.overwrite,
     };
@@ -87,10 +95,9 @@ pub(super) async fn run(
     cluster.print_answer(&report.into_answer(file.listing.deletes, &remove))
 }
 
-/// Returns whether the target may once have had rows of the file, so that their absence does not show that they were lost.
-fn may_have_deleted_rows(target: &Table, file: &SavedFile, options: &Options) -> bool {
-    let was_dropped = file.current.as_ref().is_none_or(|table| table.hidden.is_some());
-    let has_shared_rows = (was_dropped || !file.is_tail()) && !file.listing.shares_no_rows;
+/// Returns whether the target is the file's table or a copy of it, so that its deletes concern the saved rows.
+fn continues_saved_table(target: &Table, file: &SavedFile, options: &Options) -> bool {
+    let was_dropped = file.is_table_dropped();
 
     // A table that is copied again after a failover keeps its stream ID, even under another name. Without
     // replication, a table with the same name may have been restored from a backup.
@@ -99,5 +106,5 @@ fn may_have_deleted_rows(target: &Table, file: &SavedFile, options: &Options) ->
         None => table.full_name() == target.full_name() && !(was_dropped && options.create),
     };
     let mut definitions = file.current.iter().chain([&file.table]);
-    has_shared_rows && (options.table.is_none() || definitions.any(is_continued_by_target))
+    options.table.is_none() || definitions.any(is_continued_by_target)
 }

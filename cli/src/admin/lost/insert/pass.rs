@@ -8,6 +8,7 @@ use stela_client::Row;
 use stela_proto::tablet::LostKind;
 use stela_types::route::partition_of;
 
+use super::evidence::Evidence;
 use super::mapping::{MappedRow, Mapping};
 use super::report::{Report, Skipped};
 use super::target::{ExistingRows, Target};
@@ -29,6 +30,12 @@ const CONCURRENT_READS: usize = 64;
 pub(super) struct Policy {
     /// Whether to write rows for whose key and time the table has nothing to replace.
     pub writes_missing: bool,
+    /// Whether to search the table's logs for deletes and puts of the rows.
+    pub reads_logs: bool,
+    /// Whether to write rows even if the logs do not rule out a newer delete.
+    pub writes_deleted: bool,
+    /// Whether to write rows that equal rows from before the divergence.
+    pub writes_duplicates: bool,
     /// Whether to replace the rows that the table's log shows to be older. It must be the file's own table.
     pub replaces_older: bool,
     /// Whether to replace any row.
@@ -69,6 +76,7 @@ struct Pass<'a> {
     mapping: Mapping<'a>,
     policy: Policy,
     unchanged: UnchangedRows,
+    evidence: Evidence,
     pending: PendingPut,
     report: Report,
 }
@@ -81,6 +89,7 @@ pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Re
         mapping: Mapping::new(&file.table, &target.table)?,
         policy,
         unchanged: UnchangedRows::default(),
+        evidence: Evidence::default(),
         pending: PendingPut::default(),
         report: Report::default(),
     };
@@ -98,6 +107,11 @@ impl Pass<'_> {
             if self.policy.replaces_older && !self.policy.overwrites {
                 self.unchanged = UnchangedRows::new(&self.file.listing, &rows);
             }
+            if self.policy.reads_logs {
+                let mapped = rows.iter().filter_map(|row| self.mapping.map(row));
+                self.evidence = Evidence::read(self.file, self.target, mapped).await?;
+            }
+
             for batch in rows.chunks(BATCH_ROWS) {
                 self.insert_batch(batch).await?;
             }
@@ -128,13 +142,73 @@ impl Pass<'_> {
             self.unchanged.catch_up(&target.handle).await;
         }
 
-        for (saved, row) in &rows {
+        for (saved, row) in &mut rows {
+            if self.policy.writes_duplicates && self.may_be_duplicate(saved) {
+                self.add_earlier_copies(&existing, row);
+            }
             match self.reason_to_skip(&existing, saved, row) {
                 Some(reason) => self.skip(saved, reason),
                 None => self.write_missing_copies(&mut existing, row).await?,
             }
         }
         self.flush().await
+    }
+
+    /// Returns whether the saved replica would have stored the row in addition to an identical one.
+    fn may_be_duplicate(&self, saved: &SavedRow) -> bool {
+        !self.target.replaces_rows() && !saved.is_if_absent && !saved.is_uncertain
+    }
+
+    /// Raises the copies that each index must have by those that it had before the divergence.
+    fn add_earlier_copies(&self, existing: &Existing, row: &mut MappedRow) {
+        let raised = row.entries.iter().map(|(entry, copies)| {
+            let new = self.evidence.new_copies(entry, row);
+            let earlier = new.map_or(0, |new| copies_of(existing, entry).saturating_sub(new));
+            (entry.clone(), copies + earlier)
+        });
+        row.entries = raised.collect();
+    }
+
+    /// Tells whether the table has the saved row itself, or only an earlier one that equals it.
+    fn classify_present(&mut self, saved: &SavedRow, row: &MappedRow) -> Skipped {
+        if !self.may_be_duplicate(saved) {
+            return Skipped::Present;
+        }
+
+        let lacks_a_put = row.entries.iter().any(|(entry, copies)| {
+            self.evidence.new_copies(entry, row).is_some_and(|new| new < *copies)
+        });
+        if lacks_a_put && !self.policy.writes_duplicates {
+            return Skipped::Identical;
+        }
+        self.require_evidence(row, Skipped::PossiblyIdentical).unwrap_or(Skipped::Present)
+    }
+
+    /// Returns the reason not to write a row that the table lacks, and that replaces nothing.
+    fn classify_missing(&mut self, existing: &Existing, row: &MappedRow) -> Option<Skipped> {
+        if !self.policy.writes_missing {
+            return Some(Skipped::PossiblyDeleted);
+        }
+        if self.policy.writes_deleted {
+            return None;
+        }
+
+        if missing_entries(existing, row).iter().any(|entry| self.evidence.has_delete(entry, row)) {
+            return Some(Skipped::SelectedByDelete);
+        }
+        self.require_evidence(row, Skipped::LogTrimmed)
+    }
+
+    /// Returns `reason` if the log is inconclusive. Version 0.4 inserts its files regardless, so they only get a note.
+    fn require_evidence(&mut self, row: &MappedRow, reason: Skipped) -> Option<Skipped> {
+        if !self.evidence.is_inconclusive(row) {
+            return None;
+        }
+        if self.file.listing.save_id == 0 {
+            self.report.unverified += 1;
+            return None;
+        }
+        Some(reason)
     }
 
     /// Returns the row's entry in the first index, if writing it would replace a row with another value.
@@ -157,7 +231,11 @@ impl Pass<'_> {
         if missing_entries(existing, row).is_empty() {
             let is_present =
                 row.entries.iter().any(|(entry, copies)| copies_of(existing, entry) >= *copies);
-            return Some(if is_present { Skipped::Present } else { Skipped::Expired });
+            return Some(if is_present {
+                self.classify_present(saved, row)
+            } else {
+                Skipped::Expired
+            });
         }
 
         // A table that replaces rows stores them only together with their entry in the first index.
@@ -175,7 +253,7 @@ impl Pass<'_> {
                 self.report.name_conflict(entry);
                 Some(Skipped::Conflict)
             }
-            None => (!self.policy.writes_missing).then_some(Skipped::PossiblyDeleted),
+            None => self.classify_missing(existing, row),
         }
     }
 
@@ -210,6 +288,7 @@ impl Pass<'_> {
                     .entry(entry.value_hash)
                     .or_default();
                 *copies += 1;
+                self.evidence.record_put(entry, row);
                 self.pending.has_duplicates |= *copies > 1;
                 self.pending.bytes += entry.key.len() + KEY_OVERHEAD_BYTES;
             }

@@ -16,6 +16,10 @@ pub(super) enum Skipped {
     Expired,
     Unfit,
     PossiblyDeleted,
+    SelectedByDelete,
+    LogTrimmed,
+    Identical,
+    PossiblyIdentical,
     Uncertain,
     Conflict,
 }
@@ -37,6 +41,18 @@ impl Skipped {
             Self::PossiblyDeleted => {
                 "rows are missing, but may have been deleted on purpose, because the file has a whole partition: write them with --all-missing, or to a new table with --table NAME --create"
             }
+            Self::SelectedByDelete => {
+                "rows conflict with deletes in the table that may be newer: write them with --all-missing, or to a new table with --table NAME --create"
+            }
+            Self::LogTrimmed => {
+                "rows are missing, and the table's log no longer shows whether they were deleted since: write them with --all-missing, or to a new table with --table NAME --create"
+            }
+            Self::Identical => {
+                "rows equal rows that the table had before the histories diverged: write them as further copies with --duplicates"
+            }
+            Self::PossiblyIdentical => {
+                "rows equal rows of the table, whose log no longer shows whether those are earlier copies: if the number of copies matters, check them with stela lost export"
+            }
             Self::Uncertain => {
                 "rows are from compare-and-puts that may have failed: write them with --overwrite"
             }
@@ -51,6 +67,8 @@ impl Skipped {
 #[derive(Default)]
 pub(super) struct Report {
     pub written: u64,
+    /// The rows of a file from below format level 5 that were accepted without evidence from the log.
+    pub unverified: u64,
     /// The note about unreadable data, if there is any.
     pub damage: Option<String>,
     /// The skipped rows by reason, and by the index in which a snapshot repeats them.
@@ -92,13 +110,19 @@ impl Report {
             self.skipped.keys().copied().filter(|reason| *reason != Skipped::Present).collect();
         lines.extend(absent.iter().copied().map(describe));
         lines.extend(self.conflicts);
+        if self.unverified > 0 {
+            lines.push(format!(
+                "{} rows are unverified: the table's log does not show whether they had been deleted, or equal earlier rows",
+                self.unverified
+            ));
+        }
         if deletes > 0 {
             lines.push(format!("{deletes} deletes in the file are not applied"));
         }
 
         let failed = self.damage.is_some() || absent.iter().any(|reason| reason.is_failure());
         lines.extend(self.damage);
-        if !failed && absent.is_empty() && deletes == 0 {
+        if !failed && absent.is_empty() && deletes == 0 && self.unverified == 0 {
             lines.push(format!("if the file is no longer needed: {remove_command}"));
         }
         Answer {

@@ -129,7 +129,7 @@ pub(super) struct ExistingRows {
 
 /// The open table that receives the rows.
 pub(super) struct Target {
-    client: Client,
+    pub client: Client,
     pub handle: Arc<TableHandle>,
     pub table: Table,
 }

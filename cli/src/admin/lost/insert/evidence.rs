@@ -1,0 +1,79 @@
+//! Tells from the table's logs whether an absent row may have been deleted, and whether a present row is the saved one.
+
+use std::collections::HashMap;
+
+use anyhow::{Context as _, Result};
+
+use super::mapping::MappedRow;
+use super::target::Target;
+use crate::admin::lost::file::SavedFile;
+use crate::admin::lost::window::IndexEntry;
+use crate::admin::row_history::{self, Entry, History};
+
+/// The histories of some saved rows in the table. The default has no evidence about any row.
+#[derive(Default)]
+pub(super) struct Evidence {
+    /// The histories that start at the divergence, which is known only for the file's own partition.
+    since_divergence: HashMap<Entry, History>,
+    /// The other histories, which span the whole retained log.
+    others: HashMap<Entry, History>,
+}
+
+impl Evidence {
+    pub(super) async fn read(
+        file: &SavedFile,
+        target: &Target,
+        rows: impl Iterator<Item = MappedRow>,
+    ) -> Result<Self> {
+        let mut entries = Vec::new();
+        for row in rows {
+            entries.extend(row.entries.iter().map(|(entry, _)| with_value(entry, &row)));
+        }
+
+        let divergence = |pid| file.divergence().filter(|_| pid == file.listing.pid);
+        let start = |pid| divergence(pid).unwrap_or(0);
+        let histories = row_history::read(&target.client, &target.handle, entries, start).await;
+        let histories = histories.context("the table's log cannot be read")?;
+
+        let (since_divergence, others) = histories
+            .into_iter()
+            .partition(|(entry, _)| divergence(target.handle.partition_of(&entry.key)).is_some());
+        Ok(Self { since_divergence, others })
+    }
+
+    /// Returns whether a delete that may be newer than the row selects this entry.
+    pub(super) fn has_delete(&self, entry: &IndexEntry, row: &MappedRow) -> bool {
+        let entry = with_value(entry, row);
+        let history = self.since_divergence.get(&entry).or_else(|| self.others.get(&entry));
+        history.is_some_and(|history| history.has_delete)
+    }
+
+    /// Returns whether the log fails to reach back to the divergence, and has no put of the row either.
+    pub(super) fn is_inconclusive(&self, row: &MappedRow) -> bool {
+        row.entries.iter().any(|(entry, copies)| {
+            let history = self.since_divergence.get(&with_value(entry, row));
+            history.is_some_and(|history| !history.is_complete && history.puts < *copies)
+        })
+    }
+
+    /// Returns how often the entry has been written since the divergence, if that is known.
+    pub(super) fn new_copies(&self, entry: &IndexEntry, row: &MappedRow) -> Option<u64> {
+        let history = self.since_divergence.get(&with_value(entry, row))?;
+        history.is_complete.then_some(history.puts)
+    }
+
+    pub(super) fn record_put(&mut self, entry: &IndexEntry, row: &MappedRow) {
+        if let Some(history) = self.since_divergence.get_mut(&with_value(entry, row)) {
+            history.puts += 1;
+        }
+    }
+}
+
+fn with_value(entry: &IndexEntry, row: &MappedRow) -> Entry {
+    Entry {
+        index: entry.index,
+        key: entry.key.clone(),
+        time: Some(entry.ts),
+        value: row.value.clone(),
+    }
+}
