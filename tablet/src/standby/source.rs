@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::stream;
 use stela_common::clock::Millis;
-use stela_common::log::{Log, Position, RecordRef};
+use stela_common::log::{self, Log, Position, RecordRef};
 use stela_proto::standby as pb;
 use stela_proto::standby::partition_data::Offer as OfferMessage;
 use stela_proto::standby::source_server::{Source, SourceServer};
@@ -237,10 +237,26 @@ fn read_partition(
         node.transfers.on_follower_joined(key, standby);
     }
     if let Some(located) = located.filter(|_| budget > 0 && !request.history_only) {
-        let raw = located.read(&node.log, key, budget.min(MAX_PARTITION_BYTES));
+        let is_first_copy = data.offer == Some(OfferMessage::EntriesAfter(0));
+        let budget =
+            if is_first_copy { MAX_PARTITION_BYTES } else { budget.min(MAX_PARTITION_BYTES) };
+        let raw = located.read(&node.log, key, budget);
         data.records = raw.map_err(|error| Refusal::new(Code::NotServing, error))?.into();
+        if is_first_copy {
+            replace_partial_copy(&mut data);
+        }
     }
     Ok(data)
+}
+
+/// Offers a snapshot instead of a first copy that needs several replies. If the standby were promoted in between, its
+/// part of the log would pass for a complete copy that merely lags (X5, X15).
+fn replace_partial_copy(data: &mut pb::PartitionData) {
+    let last = data.history.as_ref().map_or(0, |history| history.last);
+    if (log::parse(&data.records).count() as u64) < last {
+        data.offer = Some(OfferMessage::SnapshotReaching(last));
+        data.records.clear();
+    }
 }
 
 /// Decides what a standby gets, and locates the entries.
@@ -279,6 +295,9 @@ fn offer(
     let (offer, next) = match offer {
         _ if common == Offset(0) && !request.has_all_markers => {
             (OfferMessage::NeedsAllMarkers(true), None)
+        }
+        Offer::SnapshotReaching(_) if wanted.history.last() == Offset(0) => {
+            (OfferMessage::SnapshotReaching(committed.last().0), None)
         }
         Offer::SnapshotReaching(offset) => (OfferMessage::SnapshotReaching(offset.0), None),
         // A standby that has to rewind discards the entries.
