@@ -93,7 +93,9 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
 
 /// Names the clusters that have more than this standby, or that may have.
 fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
-    if let Some(primary) = reply.clusters.iter().find(|row| row.is_primary && row.connected) {
+    let is_following = reply.standbys().all(|own| status::first_problem(own).is_empty());
+    let primary = reply.clusters.iter().find(|row| row.is_primary && row.connected);
+    if let Some(primary) = primary.filter(|_| is_following) {
         return vec![format!(
             "the primary, {}, is still reachable; a switchover would lose nothing",
             primary.alias
