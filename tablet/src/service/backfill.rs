@@ -43,7 +43,10 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
     let (table, epoch, last) = start_backfill(node, key, request.table_version)?;
-    let Some((index, _)) = table.filling() else { return Ok(()) };
+    let filling = table.filling().map(|(index, _)| index);
+    if filling.is_none() && table.stream.is_none() {
+        return Ok(());
+    }
     while applied(node, key, epoch)? < last {
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
@@ -54,9 +57,15 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     });
     let client = client.await.map_err(|e| Refusal::new(Code::AddIndexFailed, e.to_string()))?;
     let handle = client.table(&table.db, &table.name).await?;
-    if handle.table().version() != table.version() {
+
+    // After a repair or a promotion, another backfill can start without a new table version.
+    let current = handle.schema();
+    if current.version() != table.version() || current.filling().map(|(index, _)| index) != filling
+    {
         return Err(Code::StaleTable.into());
     }
+    let Some(index) = filling else { return Ok(()) };
+
     let from = source_index(&table, index);
     let mut page = pb::TraverseRequest {
         target: Some(pb::Target { tid: request.tid, pid: request.pid, epoch: epoch.0 }),
