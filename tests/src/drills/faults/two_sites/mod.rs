@@ -41,7 +41,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 const FAULT_DURATION: Duration = Duration::from_secs(5);
 /// The number of batches of 100 rows that exist before the standby is added.
 const FIRST_COPY_BATCHES: u64 = 500;
-const INSTALLED_MESSAGE: &str = "installed the primary's snapshot";
+const INSTALLED_MESSAGE: &str = "installed the other cluster's snapshot";
 
 /// The two clusters and their link.
 struct Sites {

@@ -98,7 +98,7 @@ async fn keep_standbys_version(east: &Cluster, west: &Cluster) -> Result<()> {
     for file in files.iter().filter(|file| file["table"] == format!("{DB}.orders")) {
         let endpoint = file["endpoint"].as_str().context("no endpoint")?;
         let name = file["name"].as_str().context("no name")?;
-        site::run(east, &format!("lost insert {endpoint} {name} --yes")).await?;
+        site::run(east, &format!("lost insert {endpoint} {name} --all-missing --yes")).await?;
     }
     await_rows(west, "orders", 0..1300).await
 }
