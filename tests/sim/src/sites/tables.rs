@@ -4,6 +4,7 @@ use stela_meta_state::command::Command;
 use stela_meta_state::mirror::{self, Catalog, TableReadiness};
 use stela_meta_state::order::{Alter, Order, TableRef};
 use stela_meta_state::replication::{MirrorChange, ReplicationChange};
+use stela_standby::revisions::Revisions;
 use stela_standby::role::Mode;
 use stela_types::ids::{PartitionId, StreamId, TableId, TabletId};
 use stela_types::schema::{Column, ColumnType, Index, Table};
@@ -86,7 +87,7 @@ impl World {
                 table: id,
                 change: Alter::AddColumn(column(format!("c{}", self.time_ms))),
             }),
-            (Some(_), 0..3) => Command::Purge { tid: table.tid },
+            (Some(_), 0) => Command::Purge { tid: table.tid },
             (Some(_), _) => Command::Order(Order::Undrop { table: id, name: String::new() }),
         };
         let is_undrop = matches!(command, Command::Order(Order::Undrop { .. }));
@@ -114,7 +115,7 @@ impl World {
     /// Stores the primary's catalog, unless the standby has a newer one.
     pub(super) fn receive_catalog(&mut self, cluster: usize, mut catalog: Catalog) {
         if self.makes(Mistake::AssumeCatalogHistory) {
-            catalog.revisions = Default::default();
+            catalog.revisions = Revisions::new(&[1]);
         }
         let is_newer = catalog.version.index >= self.highest_catalog_index(cluster);
         let standby = &mut self.clusters[cluster];
