@@ -440,6 +440,8 @@ impl HeartbeatSession {
         let sources =
             sources.filter(|new| !self.sources.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, new)));
         self.sources = sources.clone().or(self.sources.take());
+        // The next statement holds the lock of the volatile state, which must be taken after that of the sites.
+        let repairs = self.control.repair_orders();
         let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
@@ -465,7 +467,7 @@ impl HeartbeatSession {
             role: self.role.clone(),
             sources: sources.as_deref().cloned(),
             standbys_complete_until,
-            repairs: self.control.repair_orders(),
+            repairs,
         };
         match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),
