@@ -133,11 +133,13 @@ impl SitesState {
                     .ok_or_else(missing)?
             }
         };
+        // The caller retries briefly, because the standby's report may predate the end of that repair.
         if source.repairing {
-            return Err(invalid(format!(
+            let text = format!(
                 "the table is being repaired in the other direction: cancel that repair on {}",
                 request.from
-            )));
+            );
+            return Err(Refusal::new(Code::Behind, text));
         }
 
         let held = source.held.as_ref().map(Table::try_from).transpose()?;
