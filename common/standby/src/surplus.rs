@@ -17,11 +17,11 @@ pub enum Surplus {
     Removed,
     /// An operator has given up the data by confirming a failover.
     Abandoned,
-    /// Nobody has decided to remove the data, so this may be its last copy.
+    /// No user or operator has decided to remove the data, so this may be its last copy.
     Unexplained,
 }
 
-/// What a cluster does with a [`Surplus`].
+/// The action that a cluster takes for a [`Surplus`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Disposal {
     /// The cluster follows the other one.
@@ -45,7 +45,7 @@ pub enum Conflict {
     Dropped,
 }
 
-/// What a standby knows about a table that has a [`Conflict`].
+/// The state of a standby's table that has a [`Conflict`].
 #[derive(Clone, Copy, Debug)]
 pub struct TableFacts {
     /// Whether the standby has already dropped the table.

@@ -104,7 +104,7 @@ pub struct RestoredTable {
     pub placement: Vec<Vec<TabletId>>,
 }
 
-/// What this cluster has learned about the others.
+/// The stored state that results from contact with the other clusters.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PeerRecord {
     /// The number that a primary adds to its Raft index, to exceed the catalogs from before a rollback.

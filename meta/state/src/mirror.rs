@@ -111,7 +111,7 @@ pub fn plan(
     let missing = catalog.databases.iter().filter(|db| !state.databases.contains_key(*db));
     plan.changes.extend(missing.cloned().map(MirrorChange::CreateDatabase));
 
-    let known = Known {
+    let known = StandbyRecords {
         record: state.catalog_record(),
         divergence: state.divergence(),
         has_failed_over: replication.reconciled != catalog.version.generation.lineage,
@@ -159,8 +159,8 @@ fn declared_durability(state: &State, catalog: &Catalog) -> BTreeMap<StreamId, D
     declared.filter(|(stream, durability)| own.get(stream) != Some(durability)).collect()
 }
 
-/// What a standby has recorded about its own tables.
-struct Known {
+/// The stored metadata from which a standby decides whether each table may follow the catalog.
+struct StandbyRecords {
     record: CatalogRecord,
     divergence: Divergence,
     has_failed_over: bool,
@@ -168,7 +168,7 @@ struct Known {
     can_repair: bool,
 }
 
-impl Known {
+impl StandbyRecords {
     /// Returns the conflict between a table and the catalog.
     fn conflict(&self, catalog: &Catalog, stream: StreamId, local: &Table) -> Option<Conflict> {
         match self.record.held.get(&stream) {
@@ -191,7 +191,7 @@ impl MirrorPlan {
     /// Decides whether a table follows the catalog, is held, or is dropped (X15).
     fn choose_fate(
         &mut self,
-        known: &Known,
+        known: &StandbyRecords,
         catalog: &Catalog,
         stream: StreamId,
         local: &Table,

@@ -1,4 +1,4 @@
-//! One pass over a file, which compares each batch of rows with the table and writes what it lacks.
+//! One pass over a file, which compares each batch of rows with the table and writes the missing rows.
 
 use std::collections::{HashMap, HashSet};
 
