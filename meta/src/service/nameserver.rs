@@ -758,6 +758,7 @@ impl Nameserver for NameserverService {
         let permitted = status.map(|mut reply| {
             reply.databases.retain(|db| may_read(caller.as_ref(), db));
             reply.repairs.retain(|repair| may_read(caller.as_ref(), &repair.db));
+            reply.canceled_repairs.retain(|repair| may_read(caller.as_ref(), &repair.db));
             reply
                 .clusters
                 .iter_mut()

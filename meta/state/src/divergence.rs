@@ -113,6 +113,9 @@ pub struct PeerRecord {
     pub removed: BTreeSet<ClusterId>,
     /// How far the clock of each primary was ahead of this standby's, in milliseconds.
     pub clock_skews_ms: BTreeMap<ClusterId, i64>,
+    /// The tables whose last repair was canceled, so that a waiting command does not report success.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub canceled_repairs: BTreeSet<StreamId>,
 }
 
 impl State {

@@ -203,13 +203,15 @@ pub enum ReplicationChange {
         /// The standby's definition, if the primary has lost it.
         restored: Option<Box<RestoredTable>>,
     },
-    /// Finishes or cancels a repair for some of its partitions.
+    /// Finishes a repair for some of its partitions.
     EndRepair {
         /// The ID of the repair.
         id: u64,
         /// The partitions.
         partitions: BTreeSet<PartitionId>,
     },
+    /// Cancels the repair with this ID, unless it has finished.
+    CancelRepair(u64),
 }
 
 impl ReplicationChange {
@@ -222,7 +224,8 @@ impl ReplicationChange {
             | Self::RecordClockSkew(..)
             | Self::RecordDivergence(_)
             | Self::BeginRepair { .. }
-            | Self::EndRepair { .. } => REPAIR_LEVEL,
+            | Self::EndRepair { .. }
+            | Self::CancelRepair(_) => REPAIR_LEVEL,
             _ => Level(4),
         }
     }

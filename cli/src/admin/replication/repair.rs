@@ -258,6 +258,13 @@ async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result
             "the repair was canceled, because a cluster was removed or promoted: see stela replication status"
         );
 
+        let is_requested =
+            |repair: &RepairRow| repair.db == request.db && repair.name == request.name;
+        ensure!(
+            !status.canceled_repairs.iter().any(is_requested),
+            "the repair was canceled with --cancel: repeat this command to start it again"
+        );
+
         let is_unfinished = |table: &&SiteTableRow| {
             request.partitions.is_empty() && (table.diverged || table.complete_until < start.time)
         };

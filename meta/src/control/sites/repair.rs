@@ -213,6 +213,19 @@ impl SitesState {
     }
 }
 
+/// Names the tables whose last repair was canceled.
+pub(super) fn canceled_repair_rows(state: &State) -> Vec<pb::RepairRow> {
+    let streams = state.peer_record().canceled_repairs;
+    let tables = streams.into_iter().filter_map(|stream| state.table_of_stream(stream));
+    tables
+        .map(|table| pb::RepairRow {
+            db: table.db.clone(),
+            name: table.name.clone(),
+            ..Default::default()
+        })
+        .collect()
+}
+
 fn new_repair(from: ClusterId, partitions: BTreeSet<PartitionId>, is_forced: bool) -> Repair {
     Repair { id: rand::random::<u64>().max(1), from, partitions, is_forced, filled_version: None }
 }
@@ -317,5 +330,5 @@ fn cancel(
             "the standby would then expire the rows that this repair restores: let the repair finish, or remove the standby",
         ));
     }
-    Ok(ReplicationChange::EndRepair { id: repair.id, partitions: repair.partitions })
+    Ok(ReplicationChange::CancelRepair(repair.id))
 }

@@ -74,6 +74,7 @@ impl Control {
                 unlisted: sites.unlisted_standbys(replication),
                 time,
                 repairs: sites.repair_rows(state, replication),
+                canceled_repairs: super::repair::canceled_repair_rows(state),
                 ..Default::default()
             }
         });

@@ -124,6 +124,7 @@ impl Step<'_> {
             Some(restored) => self.restore_table(stream, restored)?,
             None => drop(self.state.table_of_stream(stream).ok_or(Code::TableNotFound)?),
         }
+        self.forget_cancellation(stream);
         self.count_failovers(replication.role.generation());
         self.update_divergence(|divergence| {
             drop(divergence.repairs.insert(stream, repair.clone()))
@@ -154,6 +155,22 @@ impl Step<'_> {
             }
         });
         self.remove_repairs(|repair| repair.partitions.is_empty());
+    }
+
+    pub(super) fn cancel_repair(&mut self, id: u64) {
+        let repairs = self.state.divergence().repairs;
+        if let Some((stream, _)) = repairs.into_iter().find(|(_, repair)| repair.id == id) {
+            self.update_peer_record(|record| record.canceled_repairs.extend([stream]));
+            self.remove_repairs(|repair| repair.id == id);
+        }
+    }
+
+    fn forget_cancellation(&mut self, stream: StreamId) {
+        if self.state.peer_record().canceled_repairs.contains(&stream) {
+            self.update_peer_record(|record| {
+                record.canceled_repairs.retain(|other| *other != stream)
+            });
+        }
     }
 
     /// Removes the repairs that have finished or are canceled.
@@ -188,6 +205,7 @@ impl Step<'_> {
 
     /// Forgets the divergence and the repair of a table that is no longer replicated.
     pub(super) fn forget_divergence(&mut self, stream: StreamId) {
+        self.forget_cancellation(stream);
         self.update_divergence(|divergence| {
             divergence.partitions.remove(&stream);
             divergence.repairs.remove(&stream);

@@ -188,6 +188,7 @@ impl Step<'_> {
                 self.begin_repair(*stream, repair, restored.as_deref())?
             }
             ReplicationChange::EndRepair { id, partitions } => self.end_repair(*id, partitions),
+            ReplicationChange::CancelRepair(id) => self.cancel_repair(*id),
         }
         Ok(Reply::Done)
     }

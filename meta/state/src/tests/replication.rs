@@ -366,6 +366,34 @@ fn repair_backfills_the_indexes_that_the_standby_lacked() {
 }
 
 #[test]
+fn cancellation_is_recorded_until_the_next_repair() {
+    let [mut primary, _] = pair_with_table();
+    let stream = primary.state.table("db", "t").unwrap().stream.unwrap();
+    let partitions = || [PartitionId(0)].into();
+    let begin = |id| {
+        let repair = Repair {
+            id,
+            from: site(1).0,
+            partitions: partitions(),
+            is_forced: false,
+            filled_version: None,
+        };
+        ReplicationChange::BeginRepair { stream, repair, restored: None }
+    };
+
+    for (change, is_canceled) in [
+        (begin(1), false),
+        (ReplicationChange::CancelRepair(1), true),
+        (begin(2), false),
+        (ReplicationChange::EndRepair { id: 2, partitions: partitions() }, false),
+        (ReplicationChange::CancelRepair(2), false),
+    ] {
+        primary.done(Command::Replication(change));
+        assert_eq!(primary.state.peer_record().canceled_repairs.contains(&stream), is_canceled);
+    }
+}
+
+#[test]
 fn table_that_a_primary_at_level_4_has_lost_is_saved() {
     let [mut primary, mut standby] = pair();
     let tables = primary.state.tables.clone();

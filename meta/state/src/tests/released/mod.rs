@@ -60,7 +60,7 @@ fn replication_changes() -> Variants<ReplicationChange> {
     variants!(ReplicationChange {
         4: SetLeaderMode AddStandby RemoveStandby Join Leave Observe SetNameservers BeginSwitchover CompleteSwitchover
            AbortSwitchover FailOver Mirror RecordWatermarks ResetPartition;
-        5: AdvanceCatalog RecordClockSkew RecordDivergence BeginRepair EndRepair;
+        5: AdvanceCatalog RecordClockSkew RecordDivergence BeginRepair EndRepair CancelRepair;
     })
 }
 

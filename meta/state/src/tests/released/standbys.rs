@@ -103,6 +103,7 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
         ("", RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)]))),
         ("", BeginRepair { stream: STREAM, repair: repair(), restored: Some(Box::new(restored)) }),
         ("", EndRepair { id: 7, partitions: repair().partitions }),
+        ("", CancelRepair(7)),
     ]
 }
 
