@@ -136,6 +136,12 @@ pub(crate) const COMMANDS: &[Command] = &[
         |m| Ok(admin::table::run(read(m)?)),
     ),
     clap_command(
+        "defaults",
+        "show or set the TTL, partitions, replicas and options of a database's new tables",
+        group::<admin::defaults::Command>,
+        |m| Ok(admin::defaults::run(read(m)?)),
+    ),
+    clap_command(
         "quota",
         "show or set the storage and write rate quotas of databases",
         group::<admin::quota::Command>,

@@ -1,5 +1,6 @@
 //! Table options on the command line. [`TableOption::ALL`] defines their names, values and help.
 
+use stela_types::defaults::Unspecified;
 use stela_types::options::{OptionChanges, OptionError, Options, TableOption};
 
 use crate::print::{Cell, Table};
@@ -21,9 +22,11 @@ pub(crate) fn is_option(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
 }
 
-/// Returns whether one of the arguments sets `min_insync`, so that the cluster's default does not apply.
-pub(crate) fn has_min_insync(words: &[impl AsRef<str>]) -> bool {
-    words.iter().any(|word| word.as_ref().starts_with("min_insync="))
+/// Removes the options that the arguments set from `unspecified`, so that no default applies to them.
+pub(crate) fn remove_specified(words: &[impl AsRef<str>], unspecified: &mut Unspecified) {
+    for (name, _) in words.iter().filter_map(|word| word.as_ref().split_once('=')) {
+        unspecified.remove(name);
+    }
 }
 
 /// Returns the words that complete an option: `name=value` for each fixed value, and otherwise `name=`.

@@ -3,6 +3,7 @@
 //! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
 //! the last reply for each client number, so concurrent requests use different client numbers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,6 +14,7 @@ use super::Shared;
 use super::nameservers::Client;
 use super::requests::Sending;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::{MIN_INSYNC, Unspecified};
 use stela_types::schema::{self, OptionChanges};
 use stela_types::table::{Ack, Read, Sync, Table};
 use stela_types::wire;
@@ -415,6 +417,18 @@ impl Admin {
             = conf_set(|request| pb::ConfSetRequest { key: key.into(), value: value.into(), request });
         /// Creates a database.
         create_db(name: &str) = create_db(|request| pb::DbRequest { name: name.into(), request });
+        /// Creates a database together with its [defaults](Self::set_table_defaults).
+        create_db_with_defaults(name: &str, defaults: &[(&str, &str)])
+            = set_table_defaults(|request| pb::SetTableDefaultsRequest {
+                db: name.into(), changes: to_map(defaults), creates_database: true, request,
+            });
+        /// Changes the defaults of a database for its new tables. The names are `ttl_minutes`, `ttl_rows`, `partitions`,
+        /// `replicas`, and those of the table options except `replace`. An empty value removes a default. Below format
+        /// level 5, this fails with [`LevelTooLow`](Code::LevelTooLow).
+        set_table_defaults(db: &str, changes: &[(&str, &str)])
+            = set_table_defaults(|request| pb::SetTableDefaultsRequest {
+                db: db.into(), changes: to_map(changes), creates_database: false, request,
+            });
         /// Removes an empty database.
         drop_db(name: &str) = drop_db(|request| pb::DbRequest { name: name.into(), request });
         /// Sets the quotas of a database. `None` leaves a limit unchanged, and 0 removes it. Below format level 4, this fails
@@ -427,14 +441,14 @@ impl Admin {
         /// its setting `default_min_insync`.
         create(table: &schema::Table)
             = create_table(|request| pb::CreateTableRequest {
-                table: Some(table.into()), request, has_min_insync: false,
+                table: Some(table.into()), request, ..Default::default()
             })
             if require_option_level(&table.db, &table.name, table.options.level());
-        /// Like [`create`](Self::create). If `has_min_insync` is set, the table keeps its `min_insync` even if that is
-        /// 1.
-        create_with(table: &schema::Table, has_min_insync: bool)
+        /// Like [`create`](Self::create). The defaults of the database and the cluster replace exactly the
+        /// `unspecified` settings.
+        create_with(table: &schema::Table, unspecified: &Unspecified)
             = create_table(|request| pb::CreateTableRequest {
-                table: Some(table.into()), request, has_min_insync,
+                request, ..create_request(table, unspecified)
             })
             if require_option_level(&table.db, &table.name, table.options.level());
         /// Changes the options of a table.
@@ -559,7 +573,7 @@ impl Admin {
         /// Creates a table that is hidden from users while its tablets restore its rows.
         begin_restore(table: &schema::Table)
             = begin_restore(|request| pb::CreateTableRequest {
-                table: Some(table.into()), request, has_min_insync: true,
+                table: Some(table.into()), request, has_min_insync: true, ..Default::default()
             })
             if require_option_level(&table.db, &table.name, table.options.level());
         /// Makes restored tables visible and starts serving them.
@@ -572,6 +586,20 @@ impl Admin {
         drop_table(db: &str, name: &str)
             = drop_table(|request| pb::DropTableRequest { db: db.into(), name: name.into(), request });
     }
+}
+
+/// Returns the request for a new table, without a request ID.
+fn create_request(table: &schema::Table, unspecified: &Unspecified) -> pb::CreateTableRequest {
+    pb::CreateTableRequest {
+        table: Some(table.into()),
+        has_min_insync: !unspecified.contains(MIN_INSYNC),
+        unspecified: unspecified.names(),
+        ..Default::default()
+    }
+}
+
+fn to_map(pairs: &[(&str, &str)]) -> HashMap<String, String> {
+    pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns whether `members` already reflects the requested membership change.

@@ -79,6 +79,7 @@ fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Du
 pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Option<Refusal> {
     let feature = match call {
         "show_placement" => "placement reports",
+        "set_table_defaults" => "defaults for tables",
         "plan_job" => "dry runs",
         "set_quota" | "show_quotas" => "quotas",
         "show_replication" | "change_replication" => "replication between clusters",

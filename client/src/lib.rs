@@ -127,6 +127,7 @@ pub use self::write::{PutOutcome, WriteToken};
 pub use stela_query::features::{FeatureDefinition, LookupDefinition, WindowDefinition};
 pub use stela_query::{Function, QueryText, bind};
 pub use stela_types::code::{Code, Refusal};
+pub use stela_types::defaults::TableDefaults;
 pub use stela_types::options::TableOption;
 // Under their own names, these would shadow `std::io::Read` and `std::marker::Sync` in glob imports.
 pub use stela_types::options::{Read as ReadMode, Sync as SyncMode};

@@ -2,6 +2,7 @@
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::{self, TableDefaults, Unspecified};
 use stela_types::options::{OptionError, TableOption};
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, TimeUnit, Ttl};
 use stela_types::wire::Malformed;
@@ -22,8 +23,8 @@ pub struct NewTable {
     partitions: Option<u32>,
     ttl: Ttl,
     exist_ok: bool,
-    /// Whether `min_insync` was set, so that the cluster's default does not apply.
-    has_min_insync: bool,
+    /// The settings to which the defaults of the database and the cluster apply.
+    unspecified: Unspecified,
     /// The first error of [`option`](Self::option), which [`Client::create_table`] reports.
     invalid_option: Option<OptionError>,
 }
@@ -38,7 +39,7 @@ impl NewTable {
             partitions: None,
             ttl: Ttl::default(),
             exist_ok: false,
-            has_min_insync: false,
+            unspecified: Unspecified::all(),
             invalid_option: None,
         }
     }
@@ -50,7 +51,8 @@ impl NewTable {
         self
     }
 
-    /// Sets the database of the table. The database must exist.
+    /// Sets the database of the table. The database must exist. Its [defaults](Client::table_defaults) apply to every
+    /// setting that this definition omits.
     pub fn in_db(mut self, db: &str) -> Self {
         self.table.db = db.to_owned();
         self
@@ -89,6 +91,7 @@ impl NewTable {
     /// Sets the TTL of all indexes.
     pub fn ttl(mut self, ttl: Ttl) -> Self {
         self.ttl = ttl;
+        self.unspecified.remove(defaults::TTL);
         self
     }
 
@@ -106,7 +109,7 @@ impl NewTable {
         if let Err(error) = self.table.options.set(name, value) {
             self.invalid_option.get_or_insert(error);
         }
-        self.has_min_insync |= name == "min_insync";
+        self.unspecified.remove(name);
         self
     }
 
@@ -114,6 +117,7 @@ impl NewTable {
     /// a failover may lose acknowledged writes.
     pub fn ack(mut self, ack: Ack) -> Self {
         self.table.options.ack = ack;
+        self.unspecified.remove("ack");
         self
     }
 
@@ -149,24 +153,29 @@ impl NewTable {
     /// [`ReadMode::Confirm`] costs a round trip to the followers instead.
     pub fn read(mut self, mode: ReadMode) -> Self {
         self.table.options.read = mode;
+        self.unspecified.remove("read");
         self
     }
 
     /// Sets the number of partitions that keys are distributed over. It cannot be changed later.
     pub fn partitions(mut self, number: u32) -> Self {
         self.partitions = Some(number);
+        self.unspecified.remove(defaults::PARTITIONS);
         self
     }
 
     /// Sets the number of replicas of each partition, including the leader.
     pub fn replicas(mut self, number: u32) -> Self {
         self.table.replica_num = number;
+        if number > 0 {
+            self.unspecified.remove(defaults::REPLICAS);
+        }
         self
     }
 
     fn finish(self, tablets: impl FnOnce() -> u32) -> Table {
         let Self { mut table, partitions, ttl, .. } = self;
-        let needs_single_partition = !table.options.replace.is_nothing() && table.indexes.len() > 1;
+        let needs_single_partition = table.needs_single_partition();
         table.partition_num =
             partitions.unwrap_or(if needs_single_partition { 1 } else { DEFAULT_PARTITIONS });
         if table.columns.is_empty() && table.indexes.is_empty() {
@@ -226,9 +235,9 @@ impl Client {
         }
         let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
-        let has_min_insync = table.has_min_insync;
+        let unspecified = table.unspecified.clone();
         let table = table.finish(|| tablets);
-        let refusal = match self.admin().create_with(&table, has_min_insync).await {
+        let refusal = match self.admin().create_with(&table, &unspecified).await {
             Err(e) if exist_ok && e.code == Code::TableExists => e,
             done => return done.map(drop),
         };
@@ -288,6 +297,19 @@ impl Client {
     /// Fails if no nameserver responds within the client's timeout.
     pub async fn databases(&self) -> Result<Vec<String>, Refusal> {
         Ok(self.admin().show_db().await?.names)
+    }
+
+    /// Returns the defaults of a database for its new tables, which
+    /// [`Admin::set_table_defaults`](crate::Admin::set_table_defaults) changes.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseNotFound`](Code::DatabaseNotFound) unless the database exists and the user may read it.
+    pub async fn table_defaults(&self, db: &str) -> Result<TableDefaults, Refusal> {
+        let mut reply = self.admin().show_db().await?;
+        if !reply.names.iter().any(|name| name == db) {
+            return Err(Code::DatabaseNotFound.into());
+        }
+        Ok(reply.table_defaults.remove(db).unwrap_or_default().into())
     }
 
     /// Returns the tables of a database. An empty `db` selects the tables outside any database.

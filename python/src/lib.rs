@@ -230,7 +230,7 @@ impl Connection {
         name: &str,
         columns: Columns,
         indexes: Indexes,
-        ttl: (u64, u64),
+        ttl: Option<(u64, u64)>,
         partitions: Option<u32>,
         replicas: Option<u32>,
         replace: Option<&str>,
@@ -250,7 +250,9 @@ impl Connection {
                 table = table.time_unit(unit);
             }
         }
-        table = table.ttl(Ttl::either(ttl.0, ttl.1));
+        if let Some((minutes, rows)) = ttl {
+            table = table.ttl(Ttl::either(minutes, rows));
+        }
         if let Some(replace) = replace {
             let replace = Replace::parse(replace).ok_or_else(|| {
                 let text = format!("replace is 'nothing' or 'time', not '{replace}'");

@@ -238,8 +238,8 @@ class Client(BlockingExecution):
         indexes: Index | str | Iterable[Index | str | Sequence[str]] = (),
         *,
         db: str = "",
-        ttl_minutes: int = 0,
-        ttl_rows: int = 0,
+        ttl_minutes: int | None = None,
+        ttl_rows: int | None = None,
         partitions: int | None = None,
         replicas: int | None = None,
         replace: str | None = None,
@@ -255,7 +255,8 @@ class Client(BlockingExecution):
 
         Rows expire after ``ttl_minutes``, and each key keeps only its newest ``ttl_rows`` rows; 0 means no limit. With
         ``replace="time"``, a row replaces an earlier one that has the same time and the same key in the first index.
-        With ``exist_ok``, an existing table is opened if it has these columns and indexes.
+        With ``exist_ok``, an existing table is opened if it has these columns and indexes. If the TTL, ``partitions``,
+        ``replicas`` or an option is omitted, the default of the database applies, if it has one.
 
         Any other keyword argument sets the table option of that name, and ``None`` keeps its default. The durability
         options, with their defaults first, are:
@@ -273,7 +274,7 @@ class Client(BlockingExecution):
         ``leader_zone`` names the preferred zone of the table's leaders. Both zone options require format level 4.
         """
         fields, index_definitions = _table_definition(columns or {}, indexes)
-        ttl = (ttl_minutes, ttl_rows)
+        ttl = None if ttl_minutes is None and ttl_rows is None else (ttl_minutes or 0, ttl_rows or 0)
         table_options = {option: str(value) for option, value in options.items() if value is not None}
         created = self._connection.create_table(
             db,

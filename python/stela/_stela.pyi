@@ -60,7 +60,7 @@ class Connection:
         name: str,
         columns: list[tuple[str, str, bool]],
         indexes: list[tuple[str, list[str], str | None, str | None]],
-        ttl: tuple[int, int],
+        ttl: tuple[int, int] | None,
         partitions: int | None,
         replicas: int | None,
         replace: str | None,

@@ -9,6 +9,7 @@ pub(crate) mod backup;
 pub(crate) mod cert;
 mod check_indexes;
 pub(crate) mod cluster;
+pub(crate) mod defaults;
 pub(crate) mod doctor;
 mod dry_run;
 mod elect;

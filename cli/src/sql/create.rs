@@ -1,6 +1,7 @@
 //! Parses the definition in `CREATE TABLE`, and prints it again for `SHOW CREATE TABLE`.
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use stela_types::defaults::{PARTITIONS, REPLICAS, TTL, Unspecified};
 use stela_types::schema::{Column, ColumnType, Index, Options, Table, Ttl, TtlKind};
 
 use super::tokens::{Cursor, Token, quote_name};
@@ -21,8 +22,8 @@ pub(super) struct NewTable {
     pub(super) table: Table,
     /// Notes about the parts of the statement that have no effect in Stela.
     pub(super) notes: Vec<String>,
-    /// Whether the statement specifies `min_insync`.
-    pub(super) has_min_insync: bool,
+    /// The settings that the statement leaves to the defaults.
+    pub(super) unspecified: Unspecified,
 }
 
 pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
@@ -32,7 +33,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         );
     }
     let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
-    let mut new = NewTable { table, notes: Vec::new(), has_min_insync: false };
+    let mut new = NewTable { table, notes: Vec::new(), unspecified: Unspecified::all() };
     cursor.expect('(')?;
     cursor.list(')', |cursor| {
         if cursor.keywords("index") { new.index(cursor) } else { new.column(cursor) }
@@ -50,7 +51,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         let words: Vec<String> =
             cursor.list(')', |cursor| new.option(cursor))?.into_iter().flatten().collect();
         new.table.options = options::parse_new(&words)?;
-        new.has_min_insync = options::has_min_insync(&words);
+        options::remove_specified(&words, &mut new.unspecified);
     }
     Ok(new)
 }
@@ -133,6 +134,9 @@ impl NewTable {
         if index.columns.is_empty() {
             bail!("index {name} has no key: add KEY=column");
         }
+        if given.iter().any(|option| option == "TTL" || option == "TTL_TYPE") {
+            self.unspecified.remove(TTL);
+        }
         index.ttl = ttl(index.ttl.kind, &limits)?;
         self.table.indexes.push(index);
         Ok(())
@@ -156,8 +160,14 @@ impl NewTable {
                 .ok_or_else(|| anyhow!("invalid {name} {value}: give a positive number"))
         };
         match (&*name, &*value) {
-            ("partitionnum", _) => self.table.partition_num = count()?,
-            ("replicanum", _) => self.table.replica_num = count()?,
+            ("partitionnum", _) => {
+                self.table.partition_num = count()?;
+                self.unspecified.remove(PARTITIONS);
+            }
+            ("replicanum", _) => {
+                self.table.replica_num = count()?;
+                self.unspecified.remove(REPLICAS);
+            }
             ("storage_mode", "memory") | ("compress_type", "nocompress") => {}
             ("storage_mode", "hdd" | "ssd") | ("compress_type", "snappy") => {
                 self.notes.push(format!(
@@ -192,6 +202,8 @@ impl NewTable {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         (self.table.partition_num, self.table.replica_num) =
             (count(replicas.len()), count(replicas.into_iter().max().unwrap_or(0)));
+        self.unspecified.remove(PARTITIONS);
+        self.unspecified.remove(REPLICAS);
         self.notes.push(
             "the endpoints of DISTRIBUTION are ignored: the nameservers place the replicas".into(),
         );

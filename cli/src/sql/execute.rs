@@ -94,14 +94,14 @@ impl Session {
                 ddl_answer(admin.drop_db(&name).await, if_exists.then_some(Code::DatabaseNotFound))
             }
             Statement::CreateTable { name, table, if_not_exists } => {
-                let NewTable { mut table, notes, has_min_insync } = *table;
+                let NewTable { mut table, notes, unspecified } = *table;
                 table.db = self.db_of(&name).to_owned();
                 if table.replica_num == 0 {
                     let tablets = admin.cluster().await?.tablets as usize;
                     table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
                 }
                 let answer = ddl_answer(
-                    admin.create_with(&table, has_min_insync).await,
+                    admin.create_with(&table, &unspecified).await,
                     if_not_exists.then_some(Code::TableExists),
                 )?;
                 Ok(notes.into_iter().fold(answer, Answer::because))

@@ -6,6 +6,7 @@
 mod bad_input;
 mod check_indexes;
 mod clients;
+mod defaults;
 mod environment;
 mod http;
 mod idempotency;

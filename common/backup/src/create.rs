@@ -652,6 +652,8 @@ impl BackupCoordinator<'_> {
         } else {
             (Vec::new(), Vec::new())
         };
+        let table_defaults =
+            crate::defaults::read(self.client, self.options).await.map_err(refused)?;
         // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
         let has_runs = tables.iter().any(TableBackup::has_runs);
         let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
@@ -667,6 +669,7 @@ impl BackupCoordinator<'_> {
             // Tables that were dropped before the previous backup are only in that one.
             since: since.unwrap_or(time).max(self.previous_time).min(time),
             databases,
+            table_defaults,
             settings,
             tables,
             scheduled: self.options.scheduled,

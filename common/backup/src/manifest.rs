@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use stela_types::defaults::TableDefaults;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
@@ -46,6 +47,9 @@ pub struct Backup {
     pub since: u64,
     /// All databases, including empty ones.
     pub databases: Vec<String>,
+    /// The defaults for new tables, for each database that has any. Recorded from format level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub table_defaults: Vec<(String, TableDefaults)>,
     /// Settings of the cluster.
     pub settings: Vec<(String, String)>,
     /// The tables, including those dropped since the previous backup.
@@ -307,6 +311,7 @@ pub(crate) mod tests {
             of: String::new(),
             since: 0,
             databases: vec!["db".into()],
+            table_defaults: Vec::new(),
             settings: vec![("auto_failover".into(), "true".into())],
             tables: vec![TableBackup {
                 table: Table::new("t", 1, 3),

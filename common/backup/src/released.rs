@@ -103,6 +103,7 @@ fn manifest_matches_released_format() {
     let backup = |level| {
         let table = Table { hidden: Some(Hidden::Dropped(NOW)), ..Table::new("t1", 2, 3) };
         let partitions = vec![partition(level), PartitionBackup::default()];
+        let defaults = serde_json::from_str(r#"{"ttl_minutes":"60"}"#).unwrap();
         Backup {
             format: Backup::format(),
             name: NAME.into(),
@@ -114,6 +115,7 @@ fn manifest_matches_released_format() {
             started_at: NOW - 3,
             since: NOW - 4,
             databases: vec!["db1".into(), "db2".into()],
+            table_defaults: if level >= 5 { vec![("db1".into(), defaults)] } else { Vec::new() },
             settings: vec![("auto_failover".into(), "true".into())],
             tables: vec![TableBackup {
                 table,

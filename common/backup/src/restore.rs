@@ -31,7 +31,7 @@ use crate::point_in_time::{self, RestorePlan, take_unfilled_indexes};
 pub use crate::selection::RestoreOptions;
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
-use crate::{users, zones};
+use crate::{defaults, users, zones};
 
 /// How long to retry an unreachable tablet before the restore continues without it.
 const TABLET_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -201,6 +201,7 @@ async fn run_restore(
             restored.omissions.push(e.to_string());
         }
     }
+    defaults::restore(client, &backup, options, &mut restored).await;
     for (db, table, index) in unfilled {
         if let Err(e) = add_index(client, &db, &table, &index).await {
             let text = format!("index {} of {table} is not added again: {}", index.name, e.text);

@@ -18,6 +18,7 @@ mod bulk_pacing;
 mod change;
 mod cpu;
 mod csv;
+mod defaults;
 mod features;
 mod format;
 mod idempotency;
@@ -99,6 +100,8 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::ListDatabases, openmldb::databases)
         .route(Route::CreateDatabase, manage::create_db)
         .route(Route::DropDatabase, manage::drop_db)
+        .route(Route::ShowDatabase, defaults::show)
+        .route(Route::AlterDatabase, defaults::change)
         .route(Route::Refresh, async || manage::empty_success())
         .route(Route::ListTables, openmldb::tables)
         .route(Route::CreateTable, manage::create_table)

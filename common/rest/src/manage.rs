@@ -20,11 +20,9 @@ struct Table {
     #[serde(default)]
     indexes: Vec<Index>,
     /// Rows expire after this many minutes.
-    #[serde(default)]
-    ttl_minutes: u64,
+    ttl_minutes: Option<u64>,
     /// The maximum number of rows to keep per key.
-    #[serde(default)]
-    ttl_rows: u64,
+    ttl_rows: Option<u64>,
     partitions: Option<u32>,
     replicas: Option<u32>,
     /// This table option has a field of its own, because released applications rely on its error message.
@@ -94,7 +92,10 @@ impl Table {
                 table = table.time_unit(unit);
             }
         }
-        table = table.ttl(Ttl::either(self.ttl_minutes, self.ttl_rows));
+        if self.ttl_minutes.is_some() || self.ttl_rows.is_some() {
+            table =
+                table.ttl(Ttl::either(self.ttl_minutes.unwrap_or(0), self.ttl_rows.unwrap_or(0)));
+        }
         if let Some(replace) = &self.replace {
             let replace = Replace::parse(replace).ok_or_else(|| {
                 Failure::invalid(format!("replace is 'nothing' or 'time', not '{replace}'"))

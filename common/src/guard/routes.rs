@@ -63,6 +63,10 @@ routes! {
     CreateDatabase: POST "/dbs" => RequiredAccess::Cluster(Operator);
     /// Drops a database.
     DropDatabase: DELETE "/dbs/{db}" => RequiredAccess::Cluster(Operator);
+    /// Returns the defaults of a database for its new tables.
+    ShowDatabase: GET "/dbs/{db}" => in_database(Reader);
+    /// Changes the defaults of a database for its new tables.
+    AlterDatabase: PATCH "/dbs/{db}" => in_database(Operator);
     /// Does nothing. OpenMLDB's API server reloads its catalog here.
     Refresh: POST "/refresh" => RequiredAccess::Login;
     /// Lists the tables of a database.

@@ -7,12 +7,14 @@ use stela_meta_state::order::TableRef;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::{REPLICAS, Unspecified};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 use stela_types::wire;
 use tonic::{Request, Response, Status};
 
+use super::defaults::apply_defaults;
 use super::manual;
 use super::nameserver::{NameserverService, Peer, Routed, write_reply};
 
@@ -44,10 +46,11 @@ impl NameserverService {
         let table =
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
         let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
-        let uses_default =
-            table.options.min_insync == 1 && !request.get_ref().has_min_insync && hidden.is_none();
+        let has_min_insync = request.get_ref().has_min_insync;
+        let unspecified = Unspecified::from_names(&request.get_ref().unspecified);
+
         // An invalid definition is invalid for every retry too, so it can be rejected here.
-        if let Err(what) = table.check() {
+        if let Err(what) = check_definition(&table, &unspecified) {
             let refusal =
                 Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
             return Ok(Response::new(write_reply(Err(refusal))));
@@ -73,10 +76,10 @@ impl NameserverService {
             }
 
             let mut table = table.clone();
-            if uses_default {
-                let replicas = table.replica_num;
-                table.options.min_insync =
-                    self.group().store().read(|state| state.min_insync_of_new_table(replicas));
+            if hidden.is_none() {
+                self.group()
+                    .store()
+                    .read(|state| apply_defaults(state, &mut table, &unspecified, has_min_insync));
             }
             Ok(self.place_and_commit(&table, id).await)
         };
@@ -121,6 +124,16 @@ impl NameserverService {
             self.wait_for_tablets(&name, &tablets, &reply).await;
         }
         reply
+    }
+}
+
+/// Validates a definition before its defaults are known. The database may supply the replicas that its minimums need,
+/// which the state machine checks later.
+fn check_definition(table: &Table, unspecified: &Unspecified) -> Result<(), String> {
+    if unspecified.contains(REPLICAS) && !table.db.is_empty() {
+        Table { replica_num: u32::MAX, ..table.clone() }.check()
+    } else {
+        table.check()
     }
 }
 

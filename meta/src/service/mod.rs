@@ -9,6 +9,7 @@
 
 mod access;
 mod create;
+mod defaults;
 mod forward;
 mod manual;
 mod members;

@@ -295,7 +295,7 @@ pub(super) fn write_reply(outcome: Result<Committed, Refusal>) -> pb::WriteReply
 }
 
 /// Rejects a database name that is reserved or invalid.
-fn check_database(name: &str) -> Result<(), Refusal> {
+pub(super) fn check_database(name: &str) -> Result<(), Refusal> {
     let invalid = |text| Err(Refusal::new(Code::InvalidParameter, text));
     if INTERNAL_DATABASES.contains(&name) {
         return Err(Code::DatabaseExists.into());
@@ -452,7 +452,12 @@ impl Nameserver for NameserverService {
             let names =
                 state.databases.keys().filter(|name| !INTERNAL_DATABASES.contains(&name.as_str()));
             let names = names.filter(|name| may_read(caller, name));
-            pb::ShowDbReply { status: wire::ok(), names: names.cloned().collect() }
+            let defaults = state.all_table_defaults().filter(|(db, _)| may_read(caller, db));
+            pb::ShowDbReply {
+                status: wire::ok(),
+                names: names.cloned().collect(),
+                table_defaults: defaults.map(|(db, defaults)| (db, defaults.into())).collect(),
+            }
         });
         Ok(read_response(names.await, |r| &mut r.status))
     }
@@ -466,6 +471,15 @@ impl Nameserver for NameserverService {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
         Ok(Response::new(self.write(Command::CreateDatabase { name }, request).await))
+    }
+
+    async fn set_table_defaults(
+        &self,
+        request: Request<pb::SetTableDefaultsRequest>,
+    ) -> Result<Response<pb::WriteReply>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let changed = self.change_table_defaults(caller, request.into_inner()).await;
+        Ok(Response::new(manual::reply_or_error(changed)))
     }
 
     async fn drop_db(

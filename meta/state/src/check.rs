@@ -10,7 +10,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
 
-use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
+use crate::apply::{ACCESS, BACKUP_SETTINGS, DEFAULTS_PREFIX, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
 use crate::divergence;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
@@ -327,6 +327,10 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
         state.sessions.len()
     );
     for (key, setting) in &state.config {
+        if let Some(db) = key.strip_prefix(DEFAULTS_PREFIX) {
+            holds!(state.databases.contains_key(db), "the missing database {db} has defaults");
+            continue;
+        }
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
         let is_known =

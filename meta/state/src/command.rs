@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stela_types::access::{Role, Token, User};
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::DEFAULTS_LEVEL;
 use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
@@ -303,6 +304,15 @@ pub enum Command {
         /// The partition version on which the decision was based.
         expected: Version,
     },
+    /// Changes the defaults of a database for its new tables (`stela defaults set`).
+    SetTableDefaults {
+        /// The database name.
+        db: String,
+        /// The new values by name. An empty value removes a default.
+        changes: BTreeMap<String, String>,
+        /// Whether the database is created in the same step, so that no table can precede its defaults.
+        creates_database: bool,
+    },
 }
 
 impl Command {
@@ -330,6 +340,7 @@ impl Command {
             }
             Self::SetTable { changes, .. } => changes.level(),
             Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),
+            Self::SetTableDefaults { .. } => DEFAULTS_LEVEL,
             Self::Replication(change) => change.level(),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,

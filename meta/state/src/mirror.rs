@@ -8,6 +8,7 @@ use stela_standby::REPAIR_LEVEL;
 use stela_standby::revisions::Revisions;
 use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
+use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
 use stela_types::ids::{StreamId, TableId, TabletId};
 use stela_types::locality::Zone;
 use stela_types::schema::{Hidden, Index, Options, Table};
@@ -27,6 +28,8 @@ pub struct Catalog {
     pub membership: Membership,
     /// The replicated databases that exist.
     pub databases: BTreeSet<String>,
+    /// The defaults of the replicated databases that have any.
+    pub table_defaults: BTreeMap<String, TableDefaults>,
     /// The replicated tables, including dropped ones.
     pub tables: BTreeMap<StreamId, Table>,
     /// The users, if they are replicated.
@@ -57,6 +60,10 @@ impl Catalog {
                 index: state.catalog_index(),
             },
             databases: state.databases.keys().filter(|db| membership.covers(db)).cloned().collect(),
+            table_defaults: state
+                .all_table_defaults()
+                .filter(|(db, _)| membership.covers(db))
+                .collect(),
             tables: state.replicated_tables().map(definition).collect(),
             users: membership.users.then(|| state.access().users),
             membership,
@@ -110,6 +117,9 @@ pub fn plan(
     plan.changes.extend(new_users.cloned().map(MirrorChange::Users));
     let missing = catalog.databases.iter().filter(|db| !state.databases.contains_key(*db));
     plan.changes.extend(missing.cloned().map(MirrorChange::CreateDatabase));
+    if state.level >= DEFAULTS_LEVEL {
+        plan.copy_table_defaults(state, catalog);
+    }
 
     let known = StandbyRecords {
         record: state.catalog_record(),
@@ -188,6 +198,16 @@ impl StandbyRecords {
 }
 
 impl MirrorPlan {
+    /// Adds a change for each database whose defaults differ from the catalog's.
+    fn copy_table_defaults(&mut self, state: &State, catalog: &Catalog) {
+        for db in &catalog.databases {
+            let defaults = catalog.table_defaults.get(db).cloned().unwrap_or_default();
+            if defaults != state.table_defaults(db) {
+                self.changes.push(MirrorChange::TableDefaults(db.clone(), defaults));
+            }
+        }
+    }
+
     /// Decides whether a table follows the catalog, is held, or is dropped (X15).
     fn choose_fate(
         &mut self,

@@ -11,6 +11,7 @@ use stela_standby::generation::{ClusterId, Generation, Lineage};
 use stela_standby::role::{Mode, Role};
 use stela_types::access::User;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
 use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;
@@ -220,6 +221,9 @@ impl ReplicationChange {
     pub fn level(&self) -> Level {
         match self {
             Self::Mirror(_, change) if matches!(**change, MirrorChange::Record(_)) => REPAIR_LEVEL,
+            Self::Mirror(_, change) if matches!(**change, MirrorChange::TableDefaults(..)) => {
+                DEFAULTS_LEVEL
+            }
             Self::AdvanceCatalog(_)
             | Self::RecordClockSkew(..)
             | Self::RecordDivergence(_)
@@ -252,6 +256,8 @@ pub enum MirrorChange {
     Reconciled,
     /// Records the catalog's history, together with the tables that must not follow it (X16).
     Record(CatalogRecord),
+    /// Replaces the defaults of a database for its new tables.
+    TableDefaults(String, TableDefaults),
 }
 
 impl State {

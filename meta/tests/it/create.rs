@@ -38,7 +38,7 @@ fn request_table(endpoint: &str) -> WriteReply {
     let request = CreateTableRequest {
         table: Some((&table("t", 3, 2)).into()),
         request: Some(RequestId { client: 7, seq: 1 }),
-        has_min_insync: false,
+        ..Default::default()
     };
 
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();

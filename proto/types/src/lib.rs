@@ -4,6 +4,7 @@
 pub mod access;
 pub mod clock;
 pub mod code;
+pub mod defaults;
 pub mod eligibility;
 pub mod endpoint;
 pub mod histogram;

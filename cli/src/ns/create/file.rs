@@ -12,6 +12,7 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use stela_common::fs;
+use stela_types::defaults::{self, Unspecified};
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
 
 use crate::ns::text::{self, Message, Value};
@@ -22,14 +23,28 @@ const DEFAULT_REPLICAS: u32 = 3;
 /// The height limit of OpenMLDB's skip lists. Stela has no skip lists, but rejects the same files.
 const MAX_SKIPLIST_HEIGHT: u64 = 12;
 
-pub(super) fn read(path: &str) -> Result<Table> {
+/// Reads a definition, and removes the settings that it specifies from `unspecified`.
+pub(super) fn read(path: &str, unspecified: &mut Unspecified) -> Result<Table> {
     let text =
         fs::read_to_string(Path::new(path)).map_err(|_| anyhow!("can not open file {path}"))?;
     // Editors on Windows begin a file with a byte-order mark.
     let message = text::parse(text.trim_start_matches('\u{feff}')).ok_or_else(malformed)?;
     let table = build(&message)?;
     check(&table)?;
+    remove_specified(&message, unspecified);
     Ok(table)
+}
+
+fn remove_specified(message: &Message, unspecified: &mut Unspecified) {
+    for (name, value) in message {
+        match (name.as_str(), value) {
+            ("partition_num", _) => unspecified.remove(defaults::PARTITIONS),
+            ("replica_num", _) => unspecified.remove(defaults::REPLICAS),
+            ("ttl" | "ttl_desc" | "ttl_type", _) => unspecified.remove(defaults::TTL),
+            ("column_key", Value::Message(index)) => remove_specified(index, unspecified),
+            (option, _) => unspecified.remove(option),
+        }
+    }
 }
 
 fn malformed() -> anyhow::Error {
@@ -187,7 +202,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meta");
         fs::write(&path, text.as_bytes()).unwrap();
-        read(&path.display().to_string()).map_err(|e| e.to_string())
+        read(&path.display().to_string(), &mut Unspecified::all()).map_err(|e| e.to_string())
     }
 
     const COLUMNS: &str = "name: 't' column_desc { name: 'card' data_type: kString } column_desc { name: 'at' data_type: kTimestamp not_null: true } column_desc { name: 'f' type: 'float' }";
@@ -265,7 +280,7 @@ mod tests {
             assert_eq!(read_text(&format!("{COLUMNS} {more}")).unwrap_err(), text, "{more}");
         }
         assert_eq!(
-            read("/no/such/file").unwrap_err().to_string(),
+            read("/no/such/file", &mut Unspecified::all()).unwrap_err().to_string(),
             "can not open file /no/such/file"
         );
         assert_eq!(read_text("name").unwrap_err(), "table meta file format error");

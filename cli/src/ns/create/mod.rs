@@ -5,6 +5,7 @@ mod file;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use stela_types::defaults::{self, Unspecified};
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::Session;
@@ -16,9 +17,14 @@ const USAGE: &str = "create format error! ex: create table_meta_file | create na
 const INVALID_NUMBER: &str = "Invalid args. pid should be uint32_t";
 
 pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
+    let mut unspecified = Unspecified::all();
     let table = match args {
-        [path] => file::read(path),
+        [path] => file::read(path, &mut unspecified),
         [name, ttl, partitions, replicas, columns @ ..] => {
+            for setting in [defaults::TTL, defaults::PARTITIONS, defaults::REPLICAS] {
+                unspecified.remove(setting);
+            }
+            options::remove_specified(columns, &mut unspecified);
             table_from_args(name, ttl, partitions, replicas, columns)
         }
         _ => Err(anyhow!(USAGE)),
@@ -27,7 +33,7 @@ pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => Table { db: session.db(), ..table },
         Err(error) => return Answer::error(&error),
     };
-    match session.client.admin().create_with(&table, options::has_min_insync(args)).await {
+    match session.client.admin().create_with(&table, &unspecified).await {
         Ok(_) => Answer::done("Create table ok"),
         Err(e) => Answer::refused("Fail to create table. error msg: ", &e),
     }

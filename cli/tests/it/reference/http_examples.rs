@@ -53,6 +53,8 @@ const EXAMPLES: &[(Route, &str, &str)] = &[
     (Route::AlterTable, "", r#"{"add_columns": [{"name": "room", "type": "string"}]}"#),
     (Route::ToolShowTable, "", r#"{"db": "plant", "name": "readings"}"#),
     (Route::DropTable, "", ""),
+    (Route::AlterDatabase, "", r#"{"defaults": {"ttl_minutes": 43200, "partitions": 2}}"#),
+    (Route::ShowDatabase, "", ""),
     (Route::DropDatabase, "", ""),
     (Route::OpenApi, "", ""),
     (Route::Health, "", ""),

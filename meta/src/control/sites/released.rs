@@ -60,6 +60,7 @@ fn catalog(with_users: bool) -> Catalog {
         version: CatalogVersion { generation: generation(), index: 70_000 },
         membership: membership(with_users),
         databases: BTreeSet::from(["db1".into()]),
+        table_defaults: BTreeMap::new(),
         tables: BTreeMap::from([(stream, table)]),
         users: with_users.then(|| BTreeMap::from([("ann".into(), admin)])),
         revisions: Default::default(),

@@ -68,6 +68,10 @@ pub(super) fn encode_catalog(catalog: &Catalog) -> pb::Catalog {
     let content = pb::Catalog {
         membership: Some(encode_membership(&catalog.membership)),
         databases: catalog.databases.iter().cloned().collect(),
+        table_defaults: Some(&catalog.table_defaults)
+            .filter(|defaults| !defaults.is_empty())
+            .and_then(|defaults| serde_json::to_string(defaults).ok())
+            .unwrap_or_default(),
         tables: catalog.tables.values().map(Into::into).collect(),
         users: catalog
             .users
@@ -92,9 +96,14 @@ pub(super) fn decode_catalog(
         Ok((table.stream.filter(|_| is_valid).ok_or(Malformed("catalog.tables"))?, table))
     };
     let users = membership.users.then(|| serde_json::from_str(&message.users));
+    let table_defaults = match message.table_defaults.as_str() {
+        "" => BTreeMap::new(),
+        json => serde_json::from_str(json).map_err(|_| Malformed("catalog.table_defaults"))?,
+    };
     Ok(Catalog {
         version: CatalogVersion { generation, index: message.index },
         databases: message.databases.into_iter().filter(|db| membership.covers(db)).collect(),
+        table_defaults,
         tables: message.tables.iter().map(decode_table).collect::<Result<_, _>>()?,
         users: users.transpose().map_err(|_| Malformed("catalog.users"))?,
         membership,

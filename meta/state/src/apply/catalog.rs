@@ -41,6 +41,7 @@ impl Step<'_> {
         }
         self.state.databases.remove(name);
         self.remove_quota(name);
+        self.remove_table_defaults(name);
         self.changed.insert(Key::Database(name.to_owned()));
         Ok(Reply::Done)
     }

@@ -12,6 +12,7 @@ mod adopt;
 mod backup;
 mod catalog;
 mod config;
+mod defaults;
 mod divergence;
 mod elect;
 mod eligibility;
@@ -41,6 +42,7 @@ pub use self::backup::{
     LAST as BACKUP_LAST, MADE as BACKUP_MADE, NEWER_SETTINGS as NEWER_BACKUP_SETTINGS,
     PROVEN as BACKUP_PROVEN, SCHEDULE as BACKUP_SCHEDULE, SETTINGS as BACKUP_SETTINGS,
 };
+pub(crate) use self::defaults::DEFAULTS_PREFIX;
 pub use self::in_sync::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
 pub(crate) use self::quota::QUOTA_PREFIX;
 use crate::command::{Batch, Command, Reply};
@@ -184,6 +186,9 @@ impl Step<'_> {
             Command::ConfirmFenced { key, expected } => self.confirm_fenced(*key, *expected),
             Command::SetLocality { tablet, incarnation, locality } => {
                 self.set_locality(*tablet, *incarnation, locality)
+            }
+            Command::SetTableDefaults { db, changes, creates_database } => {
+                self.set_table_defaults(db, changes, *creates_database)
             }
             Command::SetQuota { db, max_bytes, write_bytes_per_second } => {
                 self.set_quota(db, *max_bytes, *write_bytes_per_second)

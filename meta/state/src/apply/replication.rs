@@ -71,6 +71,7 @@ impl State {
         match command {
             Command::CreateDatabase { name: db }
             | Command::DropDatabase { name: db }
+            | Command::SetTableDefaults { db, .. }
             | Command::DropTable { db, .. } => vec![db],
             // A test restore creates a table that never becomes visible.
             Command::CreateTable { table, .. } if table.hidden.is_none() => vec![&table.db],

@@ -40,6 +40,9 @@ impl Step<'_> {
                 self.create_mirror(table, placement)?;
                 self.count_failovers(version.generation);
             }
+            MirrorChange::TableDefaults(db, defaults) => {
+                self.replace_table_defaults(db, defaults)?
+            }
             MirrorChange::Redefine(table) => self.redefine_mirror(table)?,
             MirrorChange::Unlink(stream) => self.unlink(*stream)?,
             MirrorChange::Reconciled => replication.reconciled = version.generation.lineage,

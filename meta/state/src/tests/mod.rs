@@ -2,6 +2,7 @@
 
 mod catalog;
 mod consolidate;
+mod defaults;
 mod election;
 mod eligibility;
 mod hidden;

@@ -248,6 +248,8 @@ pub mod limits {
     pub const PARTITIONS: u32 = 65_536;
     /// The maximum length of a database, table, column or index name, in bytes.
     pub const NAME: usize = 255;
+    /// The maximum age limit of a TTL, which is 30 years.
+    pub const TTL_MINUTES: u64 = 30 * 365 * 24 * 60;
     /// The maximum interval of `sync=interval`, in ms.
     pub const SYNC_INTERVAL: u32 = crate::options::MAX_SYNC_INTERVAL_MS;
 }
@@ -282,6 +284,12 @@ impl Table {
     #[must_use]
     pub fn has_schema(&self) -> bool {
         !self.columns.is_empty()
+    }
+
+    /// Returns whether the table replaces rows in several indexes, which is atomic only within one partition.
+    #[must_use]
+    pub fn needs_single_partition(&self) -> bool {
+        !self.options.replace.is_nothing() && self.live_indexes().count() > 1
     }
 
     /// Returns the number of columns that the table was created with.

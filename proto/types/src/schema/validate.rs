@@ -5,9 +5,6 @@ use std::collections::HashMap;
 use super::{Ack, ColumnType, Index, Options, Sync, Table, TimeUnit, limits};
 use crate::code::{Code, Refusal};
 
-/// The maximum age limit of a TTL, which is 30 years.
-const MAX_TTL_MINUTES: u64 = 30 * 365 * 24 * 60;
-
 /// An invalid database, table or column name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{kind} name '{name}' is not valid: 1 to {} bytes without blanks and '/'", limits::NAME)]
@@ -186,7 +183,7 @@ impl Table {
             if self.index(&index.name) != Some(at) {
                 return Err(SchemaError::DuplicateIndex(index.name.clone()));
             }
-            if index.ttl.abs > MAX_TTL_MINUTES || index.ttl.lat > u32::MAX.into() {
+            if index.ttl.abs > limits::TTL_MINUTES || index.ttl.lat > u32::MAX.into() {
                 return Err(SchemaError::TtlTooLarge(index.name.clone()));
             }
             self.validate_index_columns(index, &columns)?;

@@ -65,7 +65,7 @@ enum Permission {
 use Permission::{Global, InDb, Login};
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Permission, &str); 104] = [
+const CALLS: [(&str, Permission, &str); 105] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -75,6 +75,7 @@ const CALLS: [(&str, Permission, &str); 104] = [
     ("nameserver.Nameserver/CreateTable", InDb(3), "table.db"),
     ("nameserver.Nameserver/DropTable", InDb(3), "db"),
     ("nameserver.Nameserver/SetTable", InDb(3), "db"),
+    ("nameserver.Nameserver/SetTableDefaults", InDb(3), "db"),
     ("nameserver.Nameserver/AlterTable", InDb(3), "table.db"),
     ("nameserver.Nameserver/Undrop", InDb(3), "table.db"),
     ("nameserver.Nameserver/ShowTablet", Global(1), ""),
@@ -173,7 +174,7 @@ const CALLS: [(&str, Permission, &str); 104] = [
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Permission, Option<Server>); 36] = [
+const ROUTES: [(&str, &str, Permission, Option<Server>); 38] = [
     ("POST", "/write?db={db}", InDb(2), None),
     ("POST", "/api/v2/write?bucket={db}", InDb(2), None),
     ("POST", "/query", Login, None),
@@ -195,6 +196,8 @@ const ROUTES: [(&str, &str, Permission, Option<Server>); 36] = [
     ("GET", "/dbs", Login, None),
     ("POST", "/refresh", Login, None),
     ("POST", "/dbs", Global(3), None),
+    ("GET", "/dbs/{db}", InDb(1), None),
+    ("PATCH", "/dbs/{db}", InDb(3), None),
     ("DELETE", "/dbs/{db}", Global(3), None),
     ("GET", "/dbs/{db}/tables", InDb(1), None),
     ("POST", "/dbs/{db}/tables", InDb(3), None),

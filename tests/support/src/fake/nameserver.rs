@@ -129,7 +129,7 @@ impl Nameserver for Service {
         _: Request<ns::ShowDbRequest>,
     ) -> Result<Response<ns::ShowDbReply>, Status> {
         let (status, names) = (self.status(None), self.0.lock().databases.clone());
-        Ok(Response::new(ns::ShowDbReply { status, names }))
+        Ok(Response::new(ns::ShowDbReply { status, names, ..Default::default() }))
     }
 
     async fn show_replication(

@@ -8,6 +8,7 @@ use super::history::world_at;
 use super::{key, tablet};
 use crate::command::{ChangeInSync, Command};
 use crate::state::{DEFAULT_MIN_INSYNC, MAJORITY};
+use crate::tests::defaults::{create_with_ttl, set_default};
 
 const COMMIT_LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(1 << 33) };
 
@@ -38,6 +39,7 @@ pub(super) fn commands() -> Vec<(&'static str, Command)> {
         ("eligibility", Command::ChangeInSync(change)),
         ("", Command::ConfirmEligible { key: key(), expected, tablet: tablet(2) }),
         ("", Command::ConfirmFenced { key: key(), expected }),
+        ("", create_with_ttl("db1", "60")),
     ]
 }
 
@@ -67,5 +69,8 @@ pub(super) fn history() -> World {
     world.done(Command::ConfirmEligible { key, expected: world.of(key).version, tablet: eligible });
     world.done(Command::Elect(world.elect(key, eligible)));
     world.done(Command::ConfirmFenced { key, expected: world.of(key).version });
+
+    world.done(create_with_ttl("metrics", "60"));
+    world.done(set_default("metrics", "sync", "interval:100"));
     world
 }

@@ -40,7 +40,7 @@ fn commands() -> Variants<Command> {
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
         4: SetLocality SetQuota Replication;
-        5: ConfirmEligible ConfirmFenced;
+        5: ConfirmEligible ConfirmFenced SetTableDefaults;
     })
 }
 
@@ -67,7 +67,7 @@ fn replication_changes() -> Variants<ReplicationChange> {
 fn mirror_changes() -> Variants<MirrorChange> {
     variants!(MirrorChange {
         4: Membership Users CreateDatabase DropDatabase CreateTable Redefine Unlink Reconciled;
-        5: Record;
+        5: Record TableDefaults;
     })
 }
 

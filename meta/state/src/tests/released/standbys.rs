@@ -152,6 +152,7 @@ pub(super) fn repair_history() -> World {
 }
 
 pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, MirrorChange)> {
+    let defaults = serde_json::from_str(r#"{"ttl_minutes":"60"}"#).unwrap();
     vec![
         ("", MirrorChange::Membership(membership())),
         ("", MirrorChange::Users(level_2::access().users)),
@@ -162,6 +163,7 @@ pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, MirrorChange)> {
         ("", MirrorChange::Unlink(StreamId(u64::MAX - 2))),
         ("", MirrorChange::Reconciled),
         ("", MirrorChange::Record(catalog_record())),
+        ("", MirrorChange::TableDefaults("db1".into(), defaults)),
     ]
 }
 

@@ -18,7 +18,7 @@ const METHODS_WITH_FIXED_WORK: &str = "
     ChangeLeader Elect AddReplica DelReplica Migrate OfflineEndpoint RecoverEndpoint RecoverTable UpdateTableAlive
     SetTablePartition MakeSnapshot CancelOp DeleteOp SetSdkEndpoint StartJob CancelJob RaiseLevel HoldLevel
     ChangeReplication ChangeMembers ForgetTablet BeginRestore EndRestore AdoptTable SaveMetadata ShowAccess SetAccess
-    ChangeUser
+    ChangeUser SetTableDefaults
     Identity GetTableStatus GetFollower TableSchema MergeRuns FillIndex LostList LostRead LostRemove LoadTable DropReplica
     PauseSnapshot RecoverSnapshot SendSnapshot SetExpire Backup Restore VerifyStandby";
 
@@ -29,10 +29,10 @@ fn needs_request(route: Route) -> bool {
         CreateDatabase | CreateTable | AlterTable | PutOpenmldbRows | ReadRows | WriteRows
         | CompareAndPut | DeleteRows | CountRows | WatchRows | ComputeFeatures | InfluxWrite
         | InfluxWriteV2 | InfluxQuery | PutLogFilter | PostLogFilter | ToolShowTable
-        | ToolLoadTable => true,
+        | ToolLoadTable | AlterDatabase => true,
         ListDatabases | DropDatabase | Refresh | ListTables | ShowTable | DropTable
         | InfluxPing | OpenApi | Health | Liveness | Readiness | Metrics | GetLogFilter
-        | Console | ConsoleIndex | ConsoleFile => false,
+        | Console | ConsoleIndex | ConsoleFile | ShowDatabase => false,
     }
 }
 

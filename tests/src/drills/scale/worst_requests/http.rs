@@ -188,6 +188,7 @@ fn densest_other_bodies() -> Vec<Call> {
     let small = body(MAX_TOOL_BODY_BYTES / 2);
     let calls = [
         Call::http(Route::CreateDatabase, "/dbs", large.clone()),
+        Call::http(Route::AlterDatabase, "/dbs/influx", large.clone()),
         Call::http(Route::CreateTable, "/tables", large.clone()),
         Call::http(Route::AlterTable, "/tables/sink", large.clone()),
         Call::http(Route::ComputeFeatures, "/features", large.clone()),

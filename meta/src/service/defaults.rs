@@ -1,0 +1,50 @@
+//! Changes the defaults of a database, and applies them and those of the cluster to a new table.
+
+use stela_common::guard::{Caller, Role};
+use stela_meta_state::command::Command;
+use stela_meta_state::state::State;
+use stela_proto::nameserver as pb;
+use stela_types::code::Refusal;
+use stela_types::defaults::{MIN_INSYNC, TableDefaults, Unspecified};
+use stela_types::schema::Table;
+
+use super::nameserver::{NameserverService, check_database};
+
+impl NameserverService {
+    pub(super) async fn change_table_defaults(
+        &self,
+        caller: Option<Caller>,
+        request: pb::SetTableDefaultsRequest,
+    ) -> Result<pb::WriteReply, Refusal> {
+        let pb::SetTableDefaultsRequest { db, changes, creates_database, request } = request;
+        if creates_database {
+            caller.map_or(Ok(()), |caller| caller.require_role(Role::Operator, None))?;
+            check_database(&db)?;
+        }
+
+        // Changes that are invalid in themselves may have any size, so they must not reach the Raft log.
+        let changes = changes.into_iter().collect();
+        TableDefaults::default().changed(&changes)?;
+
+        self.raise_level_of_new_cluster().await?;
+        Ok(self.write(Command::SetTableDefaults { db, changes, creates_database }, request).await)
+    }
+}
+
+/// Completes the definition of a new table. The database's `min_insync` takes precedence over the cluster's.
+pub(super) fn apply_defaults(
+    state: &State,
+    table: &mut Table,
+    unspecified: &Unspecified,
+    has_min_insync: bool,
+) {
+    let defaults = state.table_defaults(&table.db);
+    if !defaults.is_empty() {
+        defaults.apply_to(table, unspecified, state.cluster_size());
+    }
+
+    let is_inherited = unspecified.contains(MIN_INSYNC) && defaults.number(MIN_INSYNC).is_some();
+    if table.options.min_insync == 1 && !has_min_insync && !is_inherited {
+        table.options.min_insync = state.min_insync_of_new_table(table.replica_num);
+    }
+}
