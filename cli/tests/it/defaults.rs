@@ -5,6 +5,7 @@ use stela_common::fs;
 
 use crate::process::pipe;
 use crate::settings::cluster::{Cluster, rows, wait_until};
+use crate::settings::http::Request;
 
 /// Starts a cluster whose database `db` has defaults.
 fn cluster_with_defaults() -> Cluster {
@@ -88,4 +89,25 @@ fn a_standby_follows_the_defaults_of_its_primary() {
 
     primary.stela(&["defaults", "set", "db", "ttl_minutes=", "partitions=", "ack="]);
     wait_until("the standby has no defaults", || defaults_of(&standby, "db") == json!({}));
+}
+
+#[test]
+fn influxql_creates_a_database_with_a_ttl_and_lists_it() {
+    let cluster = Cluster::start(1);
+    let create = "/query?q=CREATE+DATABASE+%22db%22";
+    assert_eq!(cluster.try_http("GET", create, "").0, 400);
+    for clauses in ["+WITH+DURATION+1d", "+WITH+DURATION+24h+REPLICATION+1", ""] {
+        cluster.http("POST", &format!("{create}{clauses}"), "");
+    }
+    let (status, conflict) = cluster.try_http("POST", &format!("{create}+WITH+DURATION+1h"), "");
+    assert!(status == 400 && conflict.to_string().contains("stela defaults set"), "{conflict}");
+
+    Request::send(&cluster.nameserver_endpoint(), "POST", "/write?db=db", "cpu usage=1")
+        .expect_ok();
+    assert_eq!(settings_of(&cluster, "cpu")[0], 1440);
+
+    let series = json!({"name": "databases", "columns": ["name"], "values": [["db"]]});
+    let expected = json!({"results": [{"statement_id": 0, "series": [series]}]});
+    assert_eq!(cluster.http("GET", "/query?q=SHOW+DATABASES", ""), expected);
+    assert_eq!(cluster.http("POST", "/query", "q=show databases"), expected);
 }

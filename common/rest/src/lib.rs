@@ -119,6 +119,7 @@ pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
         .route(Route::InfluxWrite, influx::write)
         .route(Route::InfluxWriteV2, influx::write)
         .route(Route::InfluxQuery, influx::query)
+        .route(Route::InfluxReadQuery, influx::query)
         .route(Route::InfluxPing, influx::ping)
         .route(Route::OpenApi, async || ([(CONTENT_TYPE, "application/json")], OPENAPI))
         .with_layers(|router| {

@@ -99,8 +99,10 @@ routes! {
     InfluxWrite: POST "/write" => in_database(Writer);
     /// Writes line protocol, as InfluxDB 2 does. The query string names the database.
     InfluxWriteV2: POST "/api/v2/write" => in_database(Writer);
-    /// Runs InfluxDB's `CREATE DATABASE`. The handler checks the role.
+    /// Runs InfluxDB's `CREATE DATABASE` and `SHOW DATABASES`. The handler checks the role.
     InfluxQuery: POST "/query" => RequiredAccess::Login;
+    /// Runs InfluxDB's `SHOW DATABASES`, which lists the databases that the caller may read.
+    InfluxReadQuery: GET "/query" => RequiredAccess::Login;
     /// Answers InfluxDB's connection check.
     InfluxPing: GET "/ping" => RequiredAccess::Nothing;
     /// Returns the OpenAPI document.

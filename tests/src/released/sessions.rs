@@ -17,13 +17,14 @@ use super::commands::is_type_name;
 const NOT_SUPPORTED: &str =
     "the command failed as unsupported, instead of answering as OpenMLDB does";
 /// The results that were incorrect in a release and have since been fixed, as (session, command, reason).
-const CORRECTED_RESULTS: [(&str, &str, &str); 7] = [
+const CORRECTED_RESULTS: [(&str, &str, &str); 8] = [
     ("ns_client", "> addrepcluster a b c", NOT_SUPPORTED),
     ("ns_client", "> showrepcluster", NOT_SUPPORTED),
     ("ns_client", "> removerepcluster dc2", NOT_SUPPORTED),
     ("ns_client", "> switchmode leader", NOT_SUPPORTED),
     ("ns_client", "> synctable flow dc2", NOT_SUPPORTED),
     ("ns_client", "> createdb a/b", "the error did not explain why the name is invalid"),
+    ("http", "> POST /query q=SELECT+1", "the list of supported statements has grown"),
     (
         "http",
         "> GET /dbs/web/tables/t/rows?town=rome ",

@@ -46,6 +46,7 @@ const EXAMPLES: &[(Route, &str, &str)] = &[
     (Route::WatchRows, "?sensor=roof", ""),
     (Route::ComputeFeatures, "", FEATURES),
     (Route::InfluxQuery, "?q=CREATE+DATABASE+plant", ""),
+    (Route::InfluxReadQuery, "?q=SHOW+DATABASES", ""),
     (Route::InfluxWrite, "?db=plant&precision=s", "readings,sensor=hall celsius=19.5 1766200000"),
     (Route::InfluxWriteV2, "?bucket=plant", "readings,sensor=hall celsius=20"),
     (Route::InfluxPing, "", ""),

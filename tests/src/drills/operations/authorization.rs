@@ -174,10 +174,11 @@ const CALLS: [(&str, Permission, &str); 105] = [
 ];
 
 /// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Permission, Option<Server>); 38] = [
+const ROUTES: [(&str, &str, Permission, Option<Server>); 39] = [
     ("POST", "/write?db={db}", InDb(2), None),
     ("POST", "/api/v2/write?bucket={db}", InDb(2), None),
     ("POST", "/query", Login, None),
+    ("GET", "/query", Login, None),
     ("GET", "/ping", Permission::None, None),
     ("POST", "/dbs/{db}/features", InDb(1), None),
     ("GET", "/health", Permission::None, None),

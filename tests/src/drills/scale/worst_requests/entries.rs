@@ -28,8 +28,8 @@ fn needs_request(route: Route) -> bool {
     match route {
         CreateDatabase | CreateTable | AlterTable | PutOpenmldbRows | ReadRows | WriteRows
         | CompareAndPut | DeleteRows | CountRows | WatchRows | ComputeFeatures | InfluxWrite
-        | InfluxWriteV2 | InfluxQuery | PutLogFilter | PostLogFilter | ToolShowTable
-        | ToolLoadTable | AlterDatabase => true,
+        | InfluxWriteV2 | InfluxQuery | InfluxReadQuery | PutLogFilter | PostLogFilter
+        | ToolShowTable | ToolLoadTable | AlterDatabase => true,
         ListDatabases | DropDatabase | Refresh | ListTables | ShowTable | DropTable
         | InfluxPing | OpenApi | Health | Liveness | Readiness | Metrics | GetLogFilter
         | Console | ConsoleIndex | ConsoleFile | ShowDatabase => false,

@@ -192,6 +192,7 @@ fn densest_other_bodies() -> Vec<Call> {
         Call::http(Route::CreateTable, "/tables", large.clone()),
         Call::http(Route::AlterTable, "/tables/sink", large.clone()),
         Call::http(Route::ComputeFeatures, "/features", large.clone()),
+        Call::http(Route::InfluxReadQuery, "/query", large.clone()),
         Call::http(Route::InfluxQuery, "/query", large),
         Call::http(Route::PutLogFilter, "/log", small.clone()),
         Call::http(Route::PostLogFilter, "/log", small.clone()),
