@@ -451,6 +451,13 @@ impl Admin {
                 request, ..create_request(table, unspecified)
             })
             if require_option_level(&table.db, &table.name, table.options.level());
+        /// Like [`create_with`](Self::create_with), but does not need
+        /// [all replicas](crate::NewTable::allow_missing_replicas).
+        create_degraded(table: &schema::Table, unspecified: &Unspecified)
+            = create_table(|request| pb::CreateTableRequest {
+                request, allow_missing_replicas: true, ..create_request(table, unspecified)
+            })
+            if require_option_level(&table.db, &table.name, table.options.level());
         /// Changes the options of a table.
         change_options(db: &str, name: &str, changes: &OptionChanges)
             = set_table(|request| pb::SetTableRequest {

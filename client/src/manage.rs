@@ -23,6 +23,7 @@ pub struct NewTable {
     partitions: Option<u32>,
     ttl: Ttl,
     exist_ok: bool,
+    allows_missing_replicas: bool,
     /// The settings to which the defaults of the database and the cluster apply.
     unspecified: Unspecified,
     /// The first error of [`option`](Self::option), which [`Client::create_table`] reports.
@@ -39,6 +40,7 @@ impl NewTable {
             partitions: None,
             ttl: Ttl::default(),
             exist_ok: false,
+            allows_missing_replicas: false,
             unspecified: Unspecified::all(),
             invalid_option: None,
         }
@@ -48,6 +50,15 @@ impl NewTable {
     /// table keeps its TTL, partitions, replicas and durability options.
     pub fn exist_ok(mut self) -> Self {
         self.exist_ok = true;
+        self
+    }
+
+    /// Creates the table even if fewer tablets are available than it has replicas, provided that they meet its
+    /// `min_insync` and `min_insync_zones`. The missing replicas are assigned to the unavailable tablets, and recover
+    /// with their other replicas. Below format level 5, [`Client::create_table`] still fails with
+    /// [`Code::TooFewTablets`].
+    pub fn allow_missing_replicas(mut self) -> Self {
+        self.allows_missing_replicas = true;
         self
     }
 
@@ -235,9 +246,17 @@ impl Client {
         }
         let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
+        let allows_missing_replicas = table.allows_missing_replicas;
         let unspecified = table.unspecified.clone();
         let table = table.finish(|| tablets);
-        let refusal = match self.admin().create_with(&table, &unspecified).await {
+
+        let admin = self.admin();
+        let created = if allows_missing_replicas {
+            admin.create_degraded(&table, &unspecified).await
+        } else {
+            admin.create_with(&table, &unspecified).await
+        };
+        let refusal = match created {
             Err(e) if exist_ok && e.code == Code::TableExists => e,
             done => return done.map(drop),
         };

@@ -7,6 +7,7 @@ mod bad_input;
 mod check_indexes;
 mod clients;
 mod defaults;
+mod degraded_tables;
 mod environment;
 mod http;
 mod idempotency;

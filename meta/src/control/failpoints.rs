@@ -52,7 +52,9 @@ fn word(when: When) -> &'static str {
 fn step_name(state: &State, command: &Command) -> Option<String> {
     let kind = |op| state.ops.get(op).map(|op| op.kind.word());
     Some(match command {
-        Command::CreateTable { .. } => "CreateTable.create".into(),
+        Command::CreateTable { .. } | Command::CreateDegradedTable { .. } => {
+            "CreateTable.create".into()
+        }
         Command::DropTable { .. } => "DropTable.drop".into(),
         Command::ConfirmDropped { .. } => "DropTable.confirm".into(),
         Command::Order(order) => format!("{}.order", operation_name(order)?),

@@ -161,9 +161,9 @@ impl Control {
         self.planner_wakeup.send_replace(());
     }
 
-    /// Returns the tablets for each partition of a new table, or `None` if there are too few. Zones that the planner has
-    /// not recorded yet are recorded first, because the state machine checks `min_insync_zones` against them.
-    pub async fn place_table(&self, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+    /// Records the zones that the planner has not recorded yet. This precedes the creation of a table, because its
+    /// defaults and its `min_insync_zones` are checked against them.
+    pub async fn record_zones(&self) {
         let updates =
             self.read_state(|volatile, state| plan::locality_updates(state, volatile.observed()));
         if !updates.is_empty()
@@ -171,6 +171,11 @@ impl Control {
         {
             tracing::debug!(%error, "the zones of the tablets are not recorded yet");
         }
+    }
+
+    /// Returns the tablets for each partition of a new table, or `None` if there are too few.
+    pub async fn place_table(&self, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+        self.record_zones().await;
         self.read_state(|volatile, state| volatile.place_table(state, table))
     }
 

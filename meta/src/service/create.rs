@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use stela_meta_state::command::Command;
+use stela_meta_state::command::{Command, DEGRADED_CREATION_LEVEL};
 use stela_meta_state::order::TableRef;
+use stela_meta_state::placement::plan_degraded_table;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver;
 use stela_types::code::{Code, Refusal};
@@ -47,6 +48,7 @@ impl NameserverService {
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
         let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
         let has_min_insync = request.get_ref().has_min_insync;
+        let allows_missing_replicas = request.get_ref().allow_missing_replicas && hidden.is_none();
         let unspecified = Unspecified::from_names(&request.get_ref().unspecified);
 
         // An invalid definition is invalid for every retry too, so it can be rejected here.
@@ -75,11 +77,27 @@ impl NameserverService {
                 }
             }
 
+            self.control().record_zones().await;
+            let level = self.group().store().read(|state| state.level);
+            let may_be_degraded = allows_missing_replicas && level >= DEGRADED_CREATION_LEVEL;
+
             let mut table = table.clone();
+            if may_be_degraded && unspecified.contains(REPLICAS) {
+                // The client has also counted drained tablets, which never receive a replica.
+                let tablets = self.group().store().read(|state| state.cluster_size().tablets);
+                table.replica_num = table.replica_num.min(tablets.max(table.options.min_insync));
+            }
             if hidden.is_none() {
                 self.group()
                     .store()
                     .read(|state| apply_defaults(state, &mut table, &unspecified, has_min_insync));
+            }
+
+            if may_be_degraded {
+                let command = self.control().read_state(|volatile, state| {
+                    plan_degraded_table(state, volatile.observed(), &table)
+                });
+                return Ok(self.write(command, id).await);
             }
             Ok(self.place_and_commit(&table, id).await)
         };

@@ -2,7 +2,7 @@
 //!
 //! The proposer supplies ids, placement and time with the command. The state machine checks every precondition again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stela_types::access::{Role, Token, User};
@@ -22,6 +22,9 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::replication::ReplicationChange;
 use crate::state::{AUTO_BALANCE, DEFAULT_MIN_INSYNC};
+
+/// The format level from which a table can be created while some of its tablets are unavailable.
+pub const DEGRADED_CREATION_LEVEL: Level = Level(5);
 
 /// The commands of one Raft entry. Each gets its own reply. A rejected command changes nothing and does not affect the
 /// others.
@@ -313,6 +316,16 @@ pub enum Command {
         /// Whether the database is created in the same step, so that no table can precede its defaults.
         creates_database: bool,
     },
+    /// Creates a table whose replicas on unavailable tablets start outside the in-sync set, as if these tablets had
+    /// failed just afterwards. The other replicas must meet the table's minimums (R36).
+    CreateDegradedTable {
+        /// The table.
+        table: Table,
+        /// The tablets of each partition, of which the first available one leads. Empty if there were too few.
+        placement: Vec<Vec<TabletId>>,
+        /// The tablets that count as unavailable in addition to the offline ones.
+        unresponsive: BTreeSet<TabletId>,
+    },
 }
 
 impl Command {
@@ -337,6 +350,9 @@ impl Command {
             Self::CreateTable { table, .. } if table.hidden.is_none() => table.declared_level(),
             Self::CreateTable { table, .. } => {
                 Level(2).max(table.level()).max(table.options.level())
+            }
+            Self::CreateDegradedTable { table, .. } => {
+                DEGRADED_CREATION_LEVEL.max(table.declared_level())
             }
             Self::SetTable { changes, .. } => changes.level(),
             Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),

@@ -502,12 +502,19 @@ impl State {
         tid: TableId,
         tablets: impl Iterator<Item = TabletId> + Clone,
     ) -> bool {
-        self.tables.get(&tid).is_none_or(|table| {
-            let options = &table.options;
-            tablets.clone().count() >= options.min_insync as usize
-                && (options.min_insync_zones <= 1
-                    || self.zone_count(tablets) >= options.min_insync_zones as usize)
-        })
+        self.tables.get(&tid).is_none_or(|table| self.meets_minimums_of(table, tablets))
+    }
+
+    /// Like [`meets_minimums`](Self::meets_minimums), for a table that need not exist yet.
+    pub(crate) fn meets_minimums_of(
+        &self,
+        table: &Table,
+        tablets: impl Iterator<Item = TabletId> + Clone,
+    ) -> bool {
+        let options = &table.options;
+        tablets.clone().count() >= options.min_insync as usize
+            && (options.min_insync_zones <= 1
+                || self.zone_count(tablets) >= options.min_insync_zones as usize)
     }
 
     /// Returns the view of a partition that is sent to tablets and clients.

@@ -47,6 +47,28 @@ impl Step<'_> {
     }
 
     pub(super) fn create_table(&mut self, table: &Table, placement: &[Vec<TabletId>]) -> Outcome {
+        self.add_table(table, placement, None)
+    }
+
+    pub(super) fn create_degraded_table(
+        &mut self,
+        table: &Table,
+        placement: &[Vec<TabletId>],
+        unresponsive: &BTreeSet<TabletId>,
+    ) -> Outcome {
+        let offline = self.state.tablets.iter().filter(|(_, tablet)| !tablet.healthy);
+        let unavailable: BTreeSet<TabletId> =
+            offline.map(|(id, _)| id).chain(unresponsive).copied().collect();
+        self.add_table(table, placement, Some(&unavailable))
+    }
+
+    /// Creates a table. All of its tablets must be healthy, unless the `unavailable` ones are given.
+    fn add_table(
+        &mut self,
+        table: &Table,
+        placement: &[Vec<TabletId>],
+        unavailable: Option<&BTreeSet<TabletId>>,
+    ) -> Outcome {
         if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
             // A missing database is created when the restore of its table finishes.
             if table.hidden.is_none() || self.state.level < Level(3) {
@@ -97,7 +119,7 @@ impl Step<'_> {
         }
         let sets = placement
             .iter()
-            .map(|row| self.members(row, table.replica_num))
+            .map(|row| self.members(row, &table, unavailable))
             .collect::<Result<Vec<_>, _>>()?;
         self.check_zones(
             &table,
@@ -130,6 +152,7 @@ impl Step<'_> {
             let key = PartitionKey { tid, pid: PartitionId(pid) };
             let mut partition =
                 initial_partition(Epoch(1), leader, in_sync, self.version(), may_lose_tail);
+            partition.replicas = placement[pid as usize].iter().copied().map(new_replica).collect();
             if table.hidden.is_some() {
                 partition = hidden::awaiting_restore(partition);
             }
@@ -167,20 +190,29 @@ impl Step<'_> {
     fn members(
         &self,
         row: &[TabletId],
-        replica_num: u32,
+        table: &Table,
+        unavailable: Option<&BTreeSet<TabletId>>,
     ) -> Result<(Member, Vec<Member>), Refusal> {
-        if row.len() != replica_num as usize
+        if row.len() != table.replica_num as usize
             || row.iter().collect::<BTreeSet<_>>().len() != row.len()
         {
             return Err(Refusal::new(Code::InvalidParameter, "placement does not fit replica_num"));
         }
-        let mut members = Vec::with_capacity(row.len());
+        let mut members: Vec<Member> = Vec::with_capacity(row.len());
         for id in row {
             let tablet = self.tablet_of(*id)?;
+            if unavailable.is_some_and(|tablets| tablets.contains(id)) {
+                continue;
+            }
             if !tablet.healthy {
                 return Err(Code::TabletNotHealthy.into());
             }
             members.push(Member { tablet: *id, incarnation: tablet.incarnation, untrusted: false });
+        }
+
+        let available = members.iter().map(|member| member.tablet);
+        if unavailable.is_some() && !self.state.meets_minimums_of(table, available) {
+            return Err(too_few_available(table));
         }
         let leader = members.first().copied().ok_or(Code::InvalidParameter)?;
         Ok((leader, members))
@@ -300,6 +332,20 @@ impl Step<'_> {
     }
 }
 
+fn too_few_available(table: &Table) -> Refusal {
+    let text = format!(
+        "too few tablets are available for table {} with min_insync={} and min_insync_zones={}: start the offline tablets",
+        table.full_name(),
+        table.options.min_insync,
+        table.options.min_insync_zones
+    );
+    Refusal::new(Code::TooFewTablets, text)
+}
+
+fn new_replica(tablet: TabletId) -> Replica {
+    Replica { tablet, was_leader: false, held: false, doubt: None }
+}
+
 /// Returns a partition in its first known epoch, with the given in-sync set.
 pub(super) fn initial_partition(
     epoch: Epoch,
@@ -308,10 +354,7 @@ pub(super) fn initial_partition(
     version: Version,
     may_lose_tail: bool,
 ) -> Partition {
-    let replicas = in_sync
-        .iter()
-        .map(|m| Replica { tablet: m.tablet, was_leader: false, held: false, doubt: None })
-        .collect();
+    let replicas = in_sync.iter().map(|m| new_replica(m.tablet)).collect();
     let leadership = Leadership { epoch, leader: leader.tablet, ..Default::default() };
     Partition {
         replicas,

@@ -147,6 +147,9 @@ impl Step<'_> {
             Command::CreateDatabase { name } => self.create_database(name),
             Command::DropDatabase { name } => self.drop_database(name),
             Command::CreateTable { table, placement } => self.create_table(table, placement),
+            Command::CreateDegradedTable { table, placement, unresponsive } => {
+                self.create_degraded_table(table, placement, unresponsive)
+            }
             Command::DropTable { db, name } => self.drop_table(db, name),
             Command::ConfirmDropped { tid, tablet } => self.confirm_dropped(*tid, *tablet),
             Command::Register(it) => self.register::<R>(it),

@@ -75,6 +75,7 @@ impl State {
             | Command::DropTable { db, .. } => vec![db],
             // A test restore creates a table that never becomes visible.
             Command::CreateTable { table, .. } if table.hidden.is_none() => vec![&table.db],
+            Command::CreateDegradedTable { table, .. } => vec![&table.db],
             // Each cluster has its own zones.
             Command::SetTable { db, changes, .. } => {
                 let others =

@@ -3,6 +3,8 @@
 //! The future size of the table is unknown, so each tablet gets a share of its replicas that is proportional to the
 //! tablet's capacity, as far as the failure domains allow.
 
+use std::collections::BTreeSet;
+
 use stela_types::ids::{PartitionId, PartitionKey, TabletId};
 use stela_types::schema::Table;
 
@@ -16,9 +18,20 @@ use crate::state::State;
 /// Returns the tablets of each partition, leader first, or `None` if there are fewer healthy tablets than replicas.
 #[must_use]
 pub fn place(state: &State, observed: &Observed, table: &Table) -> Option<Vec<Vec<TabletId>>> {
+    place_without(state, observed, table, &BTreeSet::new())
+}
+
+/// Like [`place`], but uses none of the `excluded` tablets.
+pub(super) fn place_without(
+    state: &State,
+    observed: &Observed,
+    table: &Table,
+    excluded: &BTreeSet<TabletId>,
+) -> Option<Vec<Vec<TabletId>>> {
     let mut layout = Layout::new(state, observed, Initiator::Operator);
-    let eligible: Vec<TabletIndex> =
-        (0..layout.tablets.len()).filter(|t| layout.tablets[*t].is_eligible()).collect();
+    let eligible: Vec<TabletIndex> = (0..layout.tablets.len())
+        .filter(|t| layout.tablets[*t].is_eligible() && !excluded.contains(&layout.tablets[*t].id))
+        .collect();
     if table.replica_num == 0 || eligible.len() < table.replica_num as usize {
         return None;
     }

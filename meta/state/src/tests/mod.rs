@@ -3,6 +3,7 @@
 mod catalog;
 mod consolidate;
 mod defaults;
+mod degraded;
 mod election;
 mod eligibility;
 mod hidden;

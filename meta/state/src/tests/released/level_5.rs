@@ -3,7 +3,7 @@
 use stela_types::eligibility::{Eligibility, EligibilityChange, EntryId};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, Version};
 
-use super::super::World;
+use super::super::{World, table};
 use super::history::world_at;
 use super::{key, tablet};
 use crate::command::{ChangeInSync, Command};
@@ -17,6 +17,14 @@ pub(super) fn eligibility() -> Eligibility {
         replicas: vec![tablet(2)],
         commit_limit: Some(COMMIT_LIMIT),
         awaits_fencing: true,
+    }
+}
+
+fn create_degraded_table() -> Command {
+    Command::CreateDegradedTable {
+        table: table("degraded", 1, 3),
+        placement: vec![vec![tablet(1), tablet(2), tablet(3)]],
+        unresponsive: [tablet(3)].into(),
     }
 }
 
@@ -40,6 +48,7 @@ pub(super) fn commands() -> Vec<(&'static str, Command)> {
         ("", Command::ConfirmEligible { key: key(), expected, tablet: tablet(2) }),
         ("", Command::ConfirmFenced { key: key(), expected }),
         ("", create_with_ttl("db1", "60")),
+        ("", create_degraded_table()),
     ]
 }
 
@@ -72,5 +81,6 @@ pub(super) fn history() -> World {
 
     world.done(create_with_ttl("metrics", "60"));
     world.done(set_default("metrics", "sync", "interval:100"));
+    world.done(create_degraded_table());
     world
 }

@@ -40,7 +40,7 @@ fn commands() -> Variants<Command> {
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
         4: SetLocality SetQuota Replication;
-        5: ConfirmEligible ConfirmFenced SetTableDefaults;
+        5: ConfirmEligible ConfirmFenced SetTableDefaults CreateDegradedTable;
     })
 }
 
