@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use stela_proto::nameserver::SetTtl;
-use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
+use stela_proto::nameserver::{AddColumns, SetTtl, ShowTableReply, TableName};
 use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 use stela_types::row::Value;
-use stela_types::schema::{Column, ColumnType, Index, OptionChanges, TimeUnit, Ttl};
+use stela_types::schema::{
+    Column, ColumnType, Index, OptionChanges, Table, TimeUnit, Ttl, WIDE_TABLES_LEVEL,
+};
 use stela_types::wire;
 
 use super::TableHandle;
@@ -32,6 +34,55 @@ impl TableHandle {
     pub async fn add_column(&self, name: &str, kind: ColumnType) -> Result<(), Refusal> {
         let column = Column { name: name.to_owned(), kind, not_null: false };
         self.alter(Change::AddColumn((&column).into())).await
+    }
+
+    /// Adds columns atomically. It skips those whose names exist, whatever their types, so concurrent callers do not
+    /// conflict. Afterwards, [`schema`](Self::schema) has all of the names.
+    ///
+    /// # Errors
+    /// Fails without changing anything if a name is invalid, or with [`TooManyColumns`](Code::TooManyColumns). After
+    /// [`SetFailed`](Code::SetFailed), the columns may have been added. Below format level 5 they are added one at a
+    /// time, so a failure of the cluster or a concurrent addition can leave only some of them.
+    pub async fn add_columns(&self, columns: &[(String, ColumnType)]) -> Result<(), Refusal> {
+        let columns: Vec<Column> = columns
+            .iter()
+            .map(|(name, kind)| Column { name: name.clone(), kind: *kind, not_null: false })
+            .collect();
+        let admin = self.client.admin();
+        let listed = admin.show_table(self.db(), self.name(), false).await?;
+
+        for change in self.plan_additions(&listed, &columns)? {
+            let table =
+                TableName { db: self.db().to_owned(), name: self.name().to_owned(), tid: 0 };
+            if let Err(error) = admin.alter_table(table, change).await
+                && error.code != Code::ColumnExists
+            {
+                return Err(error);
+            }
+        }
+        self.refresh().await.map(drop)
+    }
+
+    /// Returns the changes that add the missing columns, after checking that all of them are valid for the current
+    /// definition and format level.
+    fn plan_additions(
+        &self,
+        listed: &ShowTableReply,
+        columns: &[Column],
+    ) -> Result<Vec<Change>, Refusal> {
+        let mut tables = listed.tables.iter().filter_map(|row| row.table.as_ref());
+        let current = tables.find(|table| table.db == self.db() && table.name == self.name());
+        let mut table = Table::try_from(current.ok_or(Code::TableNotFound)?)?;
+
+        let level = Level::of_message(listed.level);
+        let missing = table.add_missing_columns(columns, level)?;
+        table.validate()?;
+
+        let encoded = missing.iter().map(stela_proto::common::Column::from);
+        if level < WIDE_TABLES_LEVEL || missing.is_empty() {
+            return Ok(encoded.map(Change::AddColumn).collect());
+        }
+        Ok(vec![Change::AddColumns(AddColumns { columns: encoded.collect() })])
     }
 
     /// Adds an index and waits until it is backfilled. `time` has the same meaning as for a [new

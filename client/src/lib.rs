@@ -344,7 +344,7 @@ impl Client {
         let table =
             Table::try_from(row.table.as_ref().ok_or(stela_types::wire::Malformed("table"))?)?;
         let mut tables = self.1.lock();
-        if let Some(open) = tables.get(&table.tid.0).filter(|open| *open.schema() == table) {
+        if let Some(open) = tables.get(&table.tid.0).filter(|open| open.is_reusable_for(&table)) {
             open.routes.update(&site, table.tid.0, &row.partitions);
             return Ok(open.clone());
         }

@@ -58,6 +58,8 @@ pub struct TableHandle {
 
 /// How long rows are read without their unknown columns before the schema refresh is retried.
 const SCHEMA_REFRESH_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The number of definitions after which opening a table returns a new handle.
+const MAX_REUSED_DEFINITIONS: usize = 16;
 
 impl TableHandle {
     pub(super) fn new(shared: Arc<Shared>, schema: Table, routes: Routes) -> Self {
@@ -86,6 +88,12 @@ impl TableHandle {
     #[must_use]
     pub fn schema(&self) -> &Table {
         self.schema.newest()
+    }
+
+    /// Returns whether this handle may be returned again for a table with this definition. A handle keeps all of its
+    /// earlier definitions, which would take quadratic memory for a table that gains thousands of columns one by one.
+    pub(super) fn is_reusable_for(&self, table: &Table) -> bool {
+        self.schema() == table && self.schema.count() <= MAX_REUSED_DEFINITIONS
     }
 
     /// Fetches added columns and indexes from the nameservers, and returns whether the schema changed. This happens

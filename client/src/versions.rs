@@ -28,6 +28,11 @@ impl SchemaHistory {
         last
     }
 
+    /// Returns the number of definitions.
+    pub(super) fn count(&self) -> usize {
+        std::iter::successors(Some(self), |&version| version.next.get().map(|next| &**next)).count()
+    }
+
     pub(super) fn newest(&self) -> &Table {
         &self.last().table
     }
@@ -72,5 +77,6 @@ mod tests {
         table.indexes[0].deleted = true;
         assert!(versions.add(&table));
         assert_eq!(versions.first().columns.len(), 1);
+        assert_eq!(versions.count(), 3);
     }
 }

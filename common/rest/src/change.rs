@@ -40,12 +40,14 @@ pub(super) async fn alter_table(
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let changes = body::parse_value::<Changes>(&bytes)?;
-        let table = gateway.upstream(lane).table(&name).await?;
+        let mut table = gateway.upstream(lane).table(&name).await?;
         for column in &changes.add_columns {
             if column.not_null {
                 let text = format!("column {}: an added column must be nullable, because it is null in existing rows", column.name);
                 return Err(Failure::invalid(text));
             }
+            // Reopening frees the earlier definitions, of which a handle gains one with each column.
+            table = gateway.upstream(lane).client().await?.table(&name.db, &name.table).await?;
             table.add_column(&column.name, column.kind()?).await?;
         }
         let mut omitted = BTreeMap::new();

@@ -119,6 +119,11 @@ impl IntoOrder for pb::DeleteOpRequest {
     }
 }
 
+/// Decodes a column that existing rows lack.
+fn nullable_column(column: &stela_proto::common::Column) -> Result<Column, Malformed> {
+    if column.not_null { Err(Malformed("column.not_null")) } else { Column::try_from(column) }
+}
+
 /// Returns the table that a request alters, and the change.
 pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Alter), Refusal> {
     use pb::alter_table_request::Change;
@@ -128,6 +133,9 @@ pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Al
             Alter::Ttl { ttl, index }
         }
         Change::AddColumn(column) => Alter::AddColumn(Column::try_from(&column)?),
+        Change::AddColumns(added) => {
+            Alter::AddColumns(added.columns.iter().map(nullable_column).collect::<Result<_, _>>()?)
+        }
         Change::AddIndex(index) => Alter::AddIndex(Index::try_from(&index)?),
         Change::DeleteIndex(name) => Alter::DeleteIndex(name),
     };

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
 use stela_types::level::Level;
-use stela_types::schema::{Column, Index, Table, Ttl};
+use stela_types::schema::{Column, Index, Table, Ttl, WIDE_TABLES_LEVEL};
 
 use crate::job::JobKind;
 use crate::op::OpStatus;
@@ -87,6 +87,8 @@ pub enum Alter {
     AddIndex(Index),
     /// Deletes an index.
     DeleteIndex(String),
+    /// Adds nullable columns, except those whose names exist.
+    AddColumns(Vec<Column>),
 }
 
 /// An operator command.
@@ -243,6 +245,7 @@ impl Order {
             Self::Forget { .. } | Self::Undrop { .. } => Level(2),
             Self::Adopt { table, .. } => Level(2).max(table.level()),
             Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
+            Self::Alter { change: Alter::AddColumns(_), .. } => WIDE_TABLES_LEVEL,
             Self::Alter { change: Alter::Ttl { ttl, .. }, .. } => ttl.level(),
             Self::Alter { change: Alter::AddColumn(_) | Alter::DeleteIndex(_), .. }
             | Self::AddReplica { .. }

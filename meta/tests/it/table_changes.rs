@@ -1,5 +1,6 @@
 //! Tests that a change to a table is in effect on its tablets when it is acknowledged.
 
+use stela_client::{Code, ColumnType, NewTable};
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::nameserver::{SetTtl, TableName};
 use stela_types::schema::{OptionChanges, Ttl};
@@ -30,4 +31,18 @@ fn a_table_change_is_acknowledged_after_the_tablets_have_confirmed_it() {
 
     let dropped = cluster.block_on(admin.drop_table("db", "t"));
     assert_confirmed("the drop", dropped.unwrap().index);
+}
+
+#[test]
+fn below_level_5_all_columns_are_added_or_none() {
+    let cluster = Cluster::start(1, 1);
+    let definition = NewTable::new("t").column("c0", ColumnType::Int).index("i", &["c0"], None);
+    cluster.block_on(cluster.client.create_table(definition)).unwrap();
+    let table = cluster.block_on(cluster.client.table("", "t")).unwrap();
+    let columns: Vec<_> = (0..65).map(|number| (format!("c{number}"), ColumnType::Int)).collect();
+
+    let error = cluster.block_on(table.add_columns(&columns)).unwrap_err();
+    assert_eq!(error.code, Code::TooManyColumns);
+    cluster.block_on(table.add_columns(&columns[..3])).unwrap();
+    assert_eq!(table.schema().columns.len(), 3);
 }

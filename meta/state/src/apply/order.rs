@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
-use stela_types::schema::{Added, Index, Table};
+use stela_types::schema::{Added, Index, Table, WIDE_TABLES_LEVEL};
 
 use super::ops::OpParams;
 use super::{Outcome, Step};
@@ -22,8 +22,6 @@ use crate::state::Partition;
 
 /// The highest accepted concurrency (`name_server_task_max_concurrency`).
 const MAX_CONCURRENCY: u32 = 8;
-/// The maximum number of columns that can be added to a table after its creation.
-const MAX_ADDED_COLUMNS: usize = stela_types::schema::limits::ADDED_COLUMNS;
 
 impl Step<'_> {
     pub(super) fn order(&mut self, order: &Order) -> Outcome {
@@ -470,16 +468,17 @@ impl Step<'_> {
                 if table.column(&column.name).is_some() {
                     return Err(Code::ColumnExists.into());
                 }
-                if !table.has_schema() {
-                    let text = "the table has no schema";
-                    return Err(Refusal::new(Code::InvalidParameter, text));
-                }
-                if table.columns.len() >= table.first_columns() + MAX_ADDED_COLUMNS {
+                // Replies are part of the state, so released levels keep the text of this one.
+                let is_full = table.columns.len() >= table.max_columns(self.state.level);
+                if is_full && self.state.level < WIDE_TABLES_LEVEL {
                     return Err(Code::TooManyColumns.into());
                 }
-                // In logs of earlier versions the counter may have any value, so it must wrap as it did then.
-                table.added_columns = table.added_columns.wrapping_add(1);
-                table.columns.push(column.clone());
+                table.add_missing_columns(std::slice::from_ref(column), self.state.level)?;
+            }
+            Alter::AddColumns(columns) => {
+                if table.add_missing_columns(columns, self.state.level)?.is_empty() {
+                    return Ok(Reply::Done);
+                }
             }
             Alter::AddIndex(index) => {
                 if table.index(&index.name).is_some() {

@@ -9,6 +9,7 @@
 
 mod validate;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,9 @@ use crate::row::Value;
 pub use crate::time_unit::TimeUnit;
 use crate::time_unit::{self, Retention};
 pub use crate::ttl::{Ttl, TtlKind};
+
+/// The format level from which a table can gain many columns in one change, and can grow to [`limits::COLUMNS`].
+pub const WIDE_TABLES_LEVEL: Level = Level(5);
 
 /// The type of a column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -242,8 +246,10 @@ pub mod limits {
     pub const REQUEST: usize = 15 << 20;
     /// The maximum number of indexes per table.
     pub const INDEXES: usize = 200;
-    /// The maximum number of columns that can be added to a table after its creation.
+    /// The number of columns that any table can gain after its creation, at any format level.
     pub const ADDED_COLUMNS: usize = 63;
+    /// The total number of columns to which any table can grow from format level 5 on.
+    pub const COLUMNS: usize = 4096;
     /// The maximum number of partitions per table.
     pub const PARTITIONS: u32 = 65_536;
     /// The maximum length of a database, table, column or index name, in bytes.
@@ -296,6 +302,60 @@ impl Table {
     #[must_use]
     pub fn first_columns(&self) -> usize {
         self.columns.len().saturating_sub(self.added_columns as usize)
+    }
+
+    /// Returns the total number of columns to which the table can grow at a format level.
+    #[must_use]
+    pub fn max_columns(&self, level: Level) -> usize {
+        let guaranteed = self.first_columns() + limits::ADDED_COLUMNS;
+        if level >= WIDE_TABLES_LEVEL { guaranteed.max(limits::COLUMNS) } else { guaranteed }
+    }
+
+    /// Appends the columns whose names the table lacks, and returns them. Of several with one name, the first counts.
+    ///
+    /// # Errors
+    /// Fails without a change if the table is schemaless, or would exceed its limit at this format level.
+    pub fn add_missing_columns(
+        &mut self,
+        columns: &[Column],
+        level: Level,
+    ) -> Result<Vec<Column>, Refusal> {
+        if !self.has_schema() {
+            return Err(Refusal::new(Code::InvalidParameter, "the table has no schema"));
+        }
+
+        let mut names: BTreeSet<&str> =
+            self.columns.iter().map(|column| column.name.as_str()).collect();
+        let missing: Vec<Column> =
+            columns.iter().filter(|&column| names.insert(column.name.as_str())).cloned().collect();
+        if !missing.is_empty() && self.columns.len() + missing.len() > self.max_columns(level) {
+            return Err(self.too_many_columns(missing.len(), level));
+        }
+
+        // In logs of earlier versions the counter may have any value, so it must wrap as it did then.
+        let count = u32::try_from(missing.len()).unwrap_or(u32::MAX);
+        self.added_columns = self.added_columns.wrapping_add(count);
+        self.columns.extend_from_slice(&missing);
+        Ok(missing)
+    }
+
+    fn too_many_columns(&self, added: usize, level: Level) -> Refusal {
+        let total = self.columns.len() + added;
+        let remedy = if total <= self.max_columns(WIDE_TABLES_LEVEL) {
+            format!(
+                "a table can gain only {} columns below format level {WIDE_TABLES_LEVEL}, so upgrade all servers",
+                limits::ADDED_COLUMNS
+            )
+        } else {
+            "use another table for the new columns, or store names that vary as values".to_owned()
+        };
+
+        let name = self.full_name();
+        let limit = self.max_columns(level);
+        Refusal::new(
+            Code::TooManyColumns,
+            format!("table {name} would have {total} columns, but its limit is {limit}: {remedy}"),
+        )
     }
 
     /// Returns the position of the column with this name.

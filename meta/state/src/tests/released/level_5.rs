@@ -8,6 +8,7 @@ use super::history::world_at;
 use super::{key, tablet};
 use crate::command::{ChangeInSync, Command};
 use crate::state::{DEFAULT_MIN_INSYNC, MAJORITY};
+use crate::tests::columns::{add_columns, table_with_columns};
 use crate::tests::defaults::{create_with_ttl, set_default};
 
 const COMMIT_LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(1 << 33) };
@@ -82,5 +83,7 @@ pub(super) fn history() -> World {
     world.done(create_with_ttl("metrics", "60"));
     world.done(set_default("metrics", "sync", "interval:100"));
     world.done(create_degraded_table());
+    world.create_as(table_with_columns(2), &[&[eligible]]);
+    world.done(add_columns(1..70));
     world
 }

@@ -118,7 +118,9 @@ fn command_fields_match_the_released_encoding() {
     compare(&variants!(TableRef { 1: Name Id; }), |_| orders::tables());
     compare(&variants!(Candidate { 1: IfNobodyLeads Auto Endpoint; }), |_| orders::candidates());
     compare(&variants!(Which { 1: Id Ended; }), |_| orders::which());
-    compare(&variants!(Alter { 1: Ttl AddColumn AddIndex DeleteIndex; }), |_| orders::changes());
+    compare(&variants!(Alter { 1: Ttl AddColumn AddIndex DeleteIndex; 5: AddColumns; }), |_| {
+        orders::changes()
+    });
     let syncs = [Sync::Commit, Sync::Interval(60_000)];
     compare(&variants!(Sync { 1: Commit Interval; }), |_| syncs.map(|sync| ("", sync)).to_vec());
     let hidden = [Hidden::Dropped(1_700_000_000_000), Hidden::Restoring(1_700_000_000_001)];

@@ -35,9 +35,10 @@ pub(super) fn changes() -> Vec<(&'static str, Alter)> {
     vec![
         ("", Alter::Ttl { ttl, index: "card".into() }),
         ("all", Alter::Ttl { ttl, index: String::new() }),
-        ("", Alter::AddColumn(column)),
+        ("", Alter::AddColumn(column.clone())),
         ("", Alter::AddIndex(index)),
         ("", Alter::DeleteIndex("card".into())),
+        ("", Alter::AddColumns(vec![column])),
     ]
 }
 
