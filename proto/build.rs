@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // Box these large, rarely used fields, because every session call takes as much memory as its largest variant.
         .boxed(".stela.tablet.AggregateRequest.question")
+        .boxed(".stela.tablet.PutRequest.merge")
         .boxed(".stela.tablet.ScanRequest.filter")
         .boxed(".stela.tablet.TraverseRequest.filter")
         .boxed(".stela.tablet.ChangesRequest.filter")

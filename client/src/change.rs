@@ -9,7 +9,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::row::Value;
 use stela_types::schema::{
-    Column, ColumnType, Index, OptionChanges, Table, TimeUnit, Ttl, WIDE_TABLES_LEVEL,
+    Column, ColumnSources, ColumnType, Index, OptionChanges, Table, TimeUnit, Ttl,
+    WIDE_TABLES_LEVEL,
 };
 use stela_types::wire;
 
@@ -44,6 +45,16 @@ impl TableHandle {
     /// [`SetFailed`](Code::SetFailed), the columns may have been added. Below format level 5 they are added one at a
     /// time, so a failure of the cluster or a concurrent addition can leave only some of them.
     pub async fn add_columns(&self, columns: &[(String, ColumnType)]) -> Result<(), Refusal> {
+        self.add_columns_with_sources(columns, &ColumnSources::new()).await
+    }
+
+    /// Like [`add_columns`](Self::add_columns), for line protocol.
+    #[doc(hidden)]
+    pub async fn add_columns_with_sources(
+        &self,
+        columns: &[(String, ColumnType)],
+        sources: &ColumnSources,
+    ) -> Result<(), Refusal> {
         let columns: Vec<Column> = columns
             .iter()
             .map(|(name, kind)| Column { name: name.clone(), kind: *kind, not_null: false })
@@ -51,7 +62,7 @@ impl TableHandle {
         let admin = self.client.admin();
         let listed = admin.show_table(self.db(), self.name(), false).await?;
 
-        for change in self.plan_additions(&listed, &columns)? {
+        for change in self.plan_additions(&listed, &columns, sources)? {
             let table =
                 TableName { db: self.db().to_owned(), name: self.name().to_owned(), tid: 0 };
             if let Err(error) = admin.alter_table(table, change).await
@@ -69,6 +80,7 @@ impl TableHandle {
         &self,
         listed: &ShowTableReply,
         columns: &[Column],
+        sources: &ColumnSources,
     ) -> Result<Vec<Change>, Refusal> {
         let mut tables = listed.tables.iter().filter_map(|row| row.table.as_ref());
         let current = tables.find(|table| table.db == self.db() && table.name == self.name());
@@ -82,7 +94,10 @@ impl TableHandle {
         if level < WIDE_TABLES_LEVEL || missing.is_empty() {
             return Ok(encoded.map(Change::AddColumn).collect());
         }
-        Ok(vec![Change::AddColumns(AddColumns { columns: encoded.collect() })])
+        Ok(vec![Change::AddColumns(AddColumns {
+            columns: encoded.collect(),
+            sources: wire::encode_sources(sources),
+        })])
     }
 
     /// Adds an index and waits until it is backfilled. `time` has the same meaning as for a [new

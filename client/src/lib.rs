@@ -72,6 +72,8 @@ pub mod metering;
 #[cfg(not(feature = "internals"))]
 mod metering;
 mod nameservers;
+#[cfg(feature = "internals")]
+mod points;
 mod primary_finder;
 mod rate_limit;
 mod read;
@@ -116,6 +118,8 @@ pub use self::features::Features;
 pub use self::internals::ResultRows;
 pub use self::key::{GivenKey, Key};
 pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
+#[cfg(feature = "internals")]
+pub use self::points::Throttling;
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
 pub use self::request_ids::{extend_idempotency_key, with_idempotency_key};
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
@@ -343,12 +347,15 @@ impl Client {
         };
         let table =
             Table::try_from(row.table.as_ref().ok_or(stela_types::wire::Malformed("table"))?)?;
+        let level = stela_types::level::Level(reply.level);
         let mut tables = self.1.lock();
         if let Some(open) = tables.get(&table.tid.0).filter(|open| open.is_reusable_for(&table)) {
             open.routes.update(&site, table.tid.0, &row.partitions);
+            open.routes.raise_level(level);
             return Ok(open.clone());
         }
         let routes = Routes::new(&site, row, &table);
+        routes.raise_level(level);
         let open = Arc::new(TableHandle::new(self.0.clone(), table, routes));
         tables.insert(open.tid(), open.clone());
         Ok(open)

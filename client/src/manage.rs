@@ -75,6 +75,13 @@ impl NewTable {
         self
     }
 
+    /// Records the tags and fields of line protocol for which the columns are created.
+    #[cfg(feature = "internals")]
+    pub fn column_sources(mut self, sources: stela_types::schema::ColumnSources) -> Self {
+        self.table.column_sources = sources;
+        self
+    }
+
     /// Adds a column that must not be null.
     pub fn required(mut self, name: &str, kind: ColumnType) -> Self {
         self.table.columns.push(Column { name: name.to_owned(), kind, not_null: true });

@@ -130,6 +130,12 @@ impl Routes {
         *self.level.lock()
     }
 
+    /// Records a format level that a nameserver has reported.
+    pub(super) fn raise_level(&self, reported: Level) {
+        let mut level = self.level.lock();
+        *level = reported.max(*level);
+    }
+
     pub(super) fn route(&self, pid: u32) -> Arc<Route> {
         self.routes.lock().get(pid as usize).cloned().unwrap_or_default()
     }
@@ -289,9 +295,7 @@ impl Routes {
         if site.is_abandoned() || !site.identity.learn_id(&reply.cluster_id) {
             return Err(Refusal::new(Code::RpcFailed, "the client has moved to another cluster"));
         }
-        if Level(reply.level) > self.level() {
-            *self.level.lock() = Level(reply.level);
-        }
+        self.raise_level(Level(reply.level));
         let (known, stream) = (self.route(0), self.definition().stream);
         let is_ours = |table: &common::Table| match &known.location {
             Some((_, tid)) if known.is_in(&site) => table.tid == *tid,

@@ -106,6 +106,8 @@ pub(super) enum PartitionWrite {
         version: u32,
         /// For a compare-and-put, the expected newest row of the first key.
         newest: Option<Option<pb::ScanRow>>,
+        /// For a put of points, the versions that the rows may replace.
+        merge: Option<Box<pb::Merge>>,
     },
     /// A delete whose target and request id are filled in for each attempt.
     Delete(pb::DeleteRequest),
@@ -367,6 +369,7 @@ impl Client {
             part,
             once: once.map(|ids| ids.next(pid)),
             is_continuation: before == Stored::OtherParts,
+            skipped_rows: Vec::new(),
         };
         let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
         let mut retries = RateLimitRetries::new(&self.0, deadline);
@@ -398,7 +401,7 @@ impl Client {
     }
 
     /// Sends the parts concurrently. Returns their results in order, or `None` if the in-flight budget stays exhausted.
-    async fn send_parts(
+    pub(super) async fn send_parts(
         &self,
         table: &TableHandle,
         parts: &mut [PendingWrite],
@@ -415,13 +418,15 @@ impl Client {
 }
 
 /// A part of a write that its partition has not acknowledged yet.
-struct PendingWrite {
-    pid: u32,
-    part: PartitionWrite,
+pub(super) struct PendingWrite {
+    pub(super) pid: u32,
+    pub(super) part: PartitionWrite,
     /// The request id that is derived from the idempotency key, if there is one.
-    once: Option<u64>,
+    pub(super) once: Option<u64>,
     /// Whether other parts of the write are stored, so that quotas should prefer this one to new puts.
-    is_continuation: bool,
+    pub(super) is_continuation: bool,
+    /// The bounds of the ranges of rows that the acknowledgement reports as skipped.
+    pub(super) skipped_rows: Vec<u32>,
 }
 
 /// The parts of a request that were stored before the current write.
@@ -519,7 +524,7 @@ fn split_by_partition(
     }
     let version = definition.version();
     let part = |((pid, mode), rows)| {
-        (pid, PartitionWrite::Rows { rows, ack, when: mode, version, newest: None })
+        (pid, PartitionWrite::Rows { rows, ack, when: mode, version, newest: None, merge: None })
     };
     parts.into_iter().map(part).collect()
 }
@@ -566,7 +571,7 @@ fn build_request(
     let target = Some(pb::Target { tid: table.tid(), pid, epoch });
     let (session, seq) = id.session_and_seq();
     match part {
-        PartitionWrite::Rows { rows, ack, when, version, newest } => {
+        PartitionWrite::Rows { rows, ack, when, version, newest, merge } => {
             let put = pb::PutRequest {
                 target,
                 session,
@@ -580,6 +585,7 @@ fn build_request(
                 once: matches!(id, WriteId::Once(_)),
                 escapes: true,
                 continuation,
+                merge: merge.clone(),
             };
             match newest.clone() {
                 None => pb::call::Kind::Put(put),
@@ -635,7 +641,7 @@ async fn write_part(
     is_bulk: bool,
     deadline: Instant,
 ) -> Result<(WriteToken, bool), WriteError> {
-    let PendingWrite { pid, ref mut part, once, is_continuation } = *pending;
+    let PendingWrite { pid, ref mut part, once, is_continuation, ref mut skipped_rows } = *pending;
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
@@ -696,6 +702,7 @@ async fn write_part(
                 if let WriteId::Slot(slot) = &mut id {
                     slot.mark_acknowledged();
                 }
+                *skipped_rows = reply.skipped_rows;
                 // Older servers report this only in the status message.
                 let existed = reply.existed || reply.status.is_some_and(|s| s.msg == wire::EXISTED);
                 let (offset, epoch, uncleans) = (reply.offset, reply.epoch, reply.uncleans);

@@ -428,7 +428,10 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Rows(mut rows) => match rows.when() {
             when if rows.terms().is_some() => {
                 let ttls: Vec<_> = rows.terms().into_iter().flat_map(ReplaceTerms::ttls).collect();
-                Writer::replacing(session, seq, 0, now, &when, ttls.into_iter())
+                match rows.merge_terms() {
+                    Some(terms) => Writer::merging(session, seq, 0, now, &terms, ttls.into_iter()),
+                    None => Writer::replacing(session, seq, 0, now, &when, ttls.into_iter()),
+                }
             }
             PutCondition::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
             PutCondition::Newest(now, expected) => {

@@ -55,6 +55,7 @@ enum Body {
     PutIfAbsent { rows: Vec<Row> },
     PutIfNewest { expected: Expected, rows: Vec<Row> },
     Replace { when: PutCondition, rows: Vec<Row> },
+    Merge { terms: entry::MergeTerms<'static>, rows: Vec<Row> },
     PlainDelete { parts: Vec<Part> },
     Delete { everywhere: bool, parts: Vec<Part> },
     DeleteByValue { parts: Vec<Part> },
@@ -81,6 +82,9 @@ fn write(body: &Body) -> Vec<u8> {
         Body::Replace { when, .. } => {
             Writer::replacing(session, seq, 100, NOW, when, [TTL.into(); 4].into_iter())
         }
+        Body::Merge { terms, .. } => {
+            Writer::merging(session, seq, 100, NOW, terms, [TTL.into(); 4].into_iter())
+        }
         Body::PlainDelete { .. } => Writer::plain_delete(session, seq),
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),
         Body::DeleteByValue { .. } => Writer::delete_by_value(session, seq, NOW),
@@ -92,7 +96,8 @@ fn write(body: &Body) -> Vec<u8> {
         Body::Put { rows, .. }
         | Body::PutIfAbsent { rows }
         | Body::PutIfNewest { rows, .. }
-        | Body::Replace { rows, .. } => {
+        | Body::Replace { rows, .. }
+        | Body::Merge { rows, .. } => {
             for (dimensions, value) in rows {
                 to.row(dimensions.len() as u16, &TTL.into());
                 for (index, ts, key) in dimensions {
@@ -128,7 +133,11 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
                     |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
                 (row.dimensions.map(dimension).collect(), row.value.to_vec())
             };
-            Body::Replace { when: found.when(), rows: found.map(row).collect() }
+            let rows = found.map(row).collect();
+            match found.merge_terms() {
+                Some(terms) => Body::Merge { terms, rows },
+                None => Body::Replace { when: found.when(), rows },
+            }
         }
         Content::Rows(found) => {
             let (mut summed, when) = (true, found.when());
@@ -250,6 +259,12 @@ fn entries() {
     ];
     let row = Expected::Row { ts: NOW, hash: 1 << 60 };
     let part = |index, keys| entry::ExpiryRange { index, keys, ttl: TTL.into() };
+    let terms = entry::MergeTerms {
+        mode: stela_proto::tablet::MergeMode::Covered,
+        replaces: true,
+        layout: stela_types::point::Layout(&[0x80, 8, 0x84]),
+        expected: &[7; 16],
+    };
     let all = |level| {
         let mut samples = vec![
             ("", Body::Put { summed: true, now: if level >= 2 { NOW } else { 0 }, rows: rows() }),
@@ -278,6 +293,7 @@ fn entries() {
             ),
             ("newest", Body::Replace { when: PutCondition::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
+            ("", Body::Merge { terms, rows: rows() }),
             ("", Body::DeleteByValue { parts: vec![(0, RowSelector::Key(b"c1"))] }),
             ("", Body::ExpiryRules(vec![ExpiryRules::default(), expiry_rules()])),
             ("", Body::Marker(marker(1 << 33, false))),
@@ -288,7 +304,7 @@ fn entries() {
         samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
-    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; 5: ExpiryRules; });
+    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; 5: ExpiryRules Merge; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };
@@ -416,6 +432,15 @@ fn table(level: u32) -> Table {
         tid: TableId(5),
         stream: (level >= 4).then_some(STREAM),
         ttl_changed: if level >= 5 { 1_700_000_000_009 } else { 0 },
+        column_sources: (level >= 5)
+            .then(|| {
+                (
+                    "card".into(),
+                    stela_types::schema::ColumnSource { name: "card".into(), is_tag: true },
+                )
+            })
+            .into_iter()
+            .collect(),
         db: "db1".into(),
         name: "t1".into(),
         columns: Vec::new(),

@@ -20,6 +20,7 @@ use stela_shard::writes::{self, Admission};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
+use stela_types::point::MERGE_LEVEL;
 use stela_types::route;
 use stela_types::schema::{Ack, Table};
 use tokio::sync::oneshot;
@@ -79,6 +80,11 @@ impl Request {
             Self::Put(put) | Self::PutIfNewest(put, _) => Some(put),
             Self::Delete(_) => None,
         }
+    }
+
+    /// Returns whether this is a put of points.
+    fn is_merge(&self) -> bool {
+        self.put().is_some_and(|put| put.merge.is_some())
     }
 
     /// Returns whether quotas apply. Deletions free space, and a backfill only indexes rows that are already stored.
@@ -158,7 +164,12 @@ impl Request {
         let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
         match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => {
-                r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16).sum()
+                let rows = r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16);
+                let merge = r
+                    .merge
+                    .iter()
+                    .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
+                rows.chain(merge).sum()
             }
             Self::Delete(r) => {
                 let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
@@ -372,10 +383,17 @@ fn admit_request(
             let Some(p) = section.shard.partitions.get(&key) else { return };
             // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
             let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {
+                if request.is_merge() {
+                    return None;
+                }
                 let sure = !matches!(request, Request::PutIfNewest(..));
                 (sure || has_stored(node, p, key, offset)).then_some(false)
             });
-            let answer = pb::PutReply { offset: offset.0, ..p.ack_reply() };
+            let answer = pb::PutReply {
+                offset: offset.0,
+                skipped_rows: p.skipped_puts.bounds_of_skipped_rows(offset),
+                ..p.ack_reply()
+            };
             match ignored {
                 Some(true) => waiter.caller.answer(&condition_unmet_reply(&answer)),
                 Some(false) => waiter.caller.answer(&answer),
@@ -397,6 +415,8 @@ pub(crate) fn encode(
     let format = node.config.data_format;
     let now = node.time.now();
     match request {
+        // The client learned of the new format level before this tablet did.
+        _ if request.is_merge() && level < MERGE_LEVEL => Err(Code::NotServing.into()),
         Request::Put(put) => store.put(put, None, format, now, level),
         Request::PutIfNewest(..) if level < CONDITIONAL_PUT_LEVEL => Err(level_too_low(level)),
         Request::PutIfNewest(put, expected) => store.put(put, Some(expected), format, now, level),

@@ -11,6 +11,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::defaults::{REPLICAS, Unspecified};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
+use stela_types::point::MERGE_LEVEL;
 use stela_types::schema::{Hidden, Table};
 use stela_types::wire;
 use tonic::{Request, Response, Status};
@@ -46,7 +47,8 @@ impl NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let table =
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
-        let (table, id) = (Table { hidden, ..table }, request.get_ref().request);
+        let mut table = Table { hidden, ..table };
+        let id = request.get_ref().request;
         let has_min_insync = request.get_ref().has_min_insync;
         let allows_missing_replicas = request.get_ref().allow_missing_replicas && hidden.is_none();
         let unspecified = Unspecified::from_names(&request.get_ref().unspecified);
@@ -60,6 +62,9 @@ impl NameserverService {
         let created = async {
             // A table that is created at the first level keeps that level's key encoding for good.
             self.raise_level_of_new_cluster().await?;
+            if self.group().store().read(|state| state.level) < MERGE_LEVEL {
+                table.column_sources.clear();
+            }
             // Below the table's level the controller may run an older version, which would ignore the options that it does
             // not know. The proposal from this nameserver is rejected instead.
             if table.level() <= self.group().store().read(|state| state.level) {

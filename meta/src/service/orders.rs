@@ -134,7 +134,8 @@ pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Al
         }
         Change::AddColumn(column) => Alter::AddColumn(Column::try_from(&column)?),
         Change::AddColumns(added) => {
-            Alter::AddColumns(added.columns.iter().map(nullable_column).collect::<Result<_, _>>()?)
+            let columns = added.columns.iter().map(nullable_column).collect::<Result<_, _>>()?;
+            Alter::AddColumns(columns, stela_types::wire::decode_sources(&added.sources)?)
         }
         Change::AddIndex(index) => Alter::AddIndex(Index::try_from(&index)?),
         Change::DeleteIndex(name) => Alter::DeleteIndex(name),

@@ -388,6 +388,7 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         added_columns: source.added_columns,
         hidden: source.hidden,
         ttl_changed: source.ttl_changed,
+        column_sources: source.column_sources.clone(),
         indexes,
         options,
         ..local.clone()

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
 use stela_types::level::Level;
-use stela_types::schema::{Column, Index, Table, Ttl, WIDE_TABLES_LEVEL};
+use stela_types::schema::{Column, ColumnSources, Index, Table, Ttl, WIDE_TABLES_LEVEL};
 
 use crate::job::JobKind;
 use crate::op::OpStatus;
@@ -88,7 +88,7 @@ pub enum Alter {
     /// Deletes an index.
     DeleteIndex(String),
     /// Adds nullable columns, except those whose names exist.
-    AddColumns(Vec<Column>),
+    AddColumns(Vec<Column>, ColumnSources),
 }
 
 /// An operator command.
@@ -245,7 +245,7 @@ impl Order {
             Self::Forget { .. } | Self::Undrop { .. } => Level(2),
             Self::Adopt { table, .. } => Level(2).max(table.level()),
             Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
-            Self::Alter { change: Alter::AddColumns(_), .. } => WIDE_TABLES_LEVEL,
+            Self::Alter { change: Alter::AddColumns(..), .. } => WIDE_TABLES_LEVEL,
             Self::Alter { change: Alter::Ttl { ttl, .. }, .. } => ttl.level(),
             Self::Alter { change: Alter::AddColumn(_) | Alter::DeleteIndex(_), .. }
             | Self::AddReplica { .. }

@@ -96,7 +96,9 @@ impl Table {
         let columns = later.map_or(table.columns.len(), |later| later.columns as usize);
         let columns = columns.min(table.columns.len());
         let later = u32::try_from(table.columns.len() - columns).unwrap_or(u32::MAX);
-        table.columns.truncate(columns);
+        for removed in table.columns.drain(columns..) {
+            table.column_sources.remove(&removed.name);
+        }
         table.added_columns = table.added_columns.saturating_sub(later);
         table.indexes.truncate(then.indexes.len());
         for (index, then) in table.indexes.iter_mut().zip(&then.indexes) {

@@ -14,6 +14,7 @@ pub mod key;
 pub mod level;
 pub mod locality;
 pub mod options;
+pub mod point;
 pub mod position;
 pub mod quota;
 pub mod route;

@@ -57,6 +57,12 @@ pub fn retry_after(error: &Refusal) -> Option<Duration> {
     (error.code == Code::RateLimited).then(|| stated().unwrap_or(DEFAULT_RETRY_DELAY))
 }
 
+/// Returns whether a write rate quota has caused an error. For a partly stored put, only the message shows that.
+#[must_use]
+pub fn is_rate_limited(error: &Refusal) -> bool {
+    error.code == Code::RateLimited || error.text.contains(RETRY_AFTER_PREFIX)
+}
+
 fn describe_database(db: &str) -> String {
     if db.is_empty() { "the default database".into() } else { format!("database '{db}'") }
 }

@@ -289,6 +289,14 @@ pub fn columns_of(row: &[u8]) -> Option<usize> {
     }
 }
 
+/// Returns the number of columns, the null bitmap and the values of a row in the current format.
+#[inline]
+pub(crate) fn split(row: &[u8]) -> Option<(usize, &[u8], &[u8])> {
+    let count = columns_of(row)?;
+    let (nulls, values) = row[HEADER_BYTES..].split_at_checked(count.div_ceil(8))?;
+    Some((count, nulls, values))
+}
+
 /// Decodes a row into one value per column. Columns that were added after it was written are null.
 ///
 /// # Errors
@@ -362,7 +370,7 @@ fn decode_columns<'a>(
 }
 
 #[inline]
-fn is_null(nulls: &[u8], at: usize) -> bool {
+pub(crate) fn is_null(nulls: &[u8], at: usize) -> bool {
     nulls[at / 8] >> (at % 8) & 1 == 1
 }
 

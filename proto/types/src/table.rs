@@ -203,6 +203,7 @@ impl From<&Table> for schema::Table {
         Self {
             stream: None,
             ttl_changed: 0,
+            column_sources: schema::ColumnSources::new(),
             tid: t.tid,
             db: t.db.clone(),
             name: t.name.clone(),

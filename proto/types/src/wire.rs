@@ -12,7 +12,10 @@ use crate::history::{Before, IndexBefore};
 use crate::ids::{
     Epoch, Incarnation, PartitionId, PartitionKey, StreamId, TableId, TabletId, Version,
 };
-use crate::schema::{Added, Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
+use crate::schema::{
+    Added, Column, ColumnSource, ColumnSources, ColumnType, Hidden, Index, Options, Table, Ttl,
+    TtlKind,
+};
 
 /// A field of a message is missing or out of range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -346,6 +349,7 @@ impl From<&Table> for pb::Table {
             before: t.before.iter().map(Into::into).collect(),
             stream: t.stream.map_or(0, |stream| stream.0),
             ttl_changed: t.ttl_changed,
+            column_sources: encode_sources(&t.column_sources),
             ..t.options.to_wire()
         }
     }
@@ -376,6 +380,7 @@ impl TryFrom<&pb::Table> for Table {
             before: t.before.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             stream: (t.stream != 0).then_some(StreamId(t.stream)),
             ttl_changed: t.ttl_changed,
+            column_sources: decode_sources(&t.column_sources)?,
         })
     }
 }
@@ -408,10 +413,35 @@ impl TryFrom<&pb::TableBefore> for Before {
     }
 }
 
+/// Encodes the sources of columns.
+#[must_use]
+pub fn encode_sources(sources: &ColumnSources) -> Vec<pb::ColumnSource> {
+    let encode = |(column, source): (&String, &ColumnSource)| pb::ColumnSource {
+        column: column.clone(),
+        name: source.name.clone(),
+        is_tag: source.is_tag,
+    };
+    sources.iter().map(encode).collect()
+}
+
+/// Decodes the sources of columns.
+///
+/// # Errors
+/// Fails if a name is longer than any from which the name of a column can result.
+pub fn decode_sources(sources: &[pb::ColumnSource]) -> Result<ColumnSources, Malformed> {
+    let decode = |pb::ColumnSource { column, name, is_tag }| {
+        let is_valid = name.chars().count() <= crate::schema::limits::NAME;
+        is_valid
+            .then_some((column, ColumnSource { name, is_tag }))
+            .ok_or(Malformed("column_sources"))
+    };
+    sources.iter().cloned().map(decode).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Ack, OptionChanges, Read, Replace, Sync};
+    use crate::schema::{Ack, ColumnSource, ColumnSources, OptionChanges, Read, Replace, Sync};
 
     /// Regression test: adding a column to such a table crashed a nameserver built with overflow checks. Other builds
     /// counted the new column as an original one.

@@ -262,6 +262,7 @@ impl Host for Section<'_> {
         let (mut answer, now) = (p.ack_reply(), Instant::now());
         for (offset, waiters) in done {
             answer.offset = offset.0;
+            answer.skipped_rows = p.skipped_puts.bounds_of_skipped_rows(offset);
             let Some(ignored) = p.skipped_puts.was_skipped(offset) else {
                 fail_waiters(waiters, &Code::UnknownOutcome.into(), "", p.core.epoch());
                 continue;

@@ -86,6 +86,12 @@ impl SkippedPuts {
         let later = self.rows.range(self.rows.partition_point(|(offset, ..)| *offset < at)..);
         later.take_while(move |(offset, ..)| *offset == at).map(|(_, start, end)| *start..*end)
     }
+
+    /// Returns the start and the end of each range of [`skipped_rows`](Self::skipped_rows), as a reply lists them.
+    #[must_use]
+    pub fn bounds_of_skipped_rows(&self, at: Offset) -> Vec<u32> {
+        self.skipped_rows(at).flat_map(|rows| [rows.start, rows.end]).collect()
+    }
 }
 
 #[cfg(test)]

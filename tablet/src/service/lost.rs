@@ -248,6 +248,7 @@ fn encode_entry((offset, epoch, entry): LostEntry<'_>, origin: Option<&Origin>) 
     match entry.content() {
         Content::Rows(rows) => {
             encoded.rows = Origin::stored_rows(origin, offset, rows).map(encode_row).collect();
+            encoded.merges = rows.merge_terms().is_some();
             if !origin.is_some_and(|origin| origin.knows_outcome_of(offset)) {
                 encoded.if_absent = matches!(rows.when(), PutCondition::Absent(_));
                 encoded.if_newest = matches!(rows.when(), PutCondition::Newest(..));

@@ -48,6 +48,8 @@ pub(super) struct EntryProgress {
     pub(super) recorded_ttls: Option<Vec<(usize, Retention)>>,
     /// The rows of a put-if-absent that existed already.
     skipped_rows: Vec<Range<u32>>,
+    /// Whether one of them was skipped because its point has another version.
+    has_conflicts: bool,
     /// The last finished key of the current item.
     pub(super) key: Option<Vec<u8>>,
     /// The number of newest rows that the current item of a deletion has yet to search for its values.
@@ -61,6 +63,22 @@ pub(super) struct EntryProgress {
 impl EntryProgress {
     pub(super) fn finish_item(&mut self) {
         (self.items, self.key, self.twins) = (self.items + 1, None, TwinSearch::default());
+    }
+}
+
+/// The decision about one row of a put.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RowOutcome {
+    Stored,
+    /// The row is skipped, because it or its replacement exists.
+    Exists,
+    /// The row is skipped, because its point does not have the expected version.
+    Conflict,
+}
+
+impl RowOutcome {
+    pub(super) fn stored_if(is_stored: bool) -> Self {
+        if is_stored { Self::Stored } else { Self::Exists }
     }
 }
 
@@ -246,7 +264,9 @@ impl Store {
             return Ok(Applied::Existed);
         }
         let is_if_absent = matches!(rows.when(), PutCondition::Absent(_));
-        let needs_lookups = rows.terms().is_some() || (is_if_absent && self.has_runs());
+        let merge = rows.merge_terms().zip(rows.terms());
+        let replaces = merge.map_or(rows.terms().is_some(), |(merge, _)| merge.replaces);
+        let needs_lookups = replaces || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
         let mut values_read = 0;
         let mut remaining = rows.resume(progress.next_item);
@@ -256,22 +276,32 @@ impl Store {
             if done == limit {
                 return Ok(Applied::Partly);
             }
-            let Some(is_stored) = self.prepare_row(step, rows, &row, &mut values_read)? else {
+            let outcome = match merge {
+                Some(terms) => {
+                    self.prepare_point(step, terms, &row, progress.items, &mut values_read)?
+                }
+                None => {
+                    self.prepare_row(step, rows, &row, &mut values_read)?.map(RowOutcome::stored_if)
+                }
+            };
+            let Some(outcome) = outcome else {
                 progress.is_put_interrupted = progress.items > 0;
                 return Ok(Applied::Partly);
             };
             self.finish_same_time_lookups();
             let number = progress.items as u32;
             match progress.skipped_rows.last_mut() {
-                _ if is_stored => self.insert_row(at, &row),
+                _ if outcome == RowOutcome::Stored => self.insert_row(at, &row),
                 Some(last) if last.end == number => last.end += 1,
                 _ if is_if_absent => progress.skipped_rows.push(number..number + 1),
                 _ => {}
             }
+            progress.has_conflicts |= outcome == RowOutcome::Conflict;
             progress.items += 1;
         }
         let skipped = std::mem::take(&mut progress.skipped_rows);
-        if is_if_absent && skipped.iter().map(Range::len).sum::<usize>() == progress.items {
+        let are_all_skipped = skipped.iter().map(Range::len).sum::<usize>() == progress.items;
+        if is_if_absent && are_all_skipped && !progress.has_conflicts {
             return Ok(Applied::Existed);
         }
         self.skipped_rows = skipped;

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
+use stela_types::point::Layout;
 use stela_types::row::{self, Field, Value};
 use stela_types::schema::{ColumnType, Index, Table, limits};
 use stela_types::wire::Malformed;
 
-use super::entry::{Expected, PutCondition, RowSelector, Writer, hash};
+use super::entry::{Expected, MergeTerms, PutCondition, RowSelector, Writer, hash};
 use super::{LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
 use crate::config::Format;
 
@@ -40,24 +41,12 @@ pub fn put(
     let failed = |reason: &dyn std::fmt::Display| {
         Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
     };
-    let (session, seq) = (request.session, request.seq);
     let replaces = !table.options.replace.is_nothing();
-    let mut writer = match (format, request.if_absent, expected) {
-        (Format::Summed, ..) if replaces => {
-            let when = match (expected, request.if_absent) {
-                (Some(row), _) => PutCondition::Newest(now, *row),
-                (None, true) => PutCondition::Absent(now),
-                (None, false) => PutCondition::Always,
-            };
-            let ttls = table.indexes.iter().map(Index::retention);
-            Writer::replacing(session, seq, size, now, &when, ttls)
-        }
-        (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
-        (Format::Summed, false, None) if timed => Writer::put_at(session, seq, size, now),
-        (Format::Summed, false, None) => Writer::put(session, seq, size),
-        (Format::Summed, true, None) => Writer::put_if_absent(session, seq, size, now),
-        (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
-        (Format::Plain, ..) => return Err(old_data_format_error()),
+    let mut writer = match &request.merge {
+        Some(_) if format == Format::Plain => return Err(old_data_format_error()),
+        Some(_) if expected.is_some() => return Err(Malformed("merge").into()),
+        Some(merge) => start_merging_put(table, request, merge, size, now)?,
+        None => start_put(table, request, expected, format, size, now, timed)?,
     };
     let mut integers = Vec::new();
     for (at, row) in request.rows.iter().enumerate() {
@@ -122,6 +111,70 @@ pub fn put(
         writer.value(&row.value);
     }
     Ok(writer.finish())
+}
+
+/// Starts the kind of entry that the table and the condition of a put require.
+fn start_put(
+    table: &Table,
+    request: &pb::PutRequest,
+    expected: Option<&Expected>,
+    format: Format,
+    size: usize,
+    now: u64,
+    timed: bool,
+) -> Result<Writer, Refusal> {
+    let (session, seq) = (request.session, request.seq);
+    let replaces = !table.options.replace.is_nothing();
+    Ok(match (format, request.if_absent, expected) {
+        (Format::Summed, ..) if replaces => {
+            let when = match (expected, request.if_absent) {
+                (Some(row), _) => PutCondition::Newest(now, *row),
+                (None, true) => PutCondition::Absent(now),
+                (None, false) => PutCondition::Always,
+            };
+            let ttls = table.indexes.iter().map(Index::retention);
+            Writer::replacing(session, seq, size, now, &when, ttls)
+        }
+        (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
+        (Format::Summed, false, None) if timed => Writer::put_at(session, seq, size, now),
+        (Format::Summed, false, None) => Writer::put(session, seq, size),
+        (Format::Summed, true, None) => Writer::put_if_absent(session, seq, size, now),
+        (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
+        (Format::Plain, ..) => return Err(old_data_format_error()),
+    })
+}
+
+/// Validates the conditions of a put of points, and starts its entry.
+fn start_merging_put(
+    table: &Table,
+    request: &pb::PutRequest,
+    merge: &pb::Merge,
+    size: usize,
+    now: u64,
+) -> Result<Writer, Refusal> {
+    let mode = pb::MergeMode::try_from(merge.mode).map_err(|_| Malformed("mode"))?;
+    if !table.has_schema()
+        || merge.layout.len() > usize::from(u16::MAX)
+        || merge.expected.len() > request.rows.len()
+    {
+        return Err(Malformed("merge").into());
+    }
+
+    // The reply refers to rows by position, so none may be omitted.
+    for row in &request.rows {
+        let [dimension] = &row.dimensions[..] else { return Err(Code::InvalidDimension.into()) };
+        if is_for_deleted_index(table, dimension) {
+            return Err(Code::IndexNotFound.into());
+        }
+    }
+
+    let expected: Vec<u8> =
+        merge.expected.iter().flat_map(|version| version.to_le_bytes()).collect();
+    let replaces = !table.options.replace.is_nothing();
+    let terms = MergeTerms { mode, replaces, layout: Layout(&merge.layout), expected: &expected };
+    let size = size + merge.layout.len() + expected.len();
+    let ttls = table.indexes.iter().map(Index::retention);
+    Ok(Writer::merging(request.session, request.seq, size, now, &terms, ttls))
 }
 
 /// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). From format level 2, the entry

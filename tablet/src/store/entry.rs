@@ -13,6 +13,7 @@
 //! put of rows that replace earlier ones (kind 9): see `replacing`
 //! marker of replication between clusters (kinds 10 and 12): see `markers`
 //! expiry rules (kind 11): see `rules`
+//! put of points (kind 13): see `merging`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -29,6 +30,7 @@
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
 //! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
+mod merging;
 mod replacing;
 mod rules;
 
@@ -39,6 +41,7 @@ use stela_types::route::murmur64;
 use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
 use stela_types::time_unit::Retention;
 
+pub use self::merging::MergeTerms;
 pub use self::replacing::ReplaceTerms;
 pub use self::rules::LoggedRules;
 use super::markers::MarkerEntry;
@@ -55,6 +58,7 @@ const REPLACING: u8 = 9;
 const MARKER: u8 = 10;
 const EXPIRY_RULES: u8 = 11;
 const UNIQUE_MARKER: u8 = 12;
+const MERGING: u8 = 13;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 /// The value of `everywhere` in a deletion from format level 4.
@@ -304,6 +308,7 @@ fn is_timed(kind: u8) -> bool {
             | PUT_IF_NEWEST
             | PUT_AT
             | REPLACING
+            | MERGING
             | MARKER
             | UNIQUE_MARKER
             | EXPIRY_RULES
@@ -387,6 +392,7 @@ pub struct Rows<'a> {
     checksummed: bool,
     when: PutCondition,
     terms: Option<ReplaceTerms<'a>>,
+    merge: Option<MergeTerms<'a>>,
 }
 
 /// The condition under which a put stores its rows. The `u64` is the wall-clock time of admission, in milliseconds.
@@ -562,6 +568,7 @@ impl<'a> Entry<'a> {
                 Content::Rows(Rows::new(cursor, true, PutCondition::Newest(now, expected)))
             }
             REPLACING => Content::Rows(replacing::parse(cursor).ok_or(TRUNCATED)?),
+            MERGING => Content::Rows(merging::parse(cursor).ok_or(TRUNCATED)?),
             DELETE | PLAIN_DELETE => {
                 let (mut now, mut scope) = (0, 0);
                 if !plain {
@@ -671,7 +678,7 @@ impl<'a> Entry<'a> {
 
 impl<'a> Rows<'a> {
     fn new(cursor: Cursor<'a>, summed: bool, when: PutCondition) -> Self {
-        Self { cursor, checksummed: summed, when, terms: None }
+        Self { cursor, checksummed: summed, when, terms: None, merge: None }
     }
 
     /// Returns the condition under which the rows are stored.

@@ -53,6 +53,7 @@ pub mod list;
 pub mod markers;
 mod obsolete_runs;
 pub mod offset_index;
+mod points;
 pub mod query;
 pub mod recover;
 mod replace;

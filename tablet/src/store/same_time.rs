@@ -11,6 +11,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 
+use stela_types::point::Layout;
+
 use super::Store;
 use super::apply::Step;
 use super::entry::{self, Dimension};
@@ -34,6 +36,8 @@ pub(super) enum ValueMatch<'a> {
     Equal(&'a [u8]),
     /// The values with this [hash](entry::hash).
     Hash(u64),
+    /// The values that have the same identity as this one.
+    SamePoint(Layout<'a>, &'a [u8]),
 }
 
 impl ValueMatch<'_> {
@@ -41,6 +45,7 @@ impl ValueMatch<'_> {
         match self {
             Self::Equal(wanted) => value == wanted,
             Self::Hash(wanted) => entry::hash(value) == wanted,
+            Self::SamePoint(layout, wanted) => layout.identity(value) == layout.identity(wanted),
         }
     }
 
@@ -48,6 +53,7 @@ impl ValueMatch<'_> {
         match self {
             Self::Equal(_) => HashKind::Keyed,
             Self::Hash(_) => HashKind::Logged,
+            Self::SamePoint(..) => HashKind::Identity,
         }
     }
 }
@@ -59,6 +65,8 @@ enum HashKind {
     Logged,
     /// A function with a secret random key, so that no input can provoke collisions.
     Keyed,
+    /// The keyed function, applied to the identity of a point.
+    Identity,
 }
 
 /// A keyed 128-bit hash of an index, a key and a timestamp, and the function that hashes the values.
@@ -83,6 +91,8 @@ struct Group {
 pub(super) struct SameTimeRows {
     hashers: [RandomState; 2],
     groups: HashMap<GroupId, Group>,
+    /// The layout by which the groups of [`HashKind::Identity`] were built.
+    layout: Vec<u8>,
     /// The number of rows in all groups.
     indexed_rows: usize,
     /// The number of finished operations, each of which may need several groups at once.
@@ -104,13 +114,23 @@ impl SameTimeRows {
         match kind {
             HashKind::Logged => entry::hash(value),
             HashKind::Keyed => self.hashers[0].hash_one(value),
+            HashKind::Identity => self.hashers[0].hash_one(Layout(&self.layout).identity(value)),
+        }
+    }
+
+    /// Discards all groups if a lookup identifies points in another way than the previous one.
+    fn adopt_layout(&mut self, wanted: ValueMatch<'_>) {
+        if let ValueMatch::SamePoint(layout, _) = wanted
+            && layout.0 != self.layout
+        {
+            *self = Self { layout: layout.0.to_vec(), ..Self::default() };
         }
     }
 
     /// Records that a row has been stored, whose value is at `position`.
     pub(super) fn on_insert(&mut self, dimension: &Dimension<'_>, value: &[u8], position: u64) {
         let location = self.locate(dimension);
-        for kind in [HashKind::Logged, HashKind::Keyed] {
+        for kind in [HashKind::Logged, HashKind::Keyed, HashKind::Identity] {
             let id = (location, kind);
             if !self.groups.contains_key(&id) {
                 continue;
@@ -155,7 +175,9 @@ impl SameTimeRows {
     ) -> Option<Vec<RowPointer>> {
         let id = (self.locate(dimension), wanted.hash_kind());
         let hash = match wanted {
-            ValueMatch::Equal(value) => self.hash(HashKind::Keyed, value),
+            ValueMatch::Equal(value) | ValueMatch::SamePoint(_, value) => {
+                self.hash(wanted.hash_kind(), value)
+            }
             ValueMatch::Hash(hash) => hash,
         };
         let group = self.groups.get_mut(&id).filter(|group| group.is_complete)?;
@@ -227,6 +249,9 @@ impl Store {
         let kind = wanted.hash_kind();
         let is_wanted = |value: &[u8]| wanted.matches(value);
         let mut rows = self.key_rows(step, dimension.index, dimension.key);
+        if let Some(known) = known {
+            known.adopt_layout(wanted);
+        }
 
         // Until the group is complete, each call reads its next rows.
         let rows_read = known.as_ref().map_or(Some(0), |known| known.rows_read(dimension, kind));
@@ -243,6 +268,7 @@ impl Store {
             }
 
             let known = known.get_or_insert_default();
+            known.adopt_layout(wanted);
             let mut hashed = Vec::with_capacity(points.len());
             self.visit_values(step, &mut rows, &points, |point, value| {
                 hashed.push((known.hash(kind, value), point.position));
@@ -255,7 +281,7 @@ impl Store {
         let candidates =
             known.as_mut().and_then(|known| known.candidates(&rows, dimension, wanted, limit));
         match (candidates, wanted) {
-            (Some(candidates), ValueMatch::Equal(_)) => {
+            (Some(candidates), ValueMatch::Equal(_) | ValueMatch::SamePoint(..)) => {
                 self.filter_by_value(step, &mut rows, &candidates, is_wanted).map(Some)
             }
             (candidates, _) => Ok(candidates),

@@ -1,5 +1,6 @@
 //! Tests of the store with a real log.
 
+mod points;
 mod queries;
 mod replace;
 #[cfg(target_os = "linux")]

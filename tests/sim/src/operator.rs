@@ -209,6 +209,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
         tid: TableId(0),
         stream: None,
         ttl_changed: 0,
+        column_sources: Default::default(),
         db: String::new(),
         name: format!("t{number}"),
         columns: Vec::new(),

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::point::MERGE_LEVEL;
 use stela_types::schema::{Added, Hidden, Index, OptionChanges, Sync, Table, check_name, limits};
 use stela_types::wire::Member;
 
@@ -85,6 +86,10 @@ impl Step<'_> {
         table.before.clear();
         table.stream = None;
         table.ttl_changed = 0;
+        let sources = std::mem::take(&mut table.column_sources);
+        if self.state.level >= MERGE_LEVEL {
+            table.record_sources(0, &sources);
+        }
         if matches!(table.hidden, Some(Hidden::Dropped(_))) {
             return Err(Code::InvalidParameter.into());
         }

@@ -475,10 +475,12 @@ impl Step<'_> {
                 }
                 table.add_missing_columns(std::slice::from_ref(column), self.state.level)?;
             }
-            Alter::AddColumns(columns) => {
+            Alter::AddColumns(columns, sources) => {
+                let first = table.columns.len();
                 if table.add_missing_columns(columns, self.state.level)?.is_empty() {
                     return Ok(Reply::Done);
                 }
+                table.record_sources(first, sources);
             }
             Alter::AddIndex(index) => {
                 if table.index(&index.name).is_some() {

@@ -20,7 +20,7 @@ fn alter(change: Alter) -> Command {
 }
 
 pub(super) fn add_columns(numbers: Range<usize>) -> Command {
-    alter(Alter::AddColumns(numbers.map(column).collect()))
+    alter(Alter::AddColumns(numbers.map(column).collect(), [].into()))
 }
 
 pub(super) fn table_with_columns(count: usize) -> Table {
@@ -40,10 +40,13 @@ fn world_with_table(level: u32, columns: usize) -> World {
 fn columns_are_added_in_one_change_or_not_at_all() {
     let mut world = world_with_table(5, 2);
     let invalid = Column { name: "a b".into(), ..column(0) };
-    world.refused(alter(Alter::AddColumns(vec![column(2), invalid])), Code::InvalidParameter);
+    world.refused(
+        alter(Alter::AddColumns(vec![column(2), invalid], [].into())),
+        Code::InvalidParameter,
+    );
     world.refused(add_columns(0..4097), Code::TooManyColumns);
 
-    world.done(alter(Alter::AddColumns(vec![column(1), column(2), column(2)])));
+    world.done(alter(Alter::AddColumns(vec![column(1), column(2), column(2)], [].into())));
     world.done(add_columns(0..4096));
     world.done(add_columns(0..4096));
     world.refused(alter(Alter::AddColumn(column(4096))), Code::TooManyColumns);

@@ -45,6 +45,14 @@ pub fn wall_ms() -> u64 {
     skewed(|skewed| skewed.wall_ms(real)).unwrap_or(real)
 }
 
+/// Like [`wall_ms`], with the full resolution of the clock.
+#[must_use]
+pub fn wall_time() -> std::time::Duration {
+    let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let skewed_ms = skewed(|skewed| skewed.wall_ms(real.as_millis() as u64));
+    skewed_ms.map_or(real, std::time::Duration::from_millis)
+}
+
 fn boot_ns() -> u64 {
     let t = clock_gettime(ClockId::Boottime);
     t.tv_sec.unsigned_abs() * 1_000_000_000 + t.tv_nsec.unsigned_abs()

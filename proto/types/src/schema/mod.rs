@@ -9,7 +9,7 @@
 
 mod validate;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -93,6 +93,18 @@ pub struct Column {
     #[serde(default)]
     pub not_null: bool,
 }
+
+/// The tag or field of line protocol for which a column was created.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ColumnSource {
+    /// The name in line protocol, which may differ from that of the column.
+    pub name: String,
+    /// Whether it is a tag.
+    pub is_tag: bool,
+}
+
+/// The sources of columns, by the names of the columns.
+pub type ColumnSources = BTreeMap<String, ColumnSource>;
 
 /// An index, which finds rows by key and timestamp.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -220,6 +232,9 @@ pub struct Table {
     /// was lost and set again from one that has always applied. Set from format level 5.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ttl_changed: u64,
+    /// The sources of the columns that line protocol has created. Set from format level 5.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub column_sources: ColumnSources,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -283,6 +298,7 @@ impl Table {
             before: vec![],
             stream: None,
             ttl_changed: 0,
+            column_sources: ColumnSources::new(),
         }
     }
 
@@ -337,6 +353,15 @@ impl Table {
         self.added_columns = self.added_columns.wrapping_add(count);
         self.columns.extend_from_slice(&missing);
         Ok(missing)
+    }
+
+    /// Records the sources of the columns from position `first` on, and ignores those of any other names.
+    pub fn record_sources(&mut self, first: usize, sources: &ColumnSources) {
+        for column in self.columns.iter().skip(first) {
+            if let Some(source) = sources.get(&column.name) {
+                self.column_sources.insert(column.name.clone(), source.clone());
+            }
+        }
     }
 
     fn too_many_columns(&self, added: usize, level: Level) -> Refusal {

@@ -76,7 +76,13 @@ pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
     for _ in 0..count {
         cursor.ttl()?;
     }
-    Some(Rows { cursor, checksummed: true, when, terms: Some(ReplaceTerms { now, ttls }) })
+    Some(Rows {
+        cursor,
+        checksummed: true,
+        when,
+        terms: Some(ReplaceTerms { now, ttls }),
+        merge: None,
+    })
 }
 
 impl<'a> Rows<'a> {

@@ -41,6 +41,15 @@ pub(super) fn table(level: u32) -> Table {
         tid: TableId(70_000),
         stream: (level >= 4).then_some(stela_types::ids::StreamId(u64::MAX - 2)),
         ttl_changed: if level >= 5 { 1_700_000_000_009 } else { 0 },
+        column_sources: (level >= 5)
+            .then(|| {
+                (
+                    "card".into(),
+                    stela_types::schema::ColumnSource { name: "card".into(), is_tag: true },
+                )
+            })
+            .into_iter()
+            .collect(),
         db: "db1".into(),
         name: "t1".into(),
         columns: vec![

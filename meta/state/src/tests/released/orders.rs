@@ -38,7 +38,17 @@ pub(super) fn changes() -> Vec<(&'static str, Alter)> {
         ("", Alter::AddColumn(column.clone())),
         ("", Alter::AddIndex(index)),
         ("", Alter::DeleteIndex("card".into())),
-        ("", Alter::AddColumns(vec![column])),
+        (
+            "",
+            Alter::AddColumns(
+                vec![column.clone()],
+                [(
+                    column.name,
+                    stela_types::schema::ColumnSource { name: "a b".into(), is_tag: true },
+                )]
+                .into(),
+            ),
+        ),
     ]
 }
 

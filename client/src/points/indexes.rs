@@ -1,0 +1,135 @@
+//! Copies points from the first index to the others, which may be in other partitions.
+//!
+//! The copies of two writers can arrive in either order. Each writer therefore reads the first index after it has written
+//! its copy, and starts over if the point has changed. The last copy to arrive is thus the current version.
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use stela_proto::tablet::{DeletedRow, MergeMode};
+use stela_types::code::Refusal;
+use stela_types::row;
+use stela_types::schema::limits;
+
+use super::{Point, PointWrite, invalid_row, lookup};
+use crate::WriteError;
+use crate::metering::Reserved;
+
+const CONCURRENT_DELETES: usize = 256;
+
+impl PointWrite<'_> {
+    /// Returns the indexes that need copies. With `replace=time`, the tablet maintains all indexes itself.
+    pub(super) fn other_indexes(&self) -> Vec<u32> {
+        // A write to the first index reveals any index that was added before it.
+        let definition = self.table.routes.definition();
+        let others = (0..).zip(&definition.indexes).filter(|(number, index)| {
+            *number != self.first_index && !index.deleted && definition.options.replace.is_nothing()
+        });
+        others.map(|(number, _)| number).collect()
+    }
+
+    /// Makes the other indexes agree with the first one, in which these points have been stored.
+    pub(super) async fn copy_to_other_indexes<'p>(
+        &mut self,
+        stored: impl Iterator<Item = &'p Point>,
+    ) -> Result<(), Refusal> {
+        let others = self.other_indexes();
+        if others.is_empty() {
+            return Ok(());
+        }
+        let mut points: Vec<_> = stored.cloned().collect();
+        lookup::group_by_slot(&mut points);
+
+        // The first `uncopied` points have to be written, and all have to be verified.
+        let mut uncopied = points.len();
+        let mut memory = Reserved::default();
+        while !points.is_empty() {
+            for index in &others {
+                let entries = self.entries_to_write(*index, &points[..uncopied]).await?;
+                self.send(*index, &entries, MergeMode::Any, &[]).await;
+            }
+
+            let current = self.look_up(self.first_index, &points).await?.points;
+            let mut changed = Vec::new();
+            for (copied, current) in points.drain(..current.len()).zip(current) {
+                if let Some(current) = current.filter(|current| current.newest != copied.value) {
+                    self.check_deadline()?;
+                    changed.push((copied.value, Point { value: current.newest, ..copied }));
+                }
+            }
+            memory.resize(changed.iter().map(|(_, point)| point.value.len()).sum()).await?;
+            self.remove_moved_entries(&changed).await?;
+
+            uncopied = changed.len();
+            points.splice(..0, changed.into_iter().map(|(_, current)| current));
+        }
+        Ok(())
+    }
+
+    /// Returns the entries of points in an index. A write that reads first omits those that the index has.
+    pub(super) async fn entries_to_write(
+        &self,
+        index: u32,
+        points: &[Point],
+    ) -> Result<Vec<Point>, Refusal> {
+        let mut entries = Vec::new();
+        for point in points {
+            entries.extend(self.entry_in(index, &point.value, point.time)?);
+        }
+        let is_readable = !self.table.routes.definition().indexes[index as usize].added.filling;
+        if !self.throttling.reads_first || !is_readable {
+            return Ok(entries);
+        }
+
+        lookup::group_by_slot(&mut entries);
+        let mut absent = Vec::new();
+        while !entries.is_empty() {
+            let stored = self.look_up(index, &entries).await?.points;
+            for (entry, stored) in entries.drain(..stored.len()).zip(stored) {
+                absent.extend(
+                    stored.is_none_or(|stored| stored.newest != entry.value).then_some(entry),
+                );
+            }
+        }
+        Ok(absent)
+    }
+
+    /// Given pairs of an old and a new version, deletes the old one from each index in which the new one has another slot.
+    pub(super) async fn remove_moved_entries(
+        &self,
+        replaced: &[(Bytes, Point)],
+    ) -> Result<(), Refusal> {
+        for index in self.other_indexes() {
+            for pairs in replaced.chunks(CONCURRENT_DELETES) {
+                let mut deletes = Vec::new();
+                for (old, new) in pairs {
+                    let Some(Point { key, ts, value, .. }) = self.entry_in(index, old, new.time)?
+                    else {
+                        continue;
+                    };
+                    let new = self.entry_in(index, &new.value, new.time)?;
+                    if new.is_none_or(|new| new.key != key || new.ts != ts) {
+                        deletes.push(self.table.client.delete_entry(
+                            self.table,
+                            DeletedRow { index, key, ts: Some(ts), value },
+                        ));
+                    }
+                }
+                try_join_all(deletes).await.map_err(WriteError::refusal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the entry of a row in an index, or `None` if the row has no valid key or timestamp for it.
+    fn entry_in(&self, index: u32, value: &Bytes, time: u64) -> Result<Option<Point>, Refusal> {
+        let definition = self.table.routes.definition();
+        let index = &definition.indexes[index as usize];
+        let values =
+            row::decode(&definition.columns, value).map_err(|error| invalid_row(&error))?;
+
+        let key = definition.key(index, &values);
+        let ts = if index.ts.is_some() { definition.time(index, &values) } else { Some(time) };
+        let ts = ts.filter(|_| (1..=limits::KEY).contains(&key.len()));
+        Ok(ts.map(|ts| Point { key, ts, time, value: value.clone() }))
+    }
+}

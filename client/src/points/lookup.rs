@@ -1,0 +1,118 @@
+//! Reads the stored versions of points. All points of one *slot*, which is a key and a timestamp, share a scan.
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
+use stela_types::code::Refusal;
+
+use super::{Point, PointWrite};
+use crate::metering::Reserved;
+
+const CONCURRENT_SCANS: usize = 32;
+/// The limit on the points of one lookup, unless a single one is larger.
+const MAX_LOOKUP_BYTES: usize = 4 << 20;
+/// The limit on the points of one slot. Their memory is reserved only after their scan.
+const MAX_SLOT_BYTES: usize = 1 << 20;
+
+/// The stored rows of a point. Plain puts and version 0.4 may have stored several.
+#[derive(Clone)]
+pub(super) struct StoredPoint {
+    pub(super) newest: Bytes,
+    /// The merge of all rows.
+    pub(super) union: Bytes,
+}
+
+/// The stored versions of the first points of a list.
+#[derive(Default)]
+pub(super) struct Lookup {
+    pub(super) points: Vec<Option<StoredPoint>>,
+    memory: Vec<Reserved>,
+}
+
+/// Makes the points of each slot adjacent, and keeps their order.
+pub(super) fn group_by_slot(points: &mut [Point]) {
+    points.sort_by(|a, b| (a.ts, &a.key).cmp(&(b.ts, &b.key)));
+}
+
+fn size(stored: Option<&StoredPoint>) -> usize {
+    stored.map_or(0, |stored| stored.union.len())
+}
+
+impl PointWrite<'_> {
+    /// Reads as many of the first points as fit into a lookup, and at least one.
+    pub(super) async fn look_up(&self, index: u32, points: &[Point]) -> Result<Lookup, Refusal> {
+        let slots: Vec<_> = points.chunk_by(|a, b| a.ts == b.ts && a.key == b.key).collect();
+        let mut unread = slots.iter();
+        let mut scans = FuturesOrdered::new();
+        let mut lookup = Lookup::default();
+        let mut bytes = 0;
+
+        for slot in &slots {
+            while scans.len() < CONCURRENT_SCANS
+                && let Some(next) = unread.next()
+            {
+                scans.push_back(self.scan_slot(index, next));
+            }
+            let Some(scanned) = scans.next().await.transpose()? else { break };
+
+            let is_truncated = scanned.points.len() < slot.len();
+            lookup.memory.extend(scanned.memory);
+            for (point, stored) in slot.iter().zip(scanned.points) {
+                bytes += point.key.len() + point.value.len() + size(stored.as_ref());
+                if bytes > MAX_LOOKUP_BYTES && !lookup.points.is_empty() {
+                    return Ok(lookup);
+                }
+                lookup.points.push(stored);
+            }
+            if is_truncated {
+                break;
+            }
+        }
+        Ok(lookup)
+    }
+
+    async fn scan_slot(&self, index: u32, slot: &[Point]) -> Result<Lookup, Refusal> {
+        let positions: HashMap<_, usize> = slot
+            .iter()
+            .map(|point| self.identity(&point.value).map(<[u8]>::to_vec))
+            .zip(0..)
+            .collect();
+        let mut points: Vec<Option<StoredPoint>> = vec![None; slot.len()];
+        let mut bytes = 0;
+        let mut outcome = Ok(());
+
+        let mut record = |value: &Bytes| -> Result<(), Refusal> {
+            let position = positions.get(&self.identity(value).map(<[u8]>::to_vec));
+            let Some(stored) = position.and_then(|at| points.get_mut(*at)) else { return Ok(()) };
+
+            // A copy does not keep the entire reply in memory.
+            let newest = Bytes::copy_from_slice(value);
+            let union = match stored {
+                Some(older) if older.union != newest => self.merge(&older.union, &[value])?,
+                _ => newest.clone(),
+            };
+            bytes = bytes + union.len() - size(stored.as_ref());
+            *stored = Some(StoredPoint { newest, union });
+
+            while bytes > MAX_SLOT_BYTES && points.len() > 1 {
+                bytes -= size(points.pop().flatten().as_ref());
+            }
+            Ok(())
+        };
+        let visit = |value: &Bytes| {
+            outcome = record(value);
+            outcome.is_ok()
+        };
+        self.table
+            .client
+            .visit_entries(self.table, index, &slot[0].key, Some(slot[0].ts), visit)
+            .await?;
+        outcome?;
+
+        // The merged rows and their request each need as much again.
+        let mut memory = Reserved::default();
+        memory.resize(3 * bytes).await?;
+        Ok(Lookup { points, memory: vec![memory] })
+    }
+}

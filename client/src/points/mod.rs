@@ -1,0 +1,292 @@
+//! Merges rows into [points](stela_types::point) by optimistic concurrency control. It is meant only for Stela's own
+//! servers and tools.
+//!
+//! A tablet stores a patch directly if its point is new, or if the patch overwrites all of it. For any other patch, the
+//! writer reads the point, and sends the merged row on the condition that the point is unchanged.
+//!
+//! **Invariants**
+//! * The first index decides the content of a point. The other indexes receive copies of it.
+//! * Repeating a write changes nothing, apart from completing it.
+
+mod indexes;
+mod lookup;
+mod send;
+
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use foldhash::{HashMap, HashMapExt as _};
+use stela_proto::tablet::MergeMode;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::point::{self, Identity, Layout, MERGE_LEVEL};
+use stela_types::row::{Field, Locator, RowError};
+use stela_types::schema::{Table, limits};
+
+use self::lookup::StoredPoint;
+use self::send::Outcome;
+use super::{Row, TableHandle, WriteError};
+
+/// The way in which a write of points deals with a write rate quota.
+#[derive(Clone, Copy, Debug)]
+pub struct Throttling {
+    /// The time until which the write waits for the quota.
+    pub wait_until: Instant,
+    /// Whether to read all points before writing them. A retry then spends no quota on those that are stored already.
+    pub reads_first: bool,
+}
+
+/// A row in one index.
+#[derive(Clone)]
+struct Point {
+    key: Bytes,
+    /// The timestamp in that index.
+    ts: u64,
+    /// The time for indexes without a time column, in ms since 1970.
+    time: u64,
+    value: Bytes,
+}
+
+impl TableHandle {
+    /// Returns the highest format level that the cluster is known to have.
+    #[must_use]
+    pub fn format_level(&self) -> Level {
+        self.routes.level()
+    }
+
+    /// Returns whether the table and the format level allow rows to merge.
+    #[must_use]
+    pub fn merges_points(&self) -> bool {
+        self.format_level() >= MERGE_LEVEL && point::layout_of(self.schema()).is_some()
+    }
+
+    /// Merges the rows into their points, in order. Returns how many were dropped because the result is too large.
+    ///
+    /// Unless the table [merges points](Self::merges_points), this stores the rows that are absent.
+    ///
+    /// # Errors
+    /// Any number of the rows may be stored after an error. After [`Code::StaleTable`], the table must be opened again.
+    pub async fn merge_points(
+        &self,
+        rows: Vec<Row>,
+        throttling: Throttling,
+    ) -> Result<usize, Refusal> {
+        let mut write = PointWrite::new(self, throttling);
+        if write.layout.is_some() {
+            write.merge_all(rows).await?;
+        } else {
+            write.put_absent(rows).await?;
+        }
+        write.error.map_or(Ok(write.oversized), Err)
+    }
+}
+
+/// One call of [`TableHandle::merge_points`].
+struct PointWrite<'a> {
+    table: &'a TableHandle,
+    definition: Arc<Table>,
+    first_index: u32,
+    /// The location of the identity, or `None` if rows do not merge.
+    layout: Option<Bytes>,
+    throttling: Throttling,
+    /// The time after which conflicts are no longer retried.
+    deadline: Instant,
+    oversized: usize,
+    /// The first error of a partition. The write continues in the others.
+    error: Option<Refusal>,
+}
+
+impl<'a> PointWrite<'a> {
+    fn new(table: &'a TableHandle, throttling: Throttling) -> Self {
+        let definition = table.routes.definition();
+        let layout = point::layout_of(&definition).filter(|_| table.format_level() >= MERGE_LEVEL);
+        Self {
+            table,
+            definition,
+            first_index: table.first_index(),
+            layout: layout.map(Bytes::from),
+            throttling,
+            deadline: Instant::now() + table.client.0.timeout,
+            oversized: 0,
+            error: None,
+        }
+    }
+
+    /// Returns the identity of a row. A row that does not merge is identified by its entire value.
+    fn identity<'v>(&self, value: &'v [u8]) -> Identity<'v> {
+        self.layout
+            .as_ref()
+            .and_then(|layout| Layout(layout).identity(value))
+            .unwrap_or([value, &[]])
+    }
+
+    async fn merge_all(&mut self, rows: Vec<Row>) -> Result<(), Refusal> {
+        let patches = self.to_points(rows)?;
+        let mut patches = self.combine(patches)?;
+
+        if !self.throttling.reads_first {
+            // The other indexes need the replaced version, whose keys may differ.
+            let mode = if self.other_indexes().is_empty() {
+                MergeMode::Covered
+            } else {
+                MergeMode::Expected
+            };
+            let outcomes = self.send(self.first_index, &patches, mode, &[]).await;
+            let stored = Outcome::Stored.select(&outcomes, &patches);
+            self.copy_to_other_indexes(stored).await?;
+            patches = Outcome::Skipped.select(&outcomes, &patches).cloned().collect();
+        }
+
+        lookup::group_by_slot(&mut patches);
+        while !patches.is_empty() {
+            let lookup = self.look_up(self.first_index, &patches).await?;
+            let conflicts = self.merge_with_stored(&patches, &lookup.points).await?;
+            if !conflicts.is_empty() {
+                self.check_deadline()?;
+            }
+            patches.splice(..lookup.points.len(), conflicts);
+        }
+        Ok(())
+    }
+
+    /// Returns the entries of the rows in the first index.
+    fn to_points(&self, rows: Vec<Row>) -> Result<Vec<Point>, Refusal> {
+        let index = &self.definition.indexes[self.first_index as usize];
+        let column = index.ts.as_ref().and_then(|name| self.definition.column(name));
+        let locator = column.map(|at| Locator::new(&self.definition.columns, at));
+
+        let mut points = Vec::with_capacity(rows.len());
+        for Row { time, dimensions, value } in rows {
+            let first = dimensions.into_iter().find(|(index, _)| *index == self.first_index);
+            let (_, key) = first.ok_or(Code::StaleTable)?;
+            let ts = match locator.as_ref().map(|locator| locator.field(&value)) {
+                Some(Ok(Field::Whole(ts))) => ts.cast_unsigned(),
+                _ => time,
+            };
+            points.push(Point { key, ts, time, value });
+        }
+        Ok(points)
+    }
+
+    /// Merges the patches of each point into the first of them, so that the order of the result does not matter.
+    fn combine(&mut self, mut patches: Vec<Point>) -> Result<Vec<Point>, Refusal> {
+        let mut firsts = HashMap::with_capacity(patches.len());
+        let mut repeats = Vec::new();
+        for (at, patch) in patches.iter().enumerate() {
+            match firsts.entry((&patch.key[..], patch.ts, self.identity(&patch.value))) {
+                Entry::Occupied(first) => repeats.push((*first.get(), at)),
+                Entry::Vacant(vacant) => _ = vacant.insert(at),
+            }
+        }
+        drop(firsts);
+
+        repeats.sort_unstable();
+        for same_point in repeats.chunk_by(|a, b| a.0 == b.0) {
+            let first = same_point[0].0;
+            let later: Vec<_> =
+                same_point.iter().map(|(_, at)| std::mem::take(&mut patches[*at].value)).collect();
+            match self.merge(&patches[first].value, &later)? {
+                merged if merged.len() > limits::VALUE => self.oversized += later.len(),
+                merged => patches[first].value = merged,
+            }
+        }
+        patches.retain(|patch| !patch.value.is_empty());
+        Ok(patches)
+    }
+
+    /// Applies the first patches to their stored points. Returns those whose points have changed meanwhile.
+    async fn merge_with_stored(
+        &mut self,
+        patches: &[Point],
+        stored: &[Option<StoredPoint>],
+    ) -> Result<Vec<Point>, Refusal> {
+        let mut unchanged = Vec::new();
+        let mut merged = Vec::new();
+        let mut origins = Vec::new();
+        for (patch, stored) in patches.iter().zip(stored) {
+            let mut point = patch.clone();
+            if let Some(StoredPoint { newest, union }) = stored {
+                if self.merge(union, &[&patch.value])? == union {
+                    unchanged.push(Point { value: newest.clone(), ..point });
+                    continue;
+                }
+                point.value = self.merge(newest, &[&patch.value])?;
+            }
+
+            if point.value.len() > limits::VALUE {
+                self.oversized += 1;
+            } else {
+                merged.push(point);
+                origins.push((patch, stored.as_ref().map(|stored| &stored.newest)));
+            }
+        }
+
+        let expected: Vec<_> =
+            origins.iter().map(|(_, old)| old.map_or(0, |old| point::version(old))).collect();
+        let outcomes = self.send(self.first_index, &merged, MergeMode::Expected, &expected).await;
+
+        let mut replaced = Vec::new();
+        for ((_, old), new) in Outcome::Stored.select(&outcomes, origins.iter().zip(&merged)) {
+            replaced.extend(old.map(|old| (old.clone(), new.clone())));
+        }
+        self.remove_moved_entries(&replaced).await?;
+
+        // An earlier attempt may have stored an unchanged point in only the first index.
+        unchanged.extend(Outcome::Stored.select(&outcomes, merged));
+        self.copy_to_other_indexes(unchanged.iter()).await?;
+        Ok(Outcome::Skipped.select(&outcomes, origins).map(|(patch, _)| patch.clone()).collect())
+    }
+
+    fn merge(&self, stored: &[u8], patches: &[impl AsRef<[u8]>]) -> Result<Bytes, Refusal> {
+        point::merge(&self.definition.columns, stored, patches)
+            .map(Bytes::from)
+            .map_err(|error| invalid_row(&error))
+    }
+
+    fn check_deadline(&self) -> Result<(), Refusal> {
+        if Instant::now() < self.deadline {
+            return Ok(());
+        }
+        Err(Refusal::new(Code::Busy, "other writers keep changing the same points"))
+    }
+
+    /// Stores the rows that no stored row equals.
+    async fn put_absent(&self, mut rows: Vec<Row>) -> Result<(), Refusal> {
+        if self.throttling.reads_first {
+            let points = self.to_points(rows.clone())?;
+            let mut absent = foldhash::HashSet::default();
+            for index in self.other_indexes().into_iter().chain([self.first_index]) {
+                let entries = self.entries_to_write(index, &points).await?;
+                absent.extend(entries.into_iter().map(|entry| entry.value));
+            }
+
+            // With `replace=time`, a stored row must be written again if an earlier one replaces it.
+            let mut changed_keys = foldhash::HashSet::default();
+            let replaces = !self.definition.options.replace.is_nothing();
+            let is_needed = |(_, point): &(Row, Point)| {
+                let slot = (point.key.clone(), point.ts);
+                let is_needed = absent.contains(&point.value) || changed_keys.contains(&slot);
+                changed_keys.extend((is_needed && replaces).then_some(slot));
+                is_needed
+            };
+            rows = rows.into_iter().zip(points).filter(is_needed).map(|(row, _)| row).collect();
+        }
+        self.table
+            .client
+            .put_if_absent(self.table, rows)
+            .await
+            .map(drop)
+            .map_err(WriteError::refusal)
+    }
+}
+
+fn invalid_row(error: &RowError) -> Refusal {
+    match error {
+        RowError::Count { .. } => {
+            Refusal::new(Code::StaleTable, "a point has columns that this server does not know yet")
+        }
+        _ => Refusal::new(Code::PutFailed, error.to_string()),
+    }
+}

@@ -1,0 +1,135 @@
+//! Sends versions of points to the partitions of one index.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use futures::future::join_all;
+use stela_proto::tablet::{self as pb, MergeMode};
+use stela_types::code::{Code, Refusal};
+use stela_types::quota::retry_after;
+
+use super::{Point, PointWrite};
+use crate::attempts::backoff;
+use crate::write::{PartitionWrite, PendingWrite, PutMode};
+
+/// The size of a row in a request, besides its key and value.
+const ROW_OVERHEAD_BYTES: usize = 24;
+
+/// The result of sending one point.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Stored,
+    /// The tablet has kept its version, which may be an equal one.
+    Skipped,
+    Failed,
+}
+
+impl Outcome {
+    /// Returns the items at the positions of this outcome.
+    pub(super) fn select<T>(
+        self,
+        outcomes: &[Self],
+        items: impl IntoIterator<Item = T>,
+    ) -> std::vec::IntoIter<T> {
+        let selected = items.into_iter().zip(outcomes).filter(|(_, outcome)| **outcome == self);
+        selected.map(|(item, _)| item).collect::<Vec<_>>().into_iter()
+    }
+}
+
+impl PointWrite<'_> {
+    /// Returns the outcome of each point. `expected` has the version that each one replaces, or is empty.
+    pub(super) async fn send(
+        &mut self,
+        index: u32,
+        points: &[Point],
+        mode: MergeMode,
+        expected: &[u64],
+    ) -> Vec<Outcome> {
+        let mut by_partition: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        for (at, point) in points.iter().enumerate() {
+            by_partition.entry(self.table.partition_of(&point.key)).or_default().push(at);
+        }
+
+        let mut writes = Vec::new();
+        for (pid, positions) in &by_partition {
+            let merge = pb::Merge {
+                mode: mode.into(),
+                layout: self.layout.clone().unwrap_or_default(),
+                expected: positions.iter().filter_map(|at| expected.get(*at).copied()).collect(),
+            };
+            let row = |at: &usize| {
+                let Point { key, time, value, .. } = points[*at].clone();
+                pb::Row { time, dimensions: vec![pb::Dimension { index, key }], value }
+            };
+            writes.push(self.send_to_partition(
+                *pid,
+                index,
+                positions.iter().map(row).collect(),
+                merge,
+            ));
+        }
+        let results = join_all(writes).await;
+
+        let mut outcomes = vec![Outcome::Stored; points.len()];
+        for (positions, result) in by_partition.values().zip(results) {
+            match result {
+                Ok(skipped) => {
+                    let ranges = skipped
+                        .as_chunks()
+                        .0
+                        .iter()
+                        .map(|[start, end]| *start as usize..*end as usize);
+                    let skipped = ranges.filter_map(|range| positions.get(range)).flatten();
+                    skipped.for_each(|at| outcomes[*at] = Outcome::Skipped);
+                }
+                Err(error) => {
+                    positions.iter().for_each(|at| outcomes[*at] = Outcome::Failed);
+                    self.error.get_or_insert(error);
+                }
+            }
+        }
+        outcomes
+    }
+
+    /// Returns the start and the end of each range of skipped rows.
+    async fn send_to_partition(
+        &self,
+        pid: u32,
+        index: u32,
+        rows: Vec<pb::Row>,
+        merge: pb::Merge,
+    ) -> Result<Vec<u32>, Refusal> {
+        let size = rows
+            .iter()
+            .map(|row| row.value.len() + row.dimensions[0].key.len() + ROW_OVERHEAD_BYTES)
+            .sum();
+        let part = PartitionWrite::Rows {
+            rows,
+            ack: pb::AckLevel::Table,
+            when: PutMode::IfAbsent,
+            version: self.table.routes.definition().version(),
+            newest: None,
+            merge: Some(Box::new(merge)),
+        };
+        let is_continuation = index != self.first_index;
+        let mut pending =
+            [PendingWrite { pid, part, once: None, is_continuation, skipped_rows: Vec::new() }];
+
+        let client = &self.table.client;
+        let mut tries = 0;
+        loop {
+            let results = client
+                .send_parts(self.table, &mut pending, size, Instant::now() + client.0.timeout)
+                .await;
+            let error = match results.and_then(|mut results| results.pop()).ok_or(Code::Busy)? {
+                Ok(_) => return Ok(std::mem::take(&mut pending[0].skipped_rows)),
+                Err(error) => error.refusal(),
+            };
+
+            let delay = retry_after(&error).map(|delay| delay.max(backoff(tries)));
+            let delay = delay.filter(|delay| Instant::now() + *delay < self.throttling.wait_until);
+            client.0.driver.sleep(delay.ok_or(error)?).await;
+            tries += 1;
+        }
+    }
+}
