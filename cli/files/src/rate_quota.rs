@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use stela_client::{Client, PutOutcome, WriteError};
+use stela_client::{Client, WriteError};
 use stela_types::quota::retry_after;
 
 /// The time for which a writer waits for the nameservers, which it does not need in order to write.
@@ -25,9 +25,9 @@ pub async fn write_rate(client: &Client, db: &str) -> Option<u64> {
 ///
 /// # Errors
 /// Returns any other error of the put.
-pub async fn retry_rate_limited<F>(mut put: impl FnMut() -> F) -> Result<PutOutcome, WriteError>
+pub async fn retry_rate_limited<T, F>(mut put: impl FnMut() -> F) -> Result<T, WriteError>
 where
-    F: Future<Output = Result<PutOutcome, WriteError>>,
+    F: Future<Output = Result<T, WriteError>>,
 {
     loop {
         let outcome = put().await;

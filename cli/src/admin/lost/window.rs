@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use stela_proto::tablet::{LostDelete, LostDimension, LostEntry, LostRow};
 use stela_tablet::store::entry::hash;
+use stela_types::point::Layout;
 use stela_types::row;
 use stela_types::schema::Table;
 
@@ -28,6 +29,16 @@ impl IndexEntry {
     fn new(dimension: &LostDimension, value_hash: u64) -> Self {
         Self { index: dimension.index, key: dimension.key.clone(), ts: dimension.ts, value_hash }
     }
+
+    /// Returns the entry that stands for all versions of the point to which this entry's value belongs.
+    fn to_point(&self, layout: Option<&[u8]>, value: &[u8]) -> Option<Self> {
+        Some(Self { value_hash: identity_hash(layout, value)?, ..self.clone() })
+    }
+}
+
+/// Hashes the identity of a point. Returns `None` if its table has no [`Layout`].
+pub(super) fn identity_hash(layout: Option<&[u8]>, value: &[u8]) -> Option<u64> {
+    Some(hash(&Layout(layout?).identity(value)?.concat()))
 }
 
 /// A row's key in one index of the saved table.
@@ -50,6 +61,8 @@ pub(super) struct SavedRow {
     pub is_uncertain: bool,
     /// Whether the row is from a put that may have been skipped because an identical row existed.
     pub is_if_absent: bool,
+    /// Whether the row is from a put of points.
+    pub is_point: bool,
     is_stored: bool,
 }
 
@@ -76,13 +89,25 @@ pub(super) struct Window<'a> {
     /// For each index entry of the window, the position of a row that has it.
     tracked: HashMap<IndexEntry, usize>,
     stored: BTreeMap<IndexEntry, Copies>,
+    /// The stored row of each point. The hash in the key is that of the identity.
+    points: HashMap<IndexEntry, IndexEntry>,
+    /// The bytes of the table's [`Layout`], if it can have points.
+    layout: Option<Vec<u8>>,
     /// An estimate of the memory in use.
     pub bytes: usize,
 }
 
 impl<'a> Window<'a> {
     pub(super) fn new(table: &'a Table) -> Self {
-        Self { table, rows: Vec::new(), tracked: HashMap::new(), stored: BTreeMap::new(), bytes: 0 }
+        Self {
+            table,
+            rows: Vec::new(),
+            tracked: HashMap::new(),
+            stored: BTreeMap::new(),
+            points: HashMap::new(),
+            layout: stela_types::point::layout_of(table),
+            bytes: 0,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -117,6 +142,7 @@ impl<'a> Window<'a> {
             value: row.value.clone(),
             is_uncertain: false,
             is_if_absent: false,
+            is_point: false,
             is_stored: false,
         });
     }
@@ -129,6 +155,11 @@ impl<'a> Window<'a> {
             let copies = self.stored.entry(key.entry.clone()).or_default();
             copies.count += u64::from(key.is_saved && !row.is_uncertain);
             copies.rows.push(position);
+            if let Some(point) =
+                key.entry.to_point(self.layout.as_deref(), &row.value).filter(|_| key.is_saved)
+            {
+                self.points.insert(point, key.entry.clone());
+            }
         }
     }
 
@@ -156,7 +187,11 @@ impl<'a> Window<'a> {
         }
 
         // A put that may have failed must not displace a row that was certainly stored.
-        let replaces = !self.table.options.replace.is_nothing() && !put.if_newest;
+        let is_certain = !(put.if_newest || (put.merges && put.if_absent));
+        if put.merges && is_certain {
+            entries().for_each(|entry| self.delete_old_version(&entry, &row.value));
+        }
+        let replaces = !self.table.options.replace.is_nothing() && is_certain;
         if let Some(IndexEntry { key, ts, .. }) =
             entries().find(|entry| replaces && entry.index == 0)
         {
@@ -171,12 +206,23 @@ impl<'a> Window<'a> {
 
         if let Some(position) = position {
             self.rows[position].is_uncertain = put.if_newest;
-            self.rows[position].is_if_absent = put.if_absent;
+            self.rows[position].is_if_absent = put.if_absent || put.merges;
+            self.rows[position].is_point = put.merges;
             self.store(position);
         } else if !put.if_newest {
             for entry in entries().filter(|entry| self.tracked.contains_key(entry)) {
                 self.stored.entry(entry).or_default().count += 1;
             }
+        }
+    }
+
+    fn delete_old_version(&mut self, new: &IndexEntry, value: &[u8]) {
+        let old = new
+            .to_point(self.layout.as_deref(), value)
+            .and_then(|point| self.points.remove(&point));
+        let positions = old.and_then(|old| self.stored.remove(&old)).unwrap_or_default().rows;
+        for position in positions {
+            self.rows[position].keys.iter_mut().for_each(|key| key.is_deleted = true);
         }
     }
 
@@ -249,7 +295,7 @@ fn derive_dimensions(table: &Table, row: &LostRow) -> Vec<LostDimension> {
 
 #[cfg(test)]
 mod tests {
-    use stela_types::schema::Replace;
+    use stela_types::schema::{Column, ColumnType, Replace};
 
     use super::*;
 
@@ -287,6 +333,31 @@ mod tests {
         let own = [put(0, "a"), put(0, "a"), put(1, "b"), put(2, "c")];
         let later = [put(1, "d"), LostEntry { if_newest: true, ..put(2, "e") }];
         assert_eq!(copies(Replace::Time, &own, &later), [0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn a_new_version_replaces_only_its_own_point() {
+        let column =
+            |name: &str| Column { name: name.into(), kind: ColumnType::Int, not_null: false };
+        let table = Table {
+            columns: ["_series", "_nanos", "v"].map(column).into(),
+            ..Table::new("t", 1, 1)
+        };
+        let entries = [[1, 1, 7], [1, 2, 7], [1, 1, 8]].map(|numbers| {
+            let mut entry = LostEntry { merges: true, ..put(1, "") };
+            entry.rows[0].value =
+                row::encode(&table.columns, &numbers.map(row::Value::Int)).unwrap().into();
+            entry
+        });
+
+        let mut window = Window::new(&table);
+        entries.iter().for_each(|entry| window.push(&entry.rows[0]));
+        entries
+            .iter()
+            .zip(0..)
+            .for_each(|(entry, position)| window.replay(entry, || Some(position)));
+        let keys: Vec<_> = window.finish().iter().map(|row| row.surviving_keys().count()).collect();
+        assert_eq!(keys, [0, 1, 1]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stela_client::Row;
 use stela_proto::tablet::LostKind;
+use stela_types::point;
 use stela_types::route::partition_of;
 
 use super::evidence::Evidence;
@@ -15,7 +16,7 @@ use super::target::{ExistingRows, Target};
 use super::updates::UnchangedRows;
 use crate::admin::lost::file::SavedFile;
 use crate::admin::lost::rows::RowReader;
-use crate::admin::lost::window::{IndexEntry, SavedRow};
+use crate::admin::lost::window::{IndexEntry, SavedRow, identity_hash};
 
 /// The number of rows that are compared before any of them is written.
 const BATCH_ROWS: usize = 2000;
@@ -66,6 +67,8 @@ fn missing_entries<'a>(existing: &Existing, row: &'a MappedRow) -> Vec<&'a Index
 #[derive(Default)]
 struct PendingPut {
     rows: Vec<Row>,
+    /// The rows that are merged into their points afterwards.
+    patches: Vec<Row>,
     bytes: usize,
     has_duplicates: bool,
 }
@@ -143,15 +146,66 @@ impl Pass<'_> {
         }
 
         for (saved, row) in &mut rows {
+            if self.merge_into_point(&mut existing, saved, row).await? {
+                continue;
+            }
             if self.policy.writes_duplicates && self.may_be_duplicate(saved) {
                 self.add_earlier_copies(&existing, row);
             }
             match self.reason_to_skip(&existing, saved, row) {
                 Some(reason) => self.skip(saved, reason),
-                None => self.write_missing_copies(&mut existing, row).await?,
+                None => self.write_missing_copies(&mut existing, row, saved.is_point).await?,
             }
         }
         self.flush().await
+    }
+
+    /// Handles a row of which the table has another version, which must not become a second row of the point. Returns
+    /// whether that is the case.
+    async fn merge_into_point(
+        &mut self,
+        existing: &mut Existing,
+        saved: &SavedRow,
+        row: &MappedRow,
+    ) -> Result<bool> {
+        // A snapshot does not tell how its rows were written.
+        let is_snapshot = self.file.listing.kind() == LostKind::Snapshot;
+        let is_point =
+            saved.is_point || (is_snapshot && !self.file.table.column_sources.is_empty());
+        let (first, _) = &row.entries[0];
+        if !is_point
+            || first.index != self.target.handle.first_index()
+            || copies_of(existing, first) > 0
+        {
+            return Ok(false);
+        }
+        let identity = identity_hash(self.target.layout.as_deref(), &row.value);
+        let stored =
+            identity.and_then(|identity| existing.get_mut(&slot(first))?.points.get_mut(&identity));
+        let Some(stored) = stored else { return Ok(false) };
+
+        // Unless some field has two values, it does not matter which version is newer.
+        let columns = &self.target.table.columns;
+        let merged = point::merge(columns, stored, &[&row.value])?;
+        let is_conflict = merged != point::merge(columns, &row.value, &[&*stored])?;
+        if merged == *stored {
+            self.skip(saved, Skipped::Present);
+        } else if is_conflict && !self.policy.overwrites {
+            self.report.name_conflict(first);
+            self.skip(saved, Skipped::Conflict);
+        } else if !self.policy.writes_missing && !self.policy.overwrites {
+            self.skip(saved, Skipped::PossiblyDeleted);
+        } else {
+            *stored = merged.into();
+            let dimensions = vec![(first.index, first.key.clone())];
+            self.pending.patches.push(Row { time: row.time, dimensions, value: row.value.clone() });
+            self.pending.bytes += row.value.len() + first.key.len() + KEY_OVERHEAD_BYTES;
+        }
+
+        if self.pending.bytes >= PUT_BYTES {
+            self.flush().await?;
+        }
+        Ok(true)
     }
 
     /// Returns whether the saved replica would have stored the row in addition to an identical one.
@@ -273,6 +327,7 @@ impl Pass<'_> {
         &mut self,
         existing: &mut Existing,
         row: &MappedRow,
+        is_point: bool,
     ) -> Result<()> {
         loop {
             let missing = missing_entries(existing, row);
@@ -292,6 +347,15 @@ impl Pass<'_> {
                 self.pending.has_duplicates |= *copies > 1;
                 self.pending.bytes += entry.key.len() + KEY_OVERHEAD_BYTES;
             }
+            if let Some(identity) =
+                identity_hash(self.target.layout.as_deref(), &row.value).filter(|_| is_point)
+            {
+                existing
+                    .entry(slot(&row.entries[0].0))
+                    .or_default()
+                    .points
+                    .insert(identity, row.value.clone());
+            }
             let dimensions = missing.iter().map(|entry| (entry.index, entry.key.clone())).collect();
             self.pending.rows.push(Row { time: row.time, dimensions, value: row.value.clone() });
             self.pending.bytes += row.value.len();
@@ -307,6 +371,10 @@ impl Pass<'_> {
         if !put.rows.is_empty() {
             self.target.write(&put.rows, !put.has_duplicates).await?;
             self.report.written += put.rows.len() as u64;
+        }
+        if !put.patches.is_empty() {
+            self.target.merge(&put.patches).await?;
+            self.report.written += put.patches.len() as u64;
         }
         Ok(())
     }

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
 use stela_client::{
-    Client, Code, Filter, Range, ReadFrom, Row, TableHandle, TimeMatch, WriteError,
+    Client, Code, Filter, Range, ReadFrom, Row, TableHandle, Throttling, TimeMatch, WriteError,
 };
 use stela_common::clock::wall_ms;
 use stela_files::rate_quota::retry_rate_limited;
@@ -14,7 +16,7 @@ use stela_types::schema::Table;
 use super::mapping::content_hash;
 use crate::admin::lost::file::SavedFile;
 use crate::admin::lost::list::Catalog;
-use crate::admin::lost::window::IndexEntry;
+use crate::admin::lost::window::{IndexEntry, identity_hash};
 use crate::admin::{Cluster, resolve_table, with_prefix};
 
 /// A table in the cluster that accepts its writes. It may not exist yet.
@@ -62,6 +64,7 @@ impl Destination {
         let mut table = Table::new(&self.name, saved.partition_num, replicas);
         table.db.clone_from(&self.db);
         table.columns.clone_from(&saved.columns);
+        table.column_sources.clone_from(&saved.column_sources);
         table.indexes = saved.live_indexes().map(|(_, index)| index.clone()).collect();
         table.options.replace = saved.options.replace;
 
@@ -76,7 +79,10 @@ impl Destination {
     pub(super) async fn open(self) -> Result<Target> {
         let handle = self.client.table(&self.db, &self.name).await;
         let handle = handle.map_err(with_prefix(&format!("table {}", self.name)))?;
-        Ok(Target { table: handle.schema().clone(), client: self.client, handle })
+        let table = handle.schema().clone();
+        let merges = handle.merges_points() && table.options.replace.is_nothing();
+        let layout = stela_types::point::layout_of(&table).filter(|_| merges);
+        Ok(Target { table, layout, client: self.client, handle })
     }
 }
 
@@ -123,6 +129,8 @@ async fn primary_of(cluster: &Cluster, local: &Client, db: &str) -> Result<Optio
 pub(super) struct ExistingRows {
     /// The number of copies of each value, by its [`content_hash`].
     pub copies: HashMap<u64, u64>,
+    /// The newest row of each point, by its [`identity_hash`].
+    pub points: HashMap<u64, Bytes>,
     /// Whether the index's TTL would not keep another such row.
     pub is_expired: bool,
 }
@@ -132,6 +140,8 @@ pub(super) struct Target {
     pub client: Client,
     pub handle: Arc<TableHandle>,
     pub table: Table,
+    /// The layout of the identity, if the table can have several points with one key and time.
+    pub layout: Option<Vec<u8>>,
 }
 
 impl Target {
@@ -153,6 +163,9 @@ impl Target {
             let page = self.client.scan(&self.handle, index, key, range, ReadFrom::Leader).await?;
             for (_, value) in page.rows.iter().filter(|(time, _)| *time == ts) {
                 *existing.copies.entry(content_hash(&self.table, value)).or_default() += 1;
+                if let Some(identity) = identity_hash(self.layout.as_deref(), value) {
+                    existing.points.entry(identity).or_insert_with(|| value.clone());
+                }
             }
             if page.finished {
                 break;
@@ -178,6 +191,17 @@ impl Target {
                 .await?;
         }
         Ok(retention.expired(entry.ts, position, wall_ms()))
+    }
+
+    /// Merges rows into their points.
+    pub(super) async fn merge(&self, rows: &[Row]) -> Result<()> {
+        let throttling = Throttling { wait_until: Instant::now(), reads_first: true };
+        let merge = || async {
+            self.handle.merge_points(rows.to_vec(), throttling).await.map_err(WriteError::Refused)
+        };
+        let oversized = retry_rate_limited(merge).await?;
+        ensure!(oversized == 0, "{oversized} points would become too large: use stela lost export");
+        Ok(())
     }
 
     /// Writes a batch. If `are_unique`, a concurrent insert of the same rows cannot duplicate them.
