@@ -28,6 +28,22 @@ os.environ["STELA_CLUSTER_CONF"] = ""
 os.environ.pop("STELA_NAMESERVERS", None)
 os.environ.pop("STELA_ZK_CLUSTER", None)
 
+# The tests of released/level_4/test_http_formats.py that assert a fault of that release. tests/ has their corrections.
+CORRECTED_RESULTS = {
+    "test_points_create_their_table_and_columns_and_are_stored_once": "the lines of a point merge",
+    "test_many_points_of_one_millisecond_are_all_stored_once": "the lines of a point merge",
+    "test_concurrent_writers_extend_one_table": "the lines of a point merge",
+    "test_a_dropped_line_changes_no_table": "a tag and a field may share a name, and a table may gain 64 columns",
+    "test_a_table_that_cannot_be_created_yet_does_not_block_the_others": "tables are created while a tablet is down",
+}
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Require the released tests of corrected results to fail an assertion."""
+    for item in items:
+        if item.path.match("released/level_4/test_http_formats.py") and item.name in CORRECTED_RESULTS:
+            item.add_marker(pytest.mark.xfail(reason=CORRECTED_RESULTS[item.name], raises=AssertionError, strict=True))
+
 
 class Cluster(NamedTuple):
     """The nameserver addresses (``host:port``), and the process ID of each tablet by endpoint."""

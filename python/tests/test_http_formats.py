@@ -69,7 +69,7 @@ def test_points_create_their_table_and_columns_and_are_stored_once(cluster: Clus
         "host": "h",
         "zone": "a",
     }
-    assert rows == [series | {"up": True, "my_note": "x"}, series | {"usage": 1.5, "n": 7}]
+    assert rows == [series | {"up": True, "my_note": "x", "usage": 1.5, "n": 7}]
     assert table.count("cpu,rack=r") == 1
 
 
@@ -113,9 +113,9 @@ def test_invalid_requests(
 
 
 def test_a_dropped_line_changes_no_table(cluster: Cluster, client: stela.Client) -> None:
-    wide = ",".join(f"f{n}=1" for n in range(64))
+    wide = ",".join(f"f{n}=1" for n in range(4094))
     for body in [
-        'spared,a=x a=1,v="s"\nspared v=true -5\nspared v=1 1',
+        'spared,a=x,time=x a=1,v="s"\nspared v=true -5\nspared v=1 1',
         f"spared {wide}\nspared w=1,v=1i\nspared a=2 2",
     ]:
         assert "stored=1 dropped=2" in send(cluster, WRITE, body).text
@@ -138,10 +138,10 @@ def test_a_line_with_too_long_a_key_creates_no_table_or_column(cluster: Cluster,
         assert list(client.table("long_key", db=DB).fields) == ["_series", "time", "v"]
 
 
-def test_many_points_of_one_millisecond_are_all_stored_once(cluster: Cluster, client: stela.Client) -> None:
+def test_the_last_of_many_lines_of_a_point_counts(cluster: Cluster, client: stela.Client) -> None:
     body = "\n".join(f"burst v={n}i {SECONDS}" for n in range(10_000))
     assert [send(cluster, WRITE, body).status for _ in range(2)] == [204, 204]
-    assert client.table("burst", db=DB).count("burst") == 10_000
+    assert [row["v"] for row in client.table("burst", db=DB).scan("burst")] == [9999]
 
 
 def test_a_table_that_cannot_be_created_yet_does_not_block_the_others(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_a_table_that_cannot_be_created_yet_does_not_block_the_others(tmp_path: 
         client.create_db(DB)
         columns = {"_series": "string", "time": "timestamp", "v": "double"}
         old = client.create_table("old", columns, stela.Index("_series", "time"), db=DB, replicas=1)
-        # A second tablet joins and fails, so a new table lacks a tablet for one of its default replicas.
+        # A second tablet joins and fails, so a new table cannot meet its minimum.
         flags = [f"--endpoint={address.split(':')[0]}:9528", f"--nameservers={address}", f"--db_root_path={tmp_path}/2"]
         with subprocess.Popen(
             [STELA, "tablet", *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -160,6 +160,7 @@ def test_a_table_that_cannot_be_created_yet_does_not_block_the_others(tmp_path: 
             finally:
                 second.kill()
         wait_until(lambda: ns_client(address, "showtablet").count("Healthy") == 1)
+        subprocess.run([STELA, "defaults", "set", DB, "min_insync=2", f"--nameservers={address}"], check=True)
         response = send(single, WRITE, "old v=1 1\nnew v=1 1\nold v=2 2")
         assert response.status == 503 and "cannot create table 'new'" in response.text, response
         assert old.count("old") == 2
@@ -183,7 +184,8 @@ def test_concurrent_writers_extend_one_table(cluster: Cluster, client: stela.Cli
     with ThreadPoolExecutor(4) as pool:
         responses = list(pool.map(lambda n: send(cluster, WRITE, f"raced f{n}=1 {SECONDS}"), range(4)))
     assert [response.text for response in responses] == [""] * 4
-    assert client.table("raced", db=DB).count("raced") == 4
+    [row] = client.table("raced", db=DB).scan("raced")
+    assert [row[f"f{n}"] for n in range(4)] == [1] * 4
 
 
 def test_a_table_created_by_hand_keeps_nanoseconds(cluster: Cluster, client: stela.Client) -> None:

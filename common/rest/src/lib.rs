@@ -58,6 +58,7 @@ pub struct Gateway {
     /// The client for requests with large bodies. A client has one I/O thread, on which they would delay all other requests.
     bulk: Arc<Upstream>,
     threads: Threads,
+    throttled: influx::ThrottledDatabases,
 }
 
 impl Gateway {
@@ -66,7 +67,12 @@ impl Gateway {
     pub fn new(options: impl Fn() -> Options + Send + Sync + 'static) -> Arc<Self> {
         let options = Arc::new(options);
         let (regular, bulk) = (Upstream::new(options.clone()), Upstream::new(options));
-        Arc::new(Self { regular, bulk, threads: Threads::default() })
+        Arc::new(Self {
+            regular,
+            bulk,
+            threads: Threads::default(),
+            throttled: influx::ThrottledDatabases::default(),
+        })
     }
 
     /// Returns the client for the requests that begin in a lane.

@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,7 +25,7 @@ const TABLE_REFRESH_AGE: Duration = Duration::from_millis(750);
 /// The age at which a cached table handle expires.
 const TABLE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Once a refresh has taken this long, requests stop waiting for it and use the expired handle.
-const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a partly stored write waits for its write rate quota. Status 429 must mean that nothing was stored.
 const RATE_LIMITED_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CACHED_TABLES: usize = 10_000;
@@ -51,6 +52,8 @@ pub(crate) struct Upstream {
     connect_failure: Mutex<Option<(Instant, Refusal)>>,
     /// Handles expire because a table's schema can change.
     tables: Mutex<HashMap<TablePath, CachedTable>>,
+    /// Whether a refresh has timed out since the nameservers last answered.
+    is_unresponsive: AtomicBool,
 }
 
 impl Upstream {
@@ -60,6 +63,7 @@ impl Upstream {
             client: OnceCell::new(),
             connect_failure: Mutex::default(),
             tables: Mutex::default(),
+            is_unresponsive: AtomicBool::new(false),
         })
     }
 
@@ -102,19 +106,46 @@ impl Upstream {
         self: &Arc<Self>,
         name: &TablePath,
     ) -> Result<Arc<TableHandle>, Refusal> {
-        let Some(cached) = self.get_and_refresh(name) else { return self.open(name).await };
-        let is_expired = cached.fetched_at.elapsed() >= TABLE_CACHE_TTL;
-        let Some(refresh) = cached.refresh.filter(|_| is_expired) else { return Ok(cached.handle) };
-
-        // After a timeout, the cache still has the expired handle.
-        let deadline = refresh.started + TABLE_REFRESH_TIMEOUT;
-        let _ = timeout_at(deadline.into(), refresh.ended.cancelled()).await;
-
-        let refreshed = self.tables.lock().get(name).map(|cached| cached.handle.clone());
-        match refreshed {
+        match self.cached_table(name, TABLE_REFRESH_TIMEOUT).await {
             Some(handle) => Ok(handle),
             None => self.open(name).await,
         }
+    }
+
+    /// Returns a cached table. If its handle has expired, this first waits for up to `max_wait` for a new one.
+    pub(crate) async fn cached_table(
+        self: &Arc<Self>,
+        name: &TablePath,
+        max_wait: Duration,
+    ) -> Option<Arc<TableHandle>> {
+        let cached = self.get_and_refresh(name)?;
+        let must_wait = cached.fetched_at.elapsed() >= TABLE_CACHE_TTL && !max_wait.is_zero();
+        let Some(refresh) = cached.refresh.filter(|_| must_wait) else {
+            return Some(cached.handle);
+        };
+
+        // After a timeout, the cache still has the expired handle.
+        let deadline = (refresh.started + TABLE_REFRESH_TIMEOUT).min(Instant::now() + max_wait);
+        if timeout_at(deadline.into(), refresh.ended.cancelled()).await.is_err() {
+            self.is_unresponsive.store(true, Ordering::Relaxed);
+        }
+        self.tables.lock().get(name).map(|cached| cached.handle.clone())
+    }
+
+    /// Caches the handle that another client has for a table, as an expired one, unless this one has its own.
+    pub(crate) fn inherit_table(&self, name: &TablePath, other: &Self) {
+        let Some(handle) = other.tables.lock().get(name).map(|cached| cached.handle.clone()) else {
+            return;
+        };
+        let mut tables = self.tables.lock();
+        if !tables.contains_key(name) && tables.len() < MAX_CACHED_TABLES {
+            let fetched_at = Instant::now() - TABLE_CACHE_TTL;
+            tables.insert(name.clone(), CachedTable { handle, fetched_at, refresh: None });
+        }
+    }
+
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.is_unresponsive.load(Ordering::Relaxed)
     }
 
     /// Returns a table's entry in the cache, after starting its refresh if one is due.
@@ -174,9 +205,10 @@ impl Upstream {
         let opened = self.client().await?.table(&name.db, &name.table).await;
         match &opened {
             Ok(table) => self.cache_table(name, table.clone()),
-            Err(e) if matches!(e.code, Code::RpcFailed | Code::NotLeader) => {}
+            Err(e) if reply::status(e.code).is_server_error() => return opened,
             Err(_) => drop(self.tables.lock().remove(name)),
         }
+        self.is_unresponsive.store(false, Ordering::Relaxed);
         opened
     }
 
@@ -199,7 +231,7 @@ impl Upstream {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use futures::FutureExt as _;
     use futures::future::join_all;

@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-pub use self::request::{BodyError, collect};
+pub use self::request::{BodyError, collect, is_incomplete_body};
 pub(crate) use self::request::{RequestMemory, charge_messages, watch_for_abandonment};
 use self::reservation::Overdraft;
 pub use self::reservation::{MAX_OVERDRAFT_BYTES, Reservation, Stage};

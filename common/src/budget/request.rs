@@ -46,6 +46,15 @@ pub enum BodyError {
     Failed(Refusal),
 }
 
+const NOT_ARRIVED: &str = "the body has not arrived";
+const CUT_OFF: &str = "the body was cut off";
+
+/// Returns whether [`collect`] has failed because of the connection, so that a retry may succeed.
+#[must_use]
+pub fn is_incomplete_body(error: &Refusal) -> bool {
+    error.text.starts_with(NOT_ARRIVED) || error.text.starts_with(CUT_OFF)
+}
+
 /// Reads a body of at most `limit` bytes. Until the result is dropped, the account is charged `copies` times its
 /// length, to cover the body and the data derived from it, plus the bytes that `extra` computes for the complete body.
 ///
@@ -68,17 +77,15 @@ pub async fn collect(
     loop {
         let timed_out = |_| {
             failed(format!(
-                "the body has not arrived: it made too little progress for {} s",
+                "{NOT_ARRIVED}: it made too little progress for {} s",
                 BODY_TIMEOUT.as_secs()
             ))
         };
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(timed_out)? else {
             break;
         };
-        let data = frame
-            .map_err(|e| failed(format!("the body was cut off: {e}")))?
-            .into_data()
-            .unwrap_or_default();
+        let data =
+            frame.map_err(|e| failed(format!("{CUT_OFF}: {e}")))?.into_data().unwrap_or_default();
         let length = all.len() + data.len();
         if length > limit {
             return Err(BodyError::TooLong);

@@ -56,7 +56,7 @@ pub(super) enum SyntaxError {
     TrailingText,
 }
 
-/// The reason why a line is dropped. Sending the line again does not help.
+/// The reason why a line is not stored. Unless its [cause](Self::cause) is temporary, sending it again does not help.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DropReason {
     #[error("unable to parse: {0}")]
@@ -72,8 +72,14 @@ pub(super) enum DropReason {
         max = stela_types::schema::limits::KEY
     )]
     SeriesTooLong(usize),
-    #[error("{0} is given twice, as a tag or a field")]
-    DuplicateName(Excerpt),
+    #[error("too many other tags or fields differ from {0} only in spaces and slashes")]
+    AmbiguousName(Excerpt),
+    #[error(
+        "cannot create column {0}, because the table has too many columns: use another measurement"
+    )]
+    TooManyColumns(Excerpt),
+    #[error("this line or a later one of its measurement would make its point larger than 8 MiB")]
+    PointTooLarge,
     #[error(
         "field type conflict: {name} is a {}, which does not fit its {} column",
         type_name(*.given),
@@ -91,11 +97,17 @@ pub(super) enum DropReason {
 impl DropReason {
     /// Returns whether the caller lacks the role to create the table or the column.
     pub(super) fn is_forbidden(&self) -> bool {
-        matches!(
-            self,
-            Self::TableNotCreated { cause, .. } | Self::ColumnNotCreated { cause, .. }
-                if cause.code == Code::NotAllowed
-        )
+        self.cause().is_some_and(|cause| cause.code == Code::NotAllowed)
+    }
+
+    /// Returns the error with which the creation of the table or the column has failed.
+    pub(super) fn cause(&self) -> Option<&Refusal> {
+        match self {
+            Self::TableNotCreated { cause, .. } | Self::ColumnNotCreated { cause, .. } => {
+                Some(cause)
+            }
+            _ => None,
+        }
     }
 }
 

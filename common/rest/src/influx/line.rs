@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use super::error::{Excerpt, SyntaxError};
 
 /// The limit for the tags and fields of one line together.
-pub(super) const MAX_COLUMNS: usize = 1024;
+pub(super) const MAX_COLUMNS: usize = 4096;
 
 /// The value of a field.
 #[derive(Clone, PartialEq, Debug)]
@@ -62,15 +62,28 @@ fn push_escaped(to: &mut String, text: &str) {
     }
 }
 
+/// The position of a line in its body, which has at most 16 MiB.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LineStart {
+    offset: u32,
+    number: u32,
+}
+
+impl LineStart {
+    pub(super) fn number(self) -> usize {
+        self.number as usize
+    }
+}
+
 /// The lines of a body.
+#[derive(Clone)]
 pub(super) struct Lines<'a> {
+    body: &'a [u8],
     rest: &'a [u8],
     /// The whole body, if it is valid UTF-8. Otherwise, each name and value is validated separately.
     text: Option<&'a str>,
     /// The number of the line at which `rest` starts.
     number: usize,
-    /// Whether a string has been found to have no end, in which case no later one can span lines either.
-    has_open_string: bool,
     /// Whether the current line has a name or a tag value with a character that a series key escapes.
     has_special_character: bool,
 }
@@ -80,16 +93,21 @@ type Parsed<T> = Result<T, SyntaxError>;
 impl<'a> Lines<'a> {
     pub(super) fn new(body: &'a [u8]) -> Self {
         Self {
+            body,
             rest: body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body),
             text: str::from_utf8(body).ok(),
             number: 1,
-            has_open_string: false,
             has_special_character: false,
         }
     }
 
-    /// Parses the next line into `point`, and returns its number with the outcome. Empty lines and comments are skipped.
-    pub(super) fn next_into(&mut self, point: &mut Point<'a>) -> Option<(usize, Parsed<()>)> {
+    /// Returns the lines from an earlier or later one on.
+    pub(super) fn starting_at(&self, start: LineStart) -> Self {
+        Self { rest: &self.body[start.offset as usize..], number: start.number(), ..*self }
+    }
+
+    /// Parses the next line into `point`, and returns its start with the outcome. Empty lines and comments are skipped.
+    pub(super) fn next_into(&mut self, point: &mut Point<'a>) -> Option<(LineStart, Parsed<()>)> {
         loop {
             self.skip_whitespace();
             match self.rest.first()? {
@@ -97,14 +115,36 @@ impl<'a> Lines<'a> {
                 _ => break,
             }
         }
-        let (start, number) = (self.rest, self.number);
+
+        let start = LineStart {
+            offset: (self.body.len() - self.rest.len()) as u32,
+            number: self.number as u32,
+        };
         let parsed = self.parse_point(point);
-        if parsed.is_err() && self.number > number {
-            // The quote that spanned lines was probably a mistake, so the following lines are parsed on their own.
-            (self.rest, self.number, self.has_open_string) = (start, number, true);
+        if parsed.is_err() {
+            *self = self.starting_at(start);
+            self.skip_strings_of_invalid_line();
         }
         self.skip_line();
-        Some((number, parsed))
+        Some((start, parsed))
+    }
+
+    /// Advances to the end of an invalid line, so that no text in its strings is mistaken for further lines.
+    fn skip_strings_of_invalid_line(&mut self) {
+        let mut is_in_fields = false;
+        loop {
+            let length = match self.rest {
+                [] | [b'\n', ..] => return,
+                [b'\\', b',' | b' ' | b'=', ..] => 2,
+                [b'=', b'"', string @ ..] if is_in_fields => 2 + string_length(string).unwrap_or(0),
+                [byte, ..] => {
+                    is_in_fields |= *byte == b' ';
+                    1
+                }
+            };
+            self.number += memchr::memchr_iter(b'\n', &self.rest[..length]).count();
+            self.rest = &self.rest[length..];
+        }
     }
 
     fn skip_whitespace(&mut self) {
@@ -223,21 +263,12 @@ impl<'a> Lines<'a> {
 
     /// Parses a string after its opening quote. It may contain line breaks.
     fn parse_string(&mut self, name: &str) -> Parsed<Cow<'a, str>> {
-        let (mut end, mut is_escaped) = (0, false);
-        loop {
-            match self.rest[end..] {
-                [b'"', ..] => break,
-                [b'\\', b'"' | b'\\', ..] => (end, is_escaped) = (end + 2, true),
-                [b'\n', ..] if !self.has_open_string => {
-                    (end, self.number) = (end + 1, self.number + 1)
-                }
-                [] | [b'\n', ..] => return Err(SyntaxError::UnclosedString(Excerpt::of(name))),
-                _ => end += 1,
-            }
-        }
-        let text = self.take(end)?;
+        let length = string_length(self.rest)
+            .ok_or_else(|| SyntaxError::UnclosedString(Excerpt::of(name)))?;
+        let text = self.take(length)?;
+        self.number += memchr::memchr_iter(b'\n', text.as_bytes()).count();
         self.accept(b'"');
-        Ok(if is_escaped { unescape(text, &['"', '\\']).into() } else { text.into() })
+        Ok(if text.contains('\\') { unescape(text, &['"', '\\']).into() } else { text.into() })
     }
 
     #[inline]
@@ -261,6 +292,24 @@ impl<'a> Lines<'a> {
         };
         text.ok_or(SyntaxError::NotUtf8)
     }
+}
+
+/// Returns the number of bytes before the closing quote of a string, or `None` if the string has none.
+fn string_length(bytes: &[u8]) -> Option<usize> {
+    let mut length = 0;
+    loop {
+        length += memchr::memchr2(b'"', b'\\', bytes.get(length..)?)?;
+        if bytes[length] == b'"' {
+            break;
+        }
+        length += 2;
+    }
+
+    // A quote on a later line that other text follows is the opening quote of that line's own string.
+    let ends_value = bytes.get(length + 1).is_none_or(|next| WORD_DELIMITERS[usize::from(*next)]);
+    let is_opening =
+        !ends_value && bytes[..length].ends_with(b"=") && bytes[..length].contains(&b'\n');
+    (!is_opening).then_some(length)
 }
 
 /// A set of bytes, as a lookup table.
@@ -303,8 +352,8 @@ fn unescape(text: &str, escaped: &[char]) -> String {
 /// The parser has violated one of these rules.
 pub fn fuzz_line_protocol(body: &[u8]) {
     let (mut lines, mut point, mut last) = (Lines::new(body), Point::default(), 0);
-    while let Some((number, parsed)) = lines.next_into(&mut point) {
-        assert!(std::mem::replace(&mut last, number) < number);
+    while let Some((start, parsed)) = lines.next_into(&mut point) {
+        assert!(std::mem::replace(&mut last, start.number) < start.number);
         if parsed.is_err() {
             continue;
         }
@@ -314,8 +363,8 @@ pub fn fuzz_line_protocol(body: &[u8]) {
         if !line.contains("\\\\") {
             let mut again = Point::default();
             assert_eq!(
-                Lines::new(line.as_bytes()).next_into(&mut again),
-                Some((1, Ok(()))),
+                Lines::new(line.as_bytes()).next_into(&mut again).map(|(_, parsed)| parsed),
+                Some(Ok(())),
                 "{line}"
             );
             assert_eq!(again.tags, point.tags);
@@ -341,7 +390,7 @@ mod tests {
         std::iter::from_fn(|| {
             lines
                 .next_into(&mut point)
-                .map(|(number, parsed)| (number, parsed.map(|()| point.clone())))
+                .map(|(start, parsed)| (start.number(), parsed.map(|()| point.clone())))
         })
         .collect()
     }
@@ -376,17 +425,39 @@ mod tests {
             (b"m v=NaN", "'NaN' is not a finite number"),
             (b"m v=-1u", "'-1u' is not"),
             (b"m v=9223372036854775808u", "an integer below 2^63"),
-            (b"m v=\"open", "is not a 64-bit integer"),
+            (b"m v=\"open", "has no closing quote"),
             (b"m v=1 1.5", "the timestamp '1.5'"),
             (b"m v=1 1 2", "text after the timestamp"),
             (b"m v=\"\xff\"", "not valid UTF-8"),
-            (wide.as_bytes(), "at most 1024 tags and fields"),
+            (wide.as_bytes(), "at most 4096 tags and fields"),
         ] {
             let body = [line, b"\nnext v=\"x\" 1\n"].concat();
             let [(1, Err(error)), (2, Ok(next))] = &parse(&body)[..] else {
                 panic!("{:?}", parse(&body))
             };
             assert!(error.to_string().contains(reason) && next.measurement == "next", "{error}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_line_is_skipped_with_all_of_its_strings() {
+        let string = "s=\"a\nfake v=1\nb=\"";
+        for invalid in [
+            format!("m {string},v=NaN"),
+            format!("m v=NaN,{string}"),
+            format!("m,tag= {string},{string}"),
+            format!("m {string} soon"),
+            "m s=\"a\nfake v=1\nb\"c".to_owned(),
+            "m s=\"open".to_owned(),
+        ] {
+            let body = format!("{invalid}\nnext {string}");
+            let [(1, Err(_)), (number, Ok(next))] = &parse(body.as_bytes())[..] else {
+                panic!("{:?}", parse(body.as_bytes()))
+            };
+            assert_eq!(
+                (*number, &next.fields[0].1),
+                (invalid.lines().count() + 1, &Text("a\nfake v=1\nb=".into()))
+            );
         }
     }
 

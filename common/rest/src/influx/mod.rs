@@ -1,35 +1,49 @@
 //! The endpoints through which Telegraf and InfluxDB's clients write. `docs/develop/line-protocol.md` describes the
 //! mapping.
 //!
-//! `line` parses line protocol, `mapping` converts its points to rows, and `ingest` stores them.
+//! `line` parses line protocol, `mapping` converts its points to rows, and `ingest` stores them. `tables`
+//! creates tables and columns, which `columns` names, and `report` chooses the status.
 
+mod columns;
 mod error;
 mod ingest;
 mod line;
 mod mapping;
 mod query;
+mod report;
+mod tables;
+mod throttled;
+mod timed_lines;
 
-use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Extension, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
-use stela_client::{Code, Refusal};
+use parking_lot::Mutex;
+use stela_client::Throttling;
 use stela_common::guard::Caller;
 use stela_common::guard::influx::{InfluxApi, parameter};
 
 use self::error::Excerpt;
-use self::ingest::{BATCH_BYTES, Destination, Ingestion, ROW_OVERHEAD_BYTES, Report};
+use self::ingest::{BATCH_BYTES, Ingestion, ROW_OVERHEAD_BYTES};
+use self::line::Lines;
 pub use self::line::fuzz_line_protocol;
 pub(super) use self::query::query;
+use self::report::error_response;
+use self::tables::Catalog;
+pub(super) use self::throttled::ThrottledDatabases;
+use self::timed_lines::TimedLines;
 use super::Gateway;
 use super::body::{self, RequestBody};
-use super::reply::{self, Failure};
+use super::reply::Failure;
 use super::threads::{Disconnected, Lane};
 
 /// The version of InfluxDB whose write APIs are implemented. Its clients look for this header.
 const VERSION_HEADER: [(&str, &str); 1] = [("x-influxdb-version", "1.8.10")];
+/// The time for which a request waits for a write rate quota. Collectors give up after 5 s by default.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `GET /ping`
 pub(super) async fn ping() -> Response {
@@ -54,30 +68,33 @@ pub(super) async fn write(
             ));
         }
         let precision_ns = precision_ns(&parameter(&uri, "precision").unwrap_or_default())?;
-        let (upstream, caller) = (gateway.upstream(lane), caller.as_deref());
-        let mut ingestion = Ingestion::new(
-            Destination { upstream, caller, disconnected: &disconnected, db: &db, precision_ns },
-            &body,
-        );
-        let outcome = ingestion.run().await;
-        Ok((outcome, ingestion.report))
-    });
-    match written.await {
-        Ok((Ok(()), report)) if report.dropped == 0 => ping().await,
-        Ok((Ok(()), report)) => partial_write(api, &report),
-        Ok((Err(error), _)) if error.code == Code::DatabaseNotFound => api.error(
-            StatusCode::NOT_FOUND,
-            &format!(
-                "database not found: {}; create it with CREATE DATABASE at /query",
-                Excerpt::of(&db)
-            ),
-        ),
-        Ok((Err(error), Report { stored, .. })) => {
-            let text = format!(
-                "{error}; at least {stored} points are stored, and repeating the request stores no duplicates of points with a timestamp"
-            );
-            error_response(api, &Refusal::new(error.code, text))
+
+        let ingestion = Ingestion {
+            catalog: Catalog::new(&gateway, lane, caller.as_deref(), &db),
+            lines: TimedLines {
+                lines: Lines::new(&body),
+                precision_ns,
+                now: stela_common::clock::wall_time(),
+            },
+            throttling: Throttling {
+                wait_until: Instant::now() + QUOTA_TIMEOUT,
+                reads_first: gateway.throttled.contains(&db),
+            },
+            disconnected: &disconnected,
+            report: Mutex::default(),
+        };
+        let mut report = ingestion.run().await;
+        if report.has_stale_table {
+            report = ingestion.run().await;
         }
+        if report.is_throttled {
+            gateway.throttled.record(&db);
+        }
+        Ok(report)
+    });
+    match written.await.map(|report| report.error_response(api, &db)) {
+        Ok(None) => ping().await,
+        Ok(Some(response)) => response,
         Err(failure) => error_response(api, &failure.refusal),
     }
 }
@@ -102,32 +119,4 @@ fn precision_ns(name: &str) -> Result<u64, Failure> {
             )));
         }
     })
-}
-
-/// Reports the lines that were dropped. Telegraf recognizes the words "partial write", and does not retry.
-fn partial_write(api: InfluxApi, report: &Report) -> Response {
-    let mut text = "partial write:".to_owned();
-    for (number, reason) in &report.reasons {
-        let _ = write!(text, " line {number}: {reason};");
-    }
-    let _ = write!(text, " stored={} dropped={}", report.stored, report.dropped);
-    api.error(
-        if report.is_forbidden { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST },
-        &text,
-    )
-}
-
-/// Returns whether a collector should keep its points and retry. It discards them after most statuses below 500.
-fn is_temporary(code: Code) -> bool {
-    reply::status(code).is_server_error()
-        || matches!(code, Code::Standby | Code::TooFewTablets | Code::OpExists | Code::StaleTable)
-}
-
-fn error_response(api: InfluxApi, error: &Refusal) -> Response {
-    let status = match error.code {
-        Code::NotAllowed => StatusCode::FORBIDDEN,
-        code if is_temporary(code) => StatusCode::SERVICE_UNAVAILABLE,
-        code => reply::status(code),
-    };
-    reply::with_retry_after(api.error(status, &error.text), error)
 }

@@ -16,7 +16,7 @@ use stela_types::access::Role;
 use stela_types::defaults::TTL_MINUTES;
 
 use self::statement::Statement;
-use super::{VERSION_HEADER, error_response, ingest};
+use super::{VERSION_HEADER, error_response, tables};
 use crate::Gateway;
 use crate::body::{self, RequestBody};
 use crate::reply::Failure;
@@ -105,7 +105,7 @@ async fn ensure_database(
     if require_role(caller, Role::Writer, Some(name)).is_ok() {
         match admin.use_db(name).await {
             Ok(_) => return Ok(()),
-            Err(error) => ingest::ignore(Code::DatabaseNotFound, error)?,
+            Err(error) => tables::ignore(Code::DatabaseNotFound, error)?,
         }
     }
 
@@ -121,7 +121,7 @@ async fn ensure_database(
         0 => admin.create_db(name).await,
         _ => admin.create_db_with_defaults(name, &[(TTL_MINUTES, minutes.as_str())]).await,
     };
-    created.map(drop).or_else(|error| ingest::ignore(Code::DatabaseExists, error))
+    created.map(drop).or_else(|error| tables::ignore(Code::DatabaseExists, error))
 }
 
 fn require_role(caller: Option<&Caller>, role: Role, db: Option<&str>) -> Result<(), Refusal> {

@@ -1,0 +1,81 @@
+"""Lines merge into points in every kind of table. ``influx_tests`` compares the plain case with InfluxDB."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conftest import Cluster
+
+import stela
+from line_protocol import START_NS, post
+
+DB = "points"
+Write = Callable[..., None]
+
+
+@pytest.fixture
+def write(cluster: Cluster, client: stela.Client) -> Iterator[Write]:
+    """Yield a function that stores lines in an empty database, through one of the nameservers."""
+
+    def store(*lines: str, server: int = 0) -> None:
+        address = cluster.nameservers.split(",")[server % 3]
+        assert post(address, f"/write?db={DB}", "\n".join(lines)) == (204, "")
+
+    client.create_db(DB)
+    yield store
+    client.drop_table("m", db=DB)
+    client.drop_db(DB)
+
+
+def test_equal_events_are_kept_apart_by_their_nanoseconds(write: Write, client: stela.Client) -> None:
+    write(f"m v=1 {START_NS}", server=1)
+    for _ in range(2):
+        write(*(f"m v=1 {START_NS + n}" for n in range(1, 2000)))
+    # This server has cached the table without its new column.
+    write(f"m v=5 {START_NS}", server=1)
+    rows = client.table("m", db=DB).scan("m")
+    assert sorted((row["_nanos"] or 0, row["v"]) for row in rows) == [(0, 5), *((n, 1) for n in range(1, 2000))]
+
+
+@pytest.mark.parametrize("indexed", [None, "host", "state"])
+def test_concurrent_writers_lose_no_field(write: Write, client: stela.Client, indexed: str | None) -> None:
+    write(f'm,host=h state="new" {START_NS}')
+    if indexed:
+        client.table("m", db=DB).add_index(stela.Index(indexed, "time", name="other"))
+
+    def count_up(writer: int) -> None:
+        for value in range(10):
+            write(*(f'm,host=h f{writer}={value}i,state="s{value}" {START_NS + n}' for n in range(20)), server=writer)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(count_up, range(4)))
+    table = client.table("m", db=DB)
+    for index in ["series", "other"] if indexed else ["series"]:
+        assert [[row[f"f{n}"] for n in range(4)] for row in table.rows(index=index)] == [[9] * 4] * 20
+
+
+def test_a_replacing_table_merges_fields_in_all_indexes(write: Write, client: stela.Client) -> None:
+    columns = {"host": "string", "time": "timestamp", "state": "string", "v": "double"}
+    indexes = [stela.Index("host", "time"), stela.Index("state", "time", name="state")]
+    table = client.create_table("m", columns, indexes, db=DB, replace="time")
+    for fields in ['v=1,state="a"', 'state="b"']:
+        write(f"m,host=h {fields} {START_NS}")
+    assert [(row["state"], row["v"]) for row in table.rows(index="state")] == [("b", 1)]
+
+
+def test_rows_that_version_0_4_kept_apart_are_neither_removed_nor_repeated(write: Write, client: stela.Client) -> None:
+    columns = {"_series": "string!", "time": "timestamp!", "a": "double", "b": "double"}
+    table = client.create_table("m", columns, stela.Index("_series", "time"), db=DB)
+    for fields in [{"a": 1}, {"b": 2}]:
+        table.put({"_series": "m", "time": START_NS // 10**6, **fields})
+    for fields, expected in [("a=1,b=2", 2), ("b=3", 3)]:
+        write(f"m {fields} {START_NS}")
+        assert [(row["a"], row["b"]) for row in table.scan("m")] == [(None, expected), (1, None)]
+
+
+def test_a_point_that_grows_too_large_blocks_no_other(write: Write, cluster: Cluster, client: stela.Client) -> None:
+    large = "x" * (5 << 20)
+    write(f'm a="{large}" 0')
+    status, text = post(cluster.nameservers, f"/write?db={DB}", f'm b="{large}" 0\nm b="small" {START_NS}')
+    assert status == 400 and "stored=1 dropped=1" in text
+    assert [row["b"] for row in client.table("m", db=DB).scan("m")] == ["small", None]
