@@ -1,14 +1,13 @@
 # shellcheck shell=bash
-# The clients tier: Java, Feast, InfluxDB's clients, the gRPC example, object stores, and the console in a browser.
+# The clients tier: Java, Feast, line protocol, the gRPC example, object stores, and the console in a browser.
 source .ci/lib.sh
 need_rust clippy
 need_python
 need_program javac default-jdk-headless
-need_program influx influxdb-client
 need_program chromium chromium
 need_program chromedriver chromium-driver
 need_debian nginx
-need_debian_for client/java/test proto/example/run
+need_debian_for client/java/test proto/example/run python/influx_tests/run
 need_object_stores
 
 step compiling

@@ -32,8 +32,8 @@ jobs:
           fetch-depth: ${{ matrix.depth }}
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # The test of the Helm chart installs Kubernetes and Helm with micromamba.
-      - if: matrix.tier == 'packages'
+      # These tiers install Kubernetes, Helm and k6 with micromamba.
+      - if: matrix.tier == 'packages' || matrix.tier == 'clients'
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-version: 2.9.0-0
