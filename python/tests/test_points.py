@@ -50,8 +50,11 @@ def test_concurrent_writers_lose_no_field(write: Write, client: stela.Client, in
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(count_up, range(4)))
     table = client.table("m", db=DB)
-    for index in ["series", "other"] if indexed else ["series"]:
-        assert [[row[f"f{n}"] for n in range(4)] for row in table.rows(index=index)] == [[9] * 4] * 20
+    rows = table.scan("m,host=h")
+    assert [[row[f"f{n}"] for n in range(4)] for row in rows] == [[9] * 4] * 20
+    if indexed:
+        copies = [row for key in ["h", "new", *(f"s{n}" for n in range(10))] for row in table.scan(key, index="other")]
+        assert sorted(copies, key=repr) == sorted(rows, key=repr)
 
 
 def test_a_replacing_table_merges_fields_in_all_indexes(write: Write, client: stela.Client) -> None:
@@ -60,7 +63,7 @@ def test_a_replacing_table_merges_fields_in_all_indexes(write: Write, client: st
     table = client.create_table("m", columns, indexes, db=DB, replace="time")
     for fields in ['v=1,state="a"', 'state="b"']:
         write(f"m,host=h {fields} {START_NS}")
-    assert [(row["state"], row["v"]) for row in table.rows(index="state")] == [("b", 1)]
+    assert [[row["v"] for row in table.scan(state, index="state")] for state in "ab"] == [[], [1]]
 
 
 def test_rows_that_version_0_4_kept_apart_are_neither_removed_nor_repeated(write: Write, client: stela.Client) -> None:
