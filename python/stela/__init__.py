@@ -440,6 +440,7 @@ class Table(BlockingExecution):
         window: str | None = None,
         zone: str | None = None,
         fill: bool | str | float = False,
+        lookback: bool | str = False,
         origin: datetime | date | str | None = None,
         offset: str | None = None,
         wall_clock: bool = False,
@@ -463,6 +464,9 @@ class Table(BlockingExecution):
         ``wall_clock`` keeps the buckets on the wall clock across a clock change. So do ``origin``, a time at which a
         bucket starts, and ``offset``, which moves all buckets by a length such as ``-6h``.
 
+        With ``lookback="1d"``, ``delta``, ``increase`` and ``rate`` include the step from the previous bucket. They and
+        ``fill`` also continue from the values up to that long before ``start``. ``lookback=True`` sets no limit.
+
         The result is a list with one row per group and bucket, and has ``to_pandas()`` and ``to_arrow()``.
         """
         parameters = _aggregates.query_parameters(
@@ -471,6 +475,7 @@ class Table(BlockingExecution):
             window=window,
             zone=zone,
             fill=fill if fill is None or isinstance(fill, bool) else str(fill),
+            lookback=lookback,
             origin=origin.isoformat() if isinstance(origin, date) else origin,
             offset=offset,
             wall_clock=wall_clock,

@@ -48,9 +48,11 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "options: every=length, window=length, zone=name, by=column, fill=true, where=condition",
             "more functions: variance, stddev, var_pop, stddev_pop, delta, increase, rate, twa, mode, top3, bottom3, frequent3, lag1",
             "more options: fill=previous|linear|constant, origin=time, offset=length, wall_clock=true, param=value (for a ? in where)",
+            "lookback=length|true continues increase, delta, rate and fill=previous from earlier buckets and from before start",
         ],
         &[
             "agg readings key=roof every=1h avg=celsius",
+            "agg meters key=house every=1h increase=kwh lookback=1d",
             "agg readings by=sensor every=1d zone=Europe/Lisbon count=true where=\"celsius > 20\"",
         ],
         &[Table],

@@ -79,6 +79,16 @@ final class ReadsTest {
         Check.equal(List.of(0L, 1L, 2L, 3L, 4L), filled.stream().map(Maximum::max_n).toList());
     }
 
+    public void lookbackContinuesFromEarlierValues() {
+        record Growth(double increase_n) {}
+        var rows = table.key("a").start(Reading.minute(4)).end(Reading.minute(8));
+        Check.equal(List.of(new Growth(2), new Growth(2)),
+                rows.aggregate(new Aggregates().increase("n").every("2m").lookback("1h"), Growth.class));
+        record Last(long last_n) {}
+        var previous = new Aggregates().last("n").every("2m").fill("previous").lookback();
+        Check.equal(List.of(new Last(1), new Last(1)), rows.where("n < 2").aggregate(previous, Last.class));
+    }
+
     public void featureWindowsAndLookups() {
         record Result(long recent_count, Long recent_sum_n, Long even_n) {}
         var features = client.features("", """

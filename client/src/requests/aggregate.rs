@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
 use stela_query::{
-    Condition, Function, PartialResult, Query, QueryResult, QueryText, values_bytes,
+    Condition, Function, Lookback, PartialResult, Query, QueryResult, QueryText, values_bytes,
 };
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
@@ -53,6 +53,30 @@ struct Source {
     key: Option<Bytes>,
     /// An additional filter, for example to exclude other rows with the same encoded key.
     filter: Option<Condition>,
+}
+
+/// One run of a query over all of its sources.
+#[derive(Clone, Copy)]
+struct Pass<'a> {
+    schema: &'a Table,
+    index: u32,
+    /// The inclusive start of the time range.
+    start: u64,
+    /// The exclusive end of the time range.
+    end: Option<u64>,
+    /// The search that the pass belongs to, if it covers rows before the query's range.
+    lookback: Option<Lookback<'a>>,
+}
+
+impl Pass<'_> {
+    /// Merges partial aggregates of the pass into a result.
+    fn merge(&self, answer: &mut QueryResult<'_>, parts: PartialResult) -> Result<(), Refusal> {
+        answer.merge(parts)?;
+        if let Some(lookback) = &self.lookback {
+            lookback.prune(answer);
+        }
+        Ok(())
+    }
 }
 
 impl<'a, T> AggregateRows<'a, T> {
@@ -125,6 +149,14 @@ impl<'a, T> AggregateRows<'a, T> {
     pub fn fill_with(mut self, method: impl Into<String>) -> Self {
         self.text.fill_with = Some(method.into());
         self.fill()
+    }
+
+    /// Continues each bucket from the values before it. `delta`, `increase` and `rate` then include the step from the
+    /// previous value, and [`fill_with`](Self::fill_with) also fills the first buckets. Previous values are searched up to
+    /// `length` before the start of the range, such as `1d`, or without a limit for `true`.
+    pub fn lookback(mut self, length: impl Into<String>) -> Self {
+        self.text.lookback = Some(length.into());
+        self
     }
 
     /// Keeps the bucket boundaries on the zone's wall clock across a clock change, so that `6h` always starts at 0, 6, 12
@@ -253,12 +285,12 @@ impl<'a, T> AggregateRows<'a, T> {
     /// Fetches and merges the partial aggregates of one source, page by page.
     async fn aggregate_source(
         &self,
-        schema: &Table,
-        index: u32,
+        pass: Pass<'_>,
         source: Source,
         mut turn: Turn,
     ) -> Result<(PartialResult, Reserved), Refusal> {
         let mut reserved = Reserved::default();
+        let Pass { schema, index, start, end, .. } = pass;
         let RowSelector { table, replicas, .. } = self.selector;
         let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
@@ -267,8 +299,8 @@ impl<'a, T> AggregateRows<'a, T> {
             target: Some(q.target()),
             index,
             key: source.key,
-            start: self.range.0.unwrap_or(0),
-            end: self.range.1,
+            start,
+            end,
             question: Some(Box::new((&query).into())),
             columns: u32::try_from(schema.columns.len()).unwrap_or(u32::MAX),
             ..read::aggregate_request(replicas)
@@ -280,7 +312,7 @@ impl<'a, T> AggregateRows<'a, T> {
                 table.client.send_read_with_wait(&q, replicas, Duration::ZERO, call).await?;
 
             // The reply's allowance also covers its decoded copy, which the merge moves into the answer.
-            answer.merge(query.decode_partials(&reply.buckets, &schema.columns)?)?;
+            pass.merge(&mut answer, query.decode_partials(&reply.buckets, &schema.columns)?)?;
             reserved.resize(answer.bytes()).await?;
             if reply.cursor.is_empty() {
                 return Ok((answer.into_partial_result(), reserved));
@@ -292,6 +324,32 @@ impl<'a, T> AggregateRows<'a, T> {
                 turn.wait_if_large(answer.bytes()).await;
             }
         }
+    }
+
+    /// Merges the partial aggregates of all sources into `answer`, and resizes `reserved` to it.
+    async fn run_pass(
+        &self,
+        pass: Pass<'_>,
+        answer: &mut QueryResult<'_>,
+        reserved: &mut Reserved,
+    ) -> Result<(), Refusal> {
+        let merged_sources = watch::Sender::new(0);
+        let aggregate = |(number, source): (usize, Source)| {
+            self.aggregate_source(pass, source, Turn::new(&merged_sources, number))
+        };
+
+        // The sources are merged in order, so that the result does not depend on the timing of the replies.
+        let mut partials = stream::iter(self.sources()?.into_iter().enumerate())
+            .map(aggregate)
+            .buffered(MAX_CONCURRENT_SOURCES);
+        while let Some(finished) = partials.next().await {
+            let (parts, of_source) = finished?;
+            pass.merge(answer, parts)?;
+            drop(of_source);
+            reserved.resize(answer.bytes()).await?;
+            merged_sources.send_modify(|count| *count += 1);
+        }
+        Ok(())
     }
 
     /// Runs the query. Returns the result's schema as a table definition, and the time and values of each result row.
@@ -317,7 +375,7 @@ impl<'a, T> AggregateRows<'a, T> {
             .get(index as usize)
             .and_then(|index| index.time_unit)
             .unwrap_or_default();
-        let (query, sources) = (query.in_unit(unit), self.sources()?);
+        let query = query.in_unit(unit);
         self.selector
             .table
             .require_level(query.level(), "these aggregates and bucket options")
@@ -327,29 +385,32 @@ impl<'a, T> AggregateRows<'a, T> {
             query.check_several_keys(&index.columns)?;
         }
 
-        // The sources are merged in order, so that the result does not depend on the timing of the replies.
+        let pass = Pass { schema: &schema, index, start: start.unwrap_or(0), end, lookback: None };
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let merged_sources = watch::Sender::new(0);
-        let aggregate = |(number, source): (usize, Source)| {
-            self.aggregate_source(&schema, index, source, Turn::new(&merged_sources, number))
-        };
-        let mut partials = stream::iter(sources.into_iter().enumerate())
-            .map(aggregate)
-            .buffered(MAX_CONCURRENT_SOURCES);
-        while let Some(finished) = partials.next().await {
-            let (parts, of_source) = finished?;
-            answer.merge(parts)?;
-            drop(of_source);
-            reserved.resize(answer.bytes()).await?;
-            merged_sources.send_modify(|count| *count += 1);
+        self.run_pass(pass, &mut answer, reserved).await?;
+
+        let mut earlier_rows = Vec::new();
+        let mut of_earlier = Reserved::default();
+        if let Some(lookback) = self.text.lookback(&query)? {
+            let mut earlier = QueryResult::new(&query, &schema.columns);
+            let mut searched = pass.start;
+            while !lookback.is_complete(&earlier, &answer)
+                && let Some(start) = lookback.next_start(pass.start, searched)
+            {
+                let pass = Pass { start, end: Some(searched), lookback: Some(lookback), ..pass };
+                self.run_pass(pass, &mut earlier, &mut of_earlier).await?;
+                searched = start;
+            }
+
+            of_earlier.add(earlier.max_row_bytes()).await?;
+            earlier_rows = answer.continue_from(earlier, &lookback)?;
         }
-        drop(partials);
 
         reserved.resize(answer.max_bytes_when_complete(&self.text, start, end)).await?;
         answer.complete(&self.text, start, end)?;
         let fixed_time = unit.to_millis(start.unwrap_or(0));
         let columns = answer.columns().to_vec();
-        let rows = self.finalize(&query, answer, fixed_time, reserved).await?;
+        let rows = self.finalize(&query, answer, earlier_rows, fixed_time, reserved).await?;
 
         let indexes = vec![Index::new("time", &[])];
         Ok((Table { columns, indexes, ..Table::new(&schema.name, 1, 1) }, rows))
@@ -360,6 +421,7 @@ impl<'a, T> AggregateRows<'a, T> {
         &self,
         query: &Query,
         answer: QueryResult<'_>,
+        earlier_rows: Vec<(u64, Vec<Value>)>,
         fixed_time: u64,
         reserved: &mut Reserved,
     ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
@@ -379,6 +441,7 @@ impl<'a, T> AggregateRows<'a, T> {
         }
 
         if let Some(gap_fill) = self.text.gap_fill(query)? {
+            let gap_fill = gap_fill.after(earlier_rows);
             reserved.resize(row_bytes + gap_fill.max_added_bytes(&rows)).await?;
             row_bytes += gap_fill.apply(&mut rows)?;
         }

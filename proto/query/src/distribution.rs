@@ -60,7 +60,7 @@ impl Distribution {
     /// `None` if there are no values.
     pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
         self.exact.sort_unstable_by(f64::total_cmp);
-        let all = self.minus_infinities + self.finite_count() + self.infinities + self.nans;
+        let all = self.count();
         let scaled_rank = u128::from(all.checked_sub(1)?) * u128::from(millionths);
         let (rank, remainder) =
             ((scaled_rank / u128::from(MILLION)) as u64, scaled_rank % u128::from(MILLION));
@@ -68,6 +68,10 @@ impl Distribution {
         let high = if remainder == 0 { low } else { self.value_at_rank(rank + 1)? };
         let fraction = remainder as f64 / f64::from(MILLION);
         Some(if low == high { low } else { low * (1.0 - fraction) + high * fraction })
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.minus_infinities + self.finite_count() + self.infinities + self.nans
     }
 
     fn finite_count(&self) -> u64 {

@@ -18,6 +18,8 @@ pub struct GapFill {
     /// The number of leading values that form a row's group.
     group_columns: usize,
     fields: Vec<FieldRule>,
+    /// The results before the range, ordered by group and then by time.
+    earlier: Vec<Row>,
 }
 
 /// The rule for one field of an aggregate.
@@ -65,7 +67,17 @@ impl GapFill {
                 Ok(FieldRule { kind: column.kind, method, rank })
             },
         );
-        Ok(Self { group_columns, fields: fields.collect::<Result<_, Refusal>>()? })
+        Ok(Self {
+            group_columns,
+            fields: fields.collect::<Result<_, Refusal>>()?,
+            earlier: Vec::new(),
+        })
+    }
+
+    /// Also fills the first gaps of each group, from these results before the range.
+    #[must_use]
+    pub fn after(self, earlier: Vec<Row>) -> Self {
+        Self { earlier, ..self }
     }
 
     /// Returns the most bytes that [`apply`](Self::apply) adds to these rows.
@@ -76,7 +88,10 @@ impl GapFill {
         let longest = |(number, rule): (usize, &FieldRule)| match &rule.method {
             Method::Constant(value) => string_bytes(value),
             Method::Previous if rule.kind == ColumnType::Varchar => {
-                let values = rows.iter().map(|(_, values)| &values[self.group_columns + number]);
+                let values = rows
+                    .iter()
+                    .chain(&self.earlier)
+                    .map(|(_, values)| &values[self.group_columns + number]);
                 values.map(string_bytes).max().unwrap_or(0)
             }
             Method::Previous | Method::Linear => 0,
@@ -93,16 +108,26 @@ impl GapFill {
         let group = |(_, values): &Row| GroupKey(values[..self.group_columns].to_vec());
         let mut added_bytes = 0;
         for rows in rows.chunk_by_mut(|one, other| group(one) == group(other)) {
+            let own_group = group(&rows[0]);
+            let earlier =
+                &self.earlier[self.earlier.partition_point(|row| group(row) < own_group)..];
+            let earlier = &earlier[..earlier.partition_point(|row| group(row) == own_group)];
+
             // The first field of an aggregate is filled last, because it marks the gaps.
             for (number, FieldRule { kind, method, rank }) in self.fields.iter().enumerate().rev() {
                 let field = self.group_columns + number;
                 let known: Vec<usize> =
                     (0..rows.len()).filter(|at| rows[*at].1[field - rank] != Value::Null).collect();
+                let before_range = earlier
+                    .iter()
+                    .rfind(|(_, values)| values[field - rank] != Value::Null)
+                    .map(|(time, values)| (*time, &values[field]));
+
                 for at in 0..rows.len() {
                     let Err(next) = known.binary_search(&at) else { continue };
                     let sample = |at: &usize| (rows[*at].0, &rows[*at].1[field]);
-                    let (before, after) =
-                        (known[..next].last().map(sample), known.get(next).map(sample));
+                    let before = known[..next].last().map(sample).or(before_range);
+                    let after = known.get(next).map(sample);
                     let value = match method {
                         Method::Previous => before.map(|(_, value)| value.clone()),
                         Method::Linear => before

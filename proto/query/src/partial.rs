@@ -152,6 +152,21 @@ impl PartialAggregate {
         size_of::<Self>() + heap
     }
 
+    /// Returns whether no value has been added.
+    pub(crate) fn is_empty(&self) -> bool {
+        match self {
+            Self::Count(count)
+            | Self::Sum(Sum { count, .. })
+            | Self::Moments(Moments { count, .. }) => *count == 0,
+            Self::Selected(_, selected) => selected.is_none(),
+            Self::Distinct(distinct) => distinct.count() == 0,
+            Self::Distribution(numbers) => numbers.count() == 0,
+            Self::Series(series) => series.is_none(),
+            Self::Ranking(ranking) => ranking.entries.is_empty(),
+            Self::Frequencies(frequencies) => frequencies.iter().next().is_none(),
+        }
+    }
+
     /// Returns whether adding values can allocate memory.
     pub(crate) fn may_grow(&self) -> bool {
         !matches!(self, Self::Count(_) | Self::Sum(_) | Self::Moments(_) | Self::Series(_))

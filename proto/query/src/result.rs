@@ -1,5 +1,6 @@
 //! Merges the partial aggregates of tablets into the result of a query.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 
 use stela_types::code::{Code, Refusal};
@@ -10,7 +11,7 @@ use super::aggregator::{self, BucketId, GroupKey, PartialResult, bucket_bytes};
 use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::partial::{self, PartialAggregate};
 use super::window::{SlidingWindow, Window};
-use super::{Query, QueryText};
+use super::{Lookback, Query, QueryText};
 
 /// The maximum number of buckets in a result, across all groups.
 const MAX_BUCKETS: usize = 100_000;
@@ -22,7 +23,9 @@ const FIELD_BYTES: usize = 48;
 pub struct QueryResult<'a> {
     query: &'a Query,
     columns: &'a [Column],
-    partials: PartialResult,
+    pub(crate) partials: PartialResult,
+    /// The groups with rows before the range, which are filled even if they have none within it.
+    earlier_groups: BTreeSet<GroupKey>,
     window: Option<Window>,
 }
 
@@ -30,7 +33,13 @@ impl<'a> QueryResult<'a> {
     /// Creates an empty result for a query over rows with these columns.
     #[must_use]
     pub fn new(query: &'a Query, columns: &'a [Column]) -> Self {
-        Self { query, columns, partials: PartialResult::default(), window: None }
+        Self {
+            query,
+            columns,
+            partials: PartialResult::default(),
+            earlier_groups: BTreeSet::new(),
+            window: None,
+        }
     }
 
     /// Merges the partial aggregates of more rows.
@@ -59,6 +68,28 @@ impl<'a> QueryResult<'a> {
             self.check_limits()?;
         }
         Ok(())
+    }
+
+    /// Continues each bucket from the values before it, after all rows have been merged. `earlier` has the rows before
+    /// the range. Returns its results, as far as [`GapFill::after`](super::GapFill::after) needs them.
+    ///
+    /// # Errors
+    /// See [`rows`](Self::rows).
+    pub fn continue_from(
+        &mut self,
+        mut earlier: QueryResult<'_>,
+        lookback: &Lookback<'_>,
+    ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
+        lookback.connect(&mut earlier.partials, &mut self.partials);
+        if lookback.adds_groups {
+            self.earlier_groups = earlier.groups().into_iter().cloned().collect();
+        }
+        if lookback.needs_results { earlier.rows().collect() } else { Ok(Vec::new()) }
+    }
+
+    /// Returns the groups of the result.
+    pub(crate) fn groups(&self) -> BTreeSet<&GroupKey> {
+        self.partials.buckets.keys().map(|(group, _)| group).chain(&self.earlier_groups).collect()
     }
 
     fn insert_bucket(&mut self, id: BucketId, parts: Vec<PartialAggregate>) -> Result<(), Refusal> {
@@ -101,9 +132,7 @@ impl<'a> QueryResult<'a> {
             None => 1,
         };
 
-        let mut groups: Vec<&GroupKey> =
-            self.partials.buckets.keys().map(|(group, _)| group).collect();
-        groups.dedup();
+        let groups = self.groups();
         let empty_bytes = partial::total_bytes(&self.query.empty_partials());
         let group_bytes: usize =
             groups.iter().map(|group| aggregator::values_bytes(&group.0)).sum();
@@ -145,10 +174,7 @@ impl<'a> QueryResult<'a> {
             None => starts().max(),
         };
         let (Some(first), Some(last)) = (first, last) else { return Ok(()) };
-        let mut groups: Vec<&GroupKey> =
-            self.partials.buckets.keys().map(|(group, _)| group).collect();
-        groups.dedup();
-        let mut groups: Vec<GroupKey> = groups.into_iter().cloned().collect();
+        let mut groups: Vec<GroupKey> = self.groups().into_iter().cloned().collect();
         if self.query.group_by.is_empty() {
             groups = vec![GroupKey::default()];
         }
@@ -172,6 +198,13 @@ impl<'a> QueryResult<'a> {
         self.partials.bytes
     }
 
+    /// Returns the most bytes that the values of the [`rows`](Self::rows) take, if there is no sliding window.
+    #[must_use]
+    pub fn max_row_bytes(&self) -> usize {
+        let fields = self.partials.buckets.len() * self.query.result_columns.len();
+        (self.bytes() + fields * size_of::<Value>()).min(MAX_QUERY_BYTES)
+    }
+
     /// Returns the partial aggregates merged so far.
     #[must_use]
     pub fn into_partial_result(self) -> PartialResult {
@@ -187,7 +220,7 @@ impl<'a> QueryResult<'a> {
     /// Yields the start time and values of each bucket, ordered by group and then by time. Yields an error if a sum
     /// overflows or the result exceeds the memory limit.
     pub fn rows(self) -> impl Iterator<Item = Result<(u64, Vec<Value>), Refusal>> + 'a {
-        let Self { query, columns, partials: parts, window } = self;
+        let Self { query, columns, partials: parts, window, .. } = self;
         let names: usize =
             query.result_columns.iter().map(|column| FIELD_BYTES + column.name.len()).sum();
         let (mut bytes, mut moving) = (names * parts.buckets.len(), None);

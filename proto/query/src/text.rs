@@ -6,11 +6,24 @@ use stela_types::schema::Column;
 use super::bind::bind_next;
 use super::parse::column_number;
 use super::window::Window;
-use super::{Aggregate, Condition, Function, GapFill, Query, TimeBuckets, invalid_parameter};
+use super::{
+    Aggregate, Condition, Function, GapFill, Lookback, Query, TimeBuckets, invalid_parameter,
+};
 
 /// The parameters that are not function names.
-const OPTIONS: [&str; 10] =
-    ["by", "every", "window", "zone", "where", "fill", "origin", "offset", "wall_clock", "param"];
+const OPTIONS: [&str; 11] = [
+    "by",
+    "every",
+    "window",
+    "zone",
+    "where",
+    "fill",
+    "origin",
+    "offset",
+    "wall_clock",
+    "param",
+    "lookback",
+];
 
 /// An aggregate query as a user writes it, with column names and unparsed options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -38,6 +51,9 @@ pub struct QueryText {
     pub offset: Option<String>,
     /// Whether the buckets stay on the wall clock across a clock change. `origin` and `offset` imply this.
     pub wall_clock: bool,
+    /// How far before the range previous values are searched: a length of time, or `true` for no limit. With it,
+    /// `delta`, `increase` and `rate` also include the steps between buckets.
+    pub lookback: Option<String>,
 }
 
 impl QueryText {
@@ -47,11 +63,11 @@ impl QueryText {
         OPTIONS.contains(&name) || Function::named(name).is_some()
     }
 
-    /// Returns whether this parameter exists since format level 4, so that a released application may use its name for
+    /// Returns whether this parameter was added after version 0.3, so that a released application may use its name for
     /// something else.
     #[must_use]
     pub fn is_later_parameter(name: &str) -> bool {
-        ["origin", "offset", "wall_clock", "param"].contains(&name)
+        ["origin", "offset", "wall_clock", "param", "lookback"].contains(&name)
             || Function::named(name).is_some_and(Function::needs_level_4)
     }
 
@@ -84,6 +100,7 @@ impl QueryText {
             ("fill", "true" | "false") => self.fill = value == "true",
             ("fill", "null") => self.fill = true,
             ("fill", _) => once(&mut self.fill_with).map(|()| self.fill = true)?,
+            ("lookback", _) => once(&mut self.lookback)?,
             ("origin", _) => once(&mut self.origin)?,
             ("offset", _) => once(&mut self.offset)?,
             ("wall_clock", "true" | "false") => self.wall_clock = value == "true",
@@ -143,7 +160,17 @@ impl QueryText {
                 )));
             }
         }
+        self.lookback(&query)?;
         self.gap_fill(&query).map(|_| query)
+    }
+
+    /// Returns the search for the values before the range of `query`, if it is requested.
+    ///
+    /// # Errors
+    /// The length is invalid.
+    pub fn lookback<'q>(&self, query: &'q Query) -> Result<Option<Lookback<'q>>, Refusal> {
+        let text = self.lookback.as_deref().filter(|text| *text != "false");
+        text.map(|text| Lookback::parse(text, self.fill_with.as_deref(), query)).transpose()
     }
 
     /// Returns the rule for the nulls in the result of `query`, if they are replaced.

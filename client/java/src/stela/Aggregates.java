@@ -163,6 +163,20 @@ public final class Aggregates {
         return withGrouping("fill", method);
     }
 
+    /**
+     * Continues each bucket from the values before it. {@code delta}, {@code increase} and {@code rate} then include
+     * the step from the previous value, and {@link #fill(String)} also fills the first buckets. Previous values are
+     * searched up to this length before the start of the range, such as {@code 1d}.
+     */
+    public Aggregates lookback(String length) {
+        return withGrouping("lookback", length);
+    }
+
+    /** Like {@link #lookback(String)}, without a limit on the search. */
+    public Aggregates lookback() {
+        return lookback("true");
+    }
+
     /** Keeps the bucket boundaries on the zone's wall clock across a clock change. */
     public Aggregates wallClock() {
         return withGrouping("wall_clock", "true");
