@@ -99,7 +99,11 @@ impl Client {
     ) -> Result<Features, Refusal> {
         let tables =
             try_join_all(definition.tables()?.into_iter().map(|name| self.table(db, name))).await?;
-        Features::new(definition, &tables)
+        let features = Features::new(definition, &tables)?;
+        for warning in features.warnings() {
+            tracing::warn!("{warning}");
+        }
+        Ok(features)
     }
 }
 
@@ -127,6 +131,13 @@ impl Features {
             .map(|(source, _)| Ok(find(&source.table.name)?.0.clone()))
             .collect::<Result<_, Refusal>>()?;
         Ok(Self { plan, tables, are_units_checked: AtomicBool::new(false) })
+    }
+
+    /// Returns a message for each index whose TTL can truncate a window, with the TTL to set. [`Client::features`] also
+    /// logs these messages.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        self.plan.ttl_warnings()
     }
 
     /// Returns the fields that an entity may have, as the columns of a table.

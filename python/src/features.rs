@@ -69,6 +69,12 @@ impl Features {
         self.features.time_field().0
     }
 
+    /// A message for each index whose TTL can truncate a window.
+    #[getter]
+    fn warnings(&self) -> Vec<String> {
+        self.features.warnings()
+    }
+
     fn get_all<'py>(
         &self,
         py: Python<'py>,

@@ -223,9 +223,10 @@ class Client(BlockingExecution):
 
         The definition has the main ``table``, ``windows`` with their ``range`` or ``rows`` and their ``aggregates``,
         and ``lookups`` with their ``table`` and ``columns``. The manual's page on feature windows lists all fields.
+        Warns if the TTL of an index can truncate a window.
         """
         opened = self._connection.features(db, _features.definition_json(definition), self._blocking)
-        return self._then(opened, self._wrap_features)
+        return self._then(opened, lambda features: self._wrap_features(_features.warn_about_ttls(features)))
 
     def _wrap_features(self, features: _Features) -> Features:
         return Features(features)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,13 @@ MAX_ENTITIES_PER_CALL = 1000
 def definition_json(definition: Mapping[str, Any] | str) -> str:
     """Return a definition as JSON."""
     return definition if isinstance(definition, str) else json.dumps(dict(definition))
+
+
+def warn_about_ttls(features: _Features) -> _Features:
+    """Report the windows that a TTL can truncate to the caller of ``Client.features``, and return the argument."""
+    for message in features.warnings:
+        warnings.warn(message, stacklevel=5)
+    return features
 
 
 @contextlib.contextmanager

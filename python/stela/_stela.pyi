@@ -47,6 +47,7 @@ class Features:
     fields: list[tuple[str, str]]
     key_fields: list[str]
     time_field: str
+    warnings: list[str]
     def get_all(self, entities: Any, blocking: bool) -> Any: ...
     def get_columns(self, names: list[str], columns: list[Any]) -> Any: ...
 

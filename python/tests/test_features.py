@@ -1,12 +1,14 @@
 """Feature windows through the blocking client, asyncio and HTTP, and training sets."""
 
 import asyncio
+import json
+import urllib.request
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pandas as pd
 import pytest
-from conftest import Cluster, http
+from conftest import Cluster, http, ns_client
 
 import stela
 import stela.aio
@@ -126,3 +128,37 @@ def test_http_follows_a_recreated_table(client: stela.Client, cluster: Cluster) 
         answer = http(cluster, "POST", "/features", {"definition": request, "entities": [{"key": "k"}]})
         assert answer.get("rows") == [{"w_count": count}], answer
         client.drop_table("recreated")
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize(
+    ("ttl", "limits", "remedy"),
+    [
+        ({"minutes": 1440}, [{"range": "30d"}, {"range": "7d"}, {"range": "1h"}], "absolute 43200"),
+        ({"minutes": 1}, [{"range": "61s", "rows": 5}], "absolute 2"),
+        ({"minutes": 1}, [{"range": "2000w"}], "absolute 0"),
+        ({"rows": 10}, [{"rows": 30}], "latest 29"),
+        ({"rows": 10}, [{"range": "1h"}], "absandlat 60 10"),
+        ({"minutes": 60}, [{"rows": 5}], "absandlat 60 4"),
+        ({"minutes": 60, "rows": 10}, [{"range": "2h", "rows": 5}], "absorlat 120 10"),
+    ],
+)
+def test_a_short_ttl_is_reported_with_its_remedy(
+    client: stela.Client, cluster: Cluster, readings: stela.Table, ttl: Any, limits: Any, remedy: str
+) -> None:
+    readings.set_ttl(**ttl)
+    windows = [{"name": f"w{n}", "aggregates": ["count(*)"], **limit} for n, limit in enumerate(limits)]
+    truncated = definition(readings) | {"windows": windows}
+    command = f"setttl {readings.name} {remedy} sensor"
+    with pytest.warns(UserWarning, match=f"window 'w0'.*: run '{command}'") as caught:
+        client.features(truncated)
+    assert [warning.filename for warning in caught] == [__file__]
+
+    request = {"definition": truncated, "entities": []}
+    assert http(cluster, "POST", "/features", request)["warnings"] == [str(caught[0].message)]
+    url = f"http://{cluster.nameservers.split(',')[0]}/features?format=csv"
+    with urllib.request.urlopen(url, json.dumps(request).encode()) as response:
+        assert command in response.headers["Stela-Warning"]
+
+    assert "ok" in ns_client(cluster.nameservers, command)
+    client.features(truncated)

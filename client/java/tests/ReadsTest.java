@@ -101,6 +101,16 @@ final class ReadsTest {
         Check.invalid("not JSON", () -> client.features("", "{", Reading.class, Result.class));
     }
 
+    public void aWindowBeyondTheTtlIsReported() {
+        record Result(long w_count) {}
+        client.createTable(Reading.table("short_history").ttlRows(10));
+        var features = client.features("", """
+                {"table": "short_history", "windows": [{"name": "w", "rows": 30, "aggregates": ["count(*)"]}]}
+                """, Reading.class, Result.class);
+        features.get(Reading.of("a", 1));
+        Check.equal(true, features.warnings().get(0).contains("setttl short_history latest 30"));
+    }
+
     public void timeBuckets() {
         record Bucket(String sensor, Instant time, long count) {}
         var counts = new Aggregates().count().by("sensor");

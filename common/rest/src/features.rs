@@ -113,5 +113,5 @@ async fn respond(
 
     let columns = features.output().columns.iter();
     let fields: Vec<&str> = columns.map(|column| column.name.as_str()).collect();
-    write_result(output.format, &fields, result, output.numbers_as_text).await
+    write_result(output.format, &fields, result, output.numbers_as_text, features.warnings()).await
 }

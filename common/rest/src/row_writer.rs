@@ -15,6 +15,10 @@ use super::reply::{Failure, Result, json_response};
 
 /// The header of a CSV response that has the token of the next page.
 const NEXT_PAGE_HEADER: &str = "stela-next-page";
+/// The header of a CSV response that has the first warning.
+const WARNING_HEADER: &str = "stela-warning";
+/// A warning in a header is truncated to this length, because proxies reject large headers.
+const MAX_WARNING_HEADER_BYTES: usize = 2048;
 /// The limit on a response. A page of the largest rows stays below it, even if every byte must be escaped.
 const MAX_RESPONSE_BYTES: usize = 160 << 20;
 /// A page has only as many rows as fit into this size with the names of their fields alone.
@@ -34,6 +38,7 @@ pub(crate) struct RowWriter {
     row_overhead_bytes: usize,
     body: Vec<u8>,
     rows: usize,
+    warnings: Vec<String>,
     reserved: Reserved,
     pacer: Pacer,
 }
@@ -57,6 +62,7 @@ impl RowWriter {
             row_overhead_bytes,
             body,
             rows: 0,
+            warnings: Vec::new(),
             reserved,
             pacer: Pacer::default(),
         }
@@ -114,6 +120,10 @@ impl RowWriter {
                     format!(r#","next":{}"#, serde_json::Value::from(next.as_str())).bytes(),
                 );
             }
+            if !self.warnings.is_empty() {
+                let warnings = serde_json::Value::from(self.warnings.as_slice());
+                self.body.extend(format!(r#","warnings":{warnings}"#).bytes());
+            }
             self.body.extend_from_slice(b"}\n");
         }
 
@@ -123,8 +133,15 @@ impl RowWriter {
             return json_response(StatusCode::OK, self.body);
         }
         let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CACHE_CONTROL, "no-store")];
-        (headers, next.map(|token| [(NEXT_PAGE_HEADER, token)]), self.body).into_response()
+        let warning = self.warnings.first().map(|text| [(WARNING_HEADER, header_text(text))]);
+        (headers, next.map(|token| [(NEXT_PAGE_HEADER, token)]), warning, self.body).into_response()
     }
+}
+
+/// Returns a message in a form that a header can hold.
+fn header_text(message: &str) -> String {
+    let printable = |letter: char| if matches!(letter, ' '..='~') { letter } else { '?' };
+    message.chars().map(printable).take(MAX_WARNING_HEADER_BYTES).collect()
 }
 
 /// Returns the response with the result of a query or a feature request. `fields` has a name for each of a row's values.
@@ -133,8 +150,9 @@ pub(crate) async fn write_result(
     fields: &[&str],
     mut result: ResultRows,
     numbers_as_text: bool,
+    warnings: Vec<String>,
 ) -> Result {
-    let mut writer = RowWriter::new(format, fields.iter().copied());
+    let mut writer = RowWriter { warnings, ..RowWriter::new(format, fields.iter().copied()) };
     for (time, values) in result.take() {
         let stored_bytes = values_bytes(&values);
         let convert = || {

@@ -410,7 +410,14 @@ async fn aggregates(table: &TableHandle, params: &RowParams) -> Result {
     let columns = result.table.columns.clone();
     let fields: Vec<&str> =
         columns.iter().map(|column| column.name.as_str()).chain(["time"]).collect();
-    write_result(params.format.unwrap_or_default(), &fields, result, params.numbers_as_text).await
+    write_result(
+        params.format.unwrap_or_default(),
+        &fields,
+        result,
+        params.numbers_as_text,
+        Vec::new(),
+    )
+    .await
 }
 
 /// Returns a page of the rows of all keys, partition by partition.

@@ -5,6 +5,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Collections;
 import java.util.List;
@@ -18,12 +19,14 @@ import java.util.concurrent.CompletableFuture;
  */
 public final class Features<E extends Record, F extends Record> {
     private static final ObjectMapper JSON = new ObjectMapper();
+    private static final System.Logger LOG = System.getLogger(Features.class.getName());
 
     private final Client client;
     private final String path;
     private final JsonNode definition;
     private final RowType<E> entityType;
     private final RowType<F> resultType;
+    private volatile List<String> warnings = List.of();
 
     Features(Client client, String path, String definition, Class<E> entityClass, Class<F> resultClass) {
         this.client = client;
@@ -47,7 +50,29 @@ public final class Features<E extends Record, F extends Record> {
         ObjectNode body = JSON.createObjectNode().set("definition", definition);
         ArrayNode encoded = body.putArray("entities");
         entities.forEach(entity -> encoded.add(entityType.encode(entity)));
-        return resultType.decodeAll(client.servers.call(Request.query(path, body)).path("rows"));
+
+        JsonNode response = client.servers.call(Request.query(path, body));
+        updateWarnings(response.path("warnings"));
+        return resultType.decodeAll(response.path("rows"));
+    }
+
+    /**
+     * Returns the warnings of the last call: one for each index whose TTL can truncate a window, with the TTL to set.
+     * Each is also logged when it first appears.
+     */
+    public List<String> warnings() {
+        return warnings;
+    }
+
+    private void updateWarnings(JsonNode messages) {
+        List<String> current = new ArrayList<>();
+        for (JsonNode message : messages) {
+            current.add(message.asText());
+            if (!warnings.contains(message.asText())) {
+                LOG.log(System.Logger.Level.WARNING, message.asText());
+            }
+        }
+        warnings = List.copyOf(current);
     }
 
     /** Runs {@link #get} asynchronously. */

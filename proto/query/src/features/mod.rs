@@ -7,6 +7,7 @@
 mod definition;
 mod pass;
 mod plan;
+mod retention;
 #[cfg(test)]
 mod tests;
 

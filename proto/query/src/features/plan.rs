@@ -61,6 +61,7 @@ pub enum Step {
 /// A checked [`WindowDefinition`].
 #[derive(Debug)]
 pub struct Window {
+    pub(super) name: String,
     /// The position of its first field in the plan's output.
     pub(super) first_field: usize,
     pub(super) range: Option<Duration>,
@@ -73,6 +74,7 @@ pub struct Window {
 /// A checked [`LookupDefinition`].
 #[derive(Debug)]
 pub struct Lookup {
+    pub(super) name: String,
     /// The greatest age of the row.
     pub range: Option<Duration>,
     /// The filter that the row must match.
@@ -81,8 +83,15 @@ pub struct Lookup {
     pub fields: Vec<(usize, usize)>,
 }
 
+impl Window {
+    /// Returns the greatest number of stored rows, if it is limited.
+    pub(super) fn stored_rows(&self) -> Option<usize> {
+        self.rows.map(|rows| rows as usize - usize::from(self.includes_event))
+    }
+}
+
 impl Source {
-    fn definition_in<'t>(&self, table: &'t Table) -> Option<&'t Index> {
+    pub(super) fn definition_in<'t>(&self, table: &'t Table) -> Option<&'t Index> {
         table.live_indexes().map(|(_, index)| index).find(|index| index.name == self.index)
     }
 
@@ -321,6 +330,7 @@ impl FeaturePlan {
             self.check_event_time(&source)?;
         }
         let window = Window {
+            name: window.name.clone(),
             first_field: self.add_outputs(&window.name, query.result_columns.iter())?,
             range: window.range.as_deref().map(parse_range).transpose()?,
             rows: window.rows,
@@ -366,6 +376,7 @@ impl FeaturePlan {
         self.steps.push((
             source,
             Step::Lookup(Lookup {
+                name: lookup.name.clone(),
                 range,
                 filter: lookup.filter.clone(),
                 fields: (first..).zip(columns).collect(),
