@@ -16,8 +16,8 @@ const REGISTERS_LOG2: u8 = 14;
 /// The accumulator of a distinct count.
 #[derive(Clone, Debug)]
 pub(crate) enum Distinct {
-    /// The fingerprint of each distinct value.
-    Exact(BTreeSet<u64>),
+    /// The fingerprint of each distinct value, and the most that are kept.
+    Exact(BTreeSet<u64>, usize),
     Sketch(Box<HllUnion>),
 }
 
@@ -38,13 +38,11 @@ fn empty_sketch() -> Box<HllUnion> {
     Box::new(HllUnion::new(REGISTERS_LOG2).expect("the number of registers is valid"))
 }
 
-impl Default for Distinct {
-    fn default() -> Self {
-        Self::Exact(BTreeSet::new())
-    }
-}
-
 impl Distinct {
+    pub(crate) fn new(max_exact_values: usize) -> Self {
+        Self::Exact(BTreeSet::new(), max_exact_values)
+    }
+
     pub(crate) fn add(&mut self, field: Field<'_>) {
         self.insert(fingerprint(field));
     }
@@ -52,8 +50,8 @@ impl Distinct {
     fn insert(&mut self, fingerprint: u64) {
         match self {
             Self::Sketch(sketch) => sketch.update_value(fingerprint),
-            Self::Exact(all) => {
-                if all.insert(fingerprint) && all.len() > MAX_EXACT_VALUES {
+            Self::Exact(all, max_values) => {
+                if all.insert(fingerprint) && all.len() > *max_values {
                     self.convert_to_sketch(empty_sketch());
                 }
             }
@@ -67,8 +65,8 @@ impl Distinct {
 
     pub(crate) fn merge(&mut self, other: &Self) {
         match (&mut *self, other) {
-            (_, Self::Exact(more)) => more.iter().for_each(|one| self.insert(*one)),
-            (Self::Exact(_), Self::Sketch(more)) => self.convert_to_sketch(more.clone()),
+            (_, Self::Exact(more, _)) => more.iter().for_each(|one| self.insert(*one)),
+            (Self::Exact(..), Self::Sketch(more)) => self.convert_to_sketch(more.clone()),
             (Self::Sketch(sketch), Self::Sketch(more)) => {
                 sketch.update(&more.to_sketch(HllType::Hll8));
             }
@@ -77,7 +75,7 @@ impl Distinct {
 
     pub(crate) fn count(&self) -> u64 {
         match self {
-            Self::Exact(all) => all.len() as u64,
+            Self::Exact(all, _) => all.len() as u64,
             // This estimator does not depend on the order of the values. The lower bound keeps an estimate from being
             // mistaken for an exact count.
             Self::Sketch(sketch) => {
@@ -88,7 +86,7 @@ impl Distinct {
 
     pub(crate) fn heap_bytes(&self) -> usize {
         match self {
-            Self::Exact(all) => all.len() * 2 * size_of::<u64>(),
+            Self::Exact(all, _) => all.len() * 2 * size_of::<u64>(),
             Self::Sketch(sketch) => sketch.estimated_size(),
         }
     }
@@ -96,7 +94,7 @@ impl Distinct {
     pub(crate) fn to_wire(&self) -> pb::Part {
         let mut part = pb::Part::default();
         match self {
-            Self::Exact(all) => part.fingerprints = all.iter().copied().collect(),
+            Self::Exact(all, _) => part.fingerprints = all.iter().copied().collect(),
             Self::Sketch(sketch) => part.sketch = sketch.serialize(HllType::Hll8).into(),
         }
         part
@@ -104,7 +102,7 @@ impl Distinct {
 
     pub(crate) fn from_wire(part: &pb::Part) -> Result<Self, Malformed> {
         if part.sketch.is_empty() {
-            return Ok(Self::Exact(part.fingerprints.iter().copied().collect()));
+            return Ok(Self::Exact(part.fingerprints.iter().copied().collect(), MAX_EXACT_VALUES));
         }
         let mut sketch = empty_sketch();
         sketch.update(&HllSketch::deserialize(&part.sketch).map_err(|_| Malformed("sketch"))?);

@@ -11,10 +11,11 @@ use super::function::MILLION;
 const RELATIVE_ERROR: f64 = 0.001;
 
 /// The accumulator of a percentile. Values are ordered as minus infinity, finite numbers, infinity, NaN.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Distribution {
     /// The finite numbers, until a sketch replaces them.
     exact: Vec<f64>,
+    max_exact_values: usize,
     sketch: Option<Box<DdSketch<u64>>>,
     minus_infinities: u64,
     infinities: u64,
@@ -22,12 +23,23 @@ pub(crate) struct Distribution {
 }
 
 impl Distribution {
+    pub(crate) fn new(max_exact_values: usize) -> Self {
+        Self {
+            exact: Vec::new(),
+            max_exact_values,
+            sketch: None,
+            minus_infinities: 0,
+            infinities: 0,
+            nans: 0,
+        }
+    }
+
     pub(crate) fn add(&mut self, number: f64) {
         match number {
             f64::NEG_INFINITY => self.minus_infinities += 1,
             f64::INFINITY => self.infinities += 1,
             _ if number.is_nan() => self.nans += 1,
-            _ if self.sketch.is_none() && self.exact.len() < MAX_EXACT_VALUES => {
+            _ if self.sketch.is_none() && self.exact.len() < self.max_exact_values => {
                 self.exact.push(number)
             }
             _ => self.sketch_mut().update(number),
@@ -59,7 +71,6 @@ impl Distribution {
     /// Returns a percentile, given in millionths, by linear interpolation between the two nearest values. Returns
     /// `None` if there are no values.
     pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
-        self.exact.sort_unstable_by(f64::total_cmp);
         let all = self.count();
         let scaled_rank = u128::from(all.checked_sub(1)?) * u128::from(millionths);
         let (rank, remainder) =
@@ -79,7 +90,7 @@ impl Distribution {
     }
 
     /// Returns the value with this 0-based rank.
-    fn value_at_rank(&self, rank: u64) -> Option<f64> {
+    fn value_at_rank(&mut self, rank: u64) -> Option<f64> {
         let Some(rank) = rank.checked_sub(self.minus_infinities) else {
             return Some(f64::NEG_INFINITY);
         };
@@ -87,7 +98,7 @@ impl Distribution {
             return Some(if above < self.infinities { f64::INFINITY } else { f64::NAN });
         }
         match &self.sketch {
-            None => self.exact.get(rank as usize).copied(),
+            None => Some(*self.exact.select_nth_unstable_by(rank as usize, f64::total_cmp).1),
             Some(sketch) if rank == 0 => sketch.min_value(),
             // The sketch rounds a rank down.
             Some(sketch) => sketch
@@ -102,7 +113,7 @@ impl Distribution {
     }
 
     pub(crate) fn into_wire(self) -> Result<pb::Part, Malformed> {
-        let Self { exact: numbers, sketch, minus_infinities, infinities, nans } = self;
+        let Self { exact: numbers, sketch, minus_infinities, infinities, nans, .. } = self;
         let sketch = sketch.map(|sketch| sketch.serialize_compat()).transpose();
         let sketch = sketch.map_err(|_| Malformed("sketch"))?.unwrap_or_default().into();
         Ok(pb::Part { numbers, sketch, minus_infinities, infinities, nans, ..Default::default() })
@@ -110,7 +121,8 @@ impl Distribution {
 
     pub(crate) fn from_wire(part: &pb::Part) -> Result<Self, Malformed> {
         let pb::Part { minus_infinities, infinities, nans, .. } = *part;
-        let mut decoded = Self { minus_infinities, infinities, nans, ..Self::default() };
+        let mut decoded =
+            Self { minus_infinities, infinities, nans, ..Self::new(MAX_EXACT_VALUES) };
         if !part.sketch.is_empty() {
             let sketch = DdSketch::deserialize_compat(&part.sketch, StoreKind::Sparse);
             decoded.sketch = Some(Box::new(sketch.map_err(|_| Malformed("sketch"))?));

@@ -16,7 +16,7 @@ use super::function::{Accumulator, Selection};
 use super::moments::Moments;
 use super::ranking::{Order, Ranking};
 use super::series::{Sample, Series};
-use super::{Aggregate, Function, invalid_parameter};
+use super::{Aggregate, Function, MAX_EXACT_VALUES, invalid_parameter};
 
 /// A row's time and encoded bytes.
 pub type TimedRow<'a> = (u64, &'a [u8]);
@@ -122,12 +122,17 @@ impl Sum {
 impl PartialAggregate {
     /// Returns the initial state for `function`, which covers no rows.
     pub(crate) fn empty(function: Function) -> Self {
+        Self::exact_up_to(function, MAX_EXACT_VALUES)
+    }
+
+    /// Like [`empty`](Self::empty), with the number of values beyond which percentiles and distinct counts are estimated.
+    pub(crate) fn exact_up_to(function: Function, max_values: usize) -> Self {
         match function.definition().accumulator {
             Accumulator::Count => Self::Count(0),
             Accumulator::Sum | Accumulator::Mean => Self::Sum(Sum::default()),
             Accumulator::Select(selection) => Self::Selected(selection, None),
-            Accumulator::Distinct => Self::Distinct(Distinct::default()),
-            Accumulator::Quantile { .. } => Self::Distribution(Distribution::default()),
+            Accumulator::Distinct => Self::Distinct(Distinct::new(max_values)),
+            Accumulator::Quantile { .. } => Self::Distribution(Distribution::new(max_values)),
             Accumulator::Variance { .. } => Self::Moments(Moments::default()),
             Accumulator::Series(_) => Self::Series(None),
             Accumulator::Rank(order, capacity) => Self::Ranking(Ranking::new(order, capacity)),

@@ -9,7 +9,7 @@ use super::filter::column_mask;
 use super::function::Accumulator;
 use super::partial::PartialAggregate;
 use super::time_buckets::BucketLength;
-use super::{Aggregate, Condition, Function, TimeBuckets, invalid_parameter};
+use super::{Aggregate, Condition, Function, MAX_EXACT_VALUES, TimeBuckets, invalid_parameter};
 
 /// Limits on the number of aggregates and of group-by columns in a query.
 pub(crate) const MAX_AGGREGATES: usize = 64;
@@ -29,6 +29,8 @@ pub struct Query {
     pub(crate) column_mask: Vec<bool>,
     /// The result columns: first the group-by columns, then the aggregates.
     pub(crate) result_columns: Vec<Column>,
+    /// Percentiles and distinct counts are estimated beyond this many values. The limit is not sent to tablets.
+    pub(crate) max_exact_values: usize,
 }
 
 impl Query {
@@ -69,6 +71,7 @@ impl Query {
             condition,
             column_mask: wanted,
             result_columns: answer,
+            max_exact_values: MAX_EXACT_VALUES,
         })
     }
 
@@ -148,7 +151,9 @@ impl Query {
     pub(crate) fn empty_partials(&self) -> Vec<PartialAggregate> {
         self.aggregates
             .iter()
-            .map(|aggregate| PartialAggregate::empty(aggregate.function))
+            .map(|aggregate| {
+                PartialAggregate::exact_up_to(aggregate.function, self.max_exact_values)
+            })
             .collect()
     }
 

@@ -9,15 +9,18 @@ use stela_types::row::{self, Field, Value};
 use stela_types::schema::{Column, ColumnType, Index, Table, TimeUnit};
 
 use super::{FeatureDefinition, LookupDefinition, WindowDefinition};
+use crate::function::Accumulator;
 use crate::parse::column_number;
 use crate::query::MAX_AGGREGATES;
 use crate::time_buckets::{BucketLength, parse_length};
-use crate::{Condition, Function, Query, QueryText, invalid_parameter};
+use crate::{Condition, Function, MAX_EXACT_VALUES, Query, QueryText, invalid_parameter};
 
 /// The limit for `rows` in a window.
 const MAX_WINDOW_ROWS: u32 = 100_000;
 /// The limit for the fields of a result.
 const MAX_FIELDS: usize = 4096;
+/// The number of values that all percentiles and distinct counts of one pass keep before they resort to estimates.
+const MAX_EXACT_VALUES_PER_PASS: usize = 1_000_000;
 
 /// The reads that compute the features of one entity.
 #[derive(Debug)]
@@ -160,6 +163,12 @@ impl FeaturePlan {
             let of = table(&lookup.table)?;
             plan.add_lookup(lookup, &of).map_err(|error| named("lookup", &lookup.name, error))?;
         }
+        for (_, step) in &mut plan.steps {
+            if let Step::Windows(windows) = step {
+                share_exact_values(windows);
+            }
+        }
+
         let mut names = BTreeSet::new();
         if let Some(Column { name, .. }) =
             plan.output.columns.iter().find(|column| !names.insert(&column.name))
@@ -383,6 +392,22 @@ impl FeaturePlan {
             }),
         ));
         Ok(())
+    }
+}
+
+/// Divides the exact values of a pass among its percentiles and distinct counts. Sketches cannot slide, so only exact
+/// results are the same in a training set.
+fn share_exact_values(windows: &mut [Window]) {
+    let sketches = windows
+        .iter()
+        .flat_map(|window| &window.query.aggregates)
+        .map(|aggregate| aggregate.function.definition().accumulator)
+        .filter(|kind| matches!(kind, Accumulator::Distinct | Accumulator::Quantile { .. }))
+        .count();
+
+    for window in windows {
+        window.query.max_exact_values =
+            (MAX_EXACT_VALUES_PER_PASS / sketches.max(1)).max(MAX_EXACT_VALUES);
     }
 }
 
