@@ -384,9 +384,11 @@ async fn look_up(
     time: Duration,
     scan: ScanRows<'_, ()>,
 ) -> Result<Computed, Refusal> {
-    let (oldest, newest) = (source.start(time, lookup.range), source.unit.floor(time));
-    let scan =
-        lookup.filter.iter().fold(scan.start(oldest).until(newest).limit(1), ScanRows::filter);
+    let oldest = source.start(time, lookup.range);
+    let newest = source.unit.floor(time);
+    let scan = if lookup.is_latest { scan } else { scan.start(oldest).until(newest) };
+    let scan = lookup.filter.iter().fold(scan.limit(1), ScanRows::filter);
+
     let mut rest = Some(scan).filter(|_| oldest <= newest);
     while let Some(scan) = rest {
         let (page, more) = scan.fetch().await?;

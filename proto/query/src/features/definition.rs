@@ -70,6 +70,9 @@ pub struct LookupDefinition {
     pub key: Option<Vec<String>>,
     /// The greatest age of the row, such as `30d`.
     pub range: Option<String>,
+    /// Whether the newest row counts even if it is after the entity's time, as in a join without a time condition.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub latest: bool,
     /// A filter that the row must match.
     #[serde(rename = "where")]
     pub filter: Option<String>,

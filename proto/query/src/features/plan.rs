@@ -80,6 +80,8 @@ pub struct Lookup {
     pub(super) name: String,
     /// The greatest age of the row.
     pub range: Option<Duration>,
+    /// Whether rows after the entity's time count too.
+    pub is_latest: bool,
     /// The filter that the row must match.
     pub filter: Option<String>,
     /// For each result field, its position in the plan's output and its column in the table.
@@ -369,6 +371,18 @@ impl FeaturePlan {
 
     fn add_lookup(&mut self, lookup: &LookupDefinition, table: &Arc<Table>) -> Result<(), Refusal> {
         let source = self.source(table, lookup.index.as_deref(), lookup.key.as_deref())?;
+        let reads_events = self.event_columns.is_some() && table.name == self.input.name;
+        if lookup.latest && lookup.range.is_some() {
+            return Err(invalid_parameter(
+                "'latest' ignores the entity's time, from which 'range' counts: remove one of them",
+            ));
+        }
+        if lookup.latest && reads_events {
+            return Err(invalid_parameter(
+                "'latest' on the table of the current event would put later events into a training set: remove it",
+            ));
+        }
+
         if let Some(filter) = &lookup.filter {
             Condition::parse(filter, &table.columns)?.checked_columns()?;
         }
@@ -387,6 +401,7 @@ impl FeaturePlan {
             Step::Lookup(Lookup {
                 name: lookup.name.clone(),
                 range,
+                is_latest: lookup.latest,
                 filter: lookup.filter.clone(),
                 fields: (first..).zip(columns).collect(),
             }),
