@@ -128,7 +128,9 @@ pub use self::row_builder::RowBuilder;
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
-pub use stela_query::features::{FeatureDefinition, LookupDefinition, WindowDefinition};
+pub use stela_query::features::{
+    FeatureDefinition, LookupDefinition, TrainingSet, WindowDefinition,
+};
 pub use stela_query::{Function, QueryText, bind};
 pub use stela_types::code::{Code, Refusal};
 pub use stela_types::defaults::TableDefaults;

@@ -1,14 +1,27 @@
 //! A feature definition that has been checked against its tables.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pyo3::IntoPyObjectExt as _;
+use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
+use pyo3::types::PyList;
+use stela_client::{ColumnType, Refusal, TimeUnit, Value as ColumnValue};
 
+use super::arrow::{self, Array, Element};
 use super::run::run;
 use super::table::{Fields, column_fields, dicts, type_name};
-use super::time::Rounding;
-use super::value::{InputColumn, InputRow, ReadRow, Value};
+use super::time::{Instant, Rounding, parse_unit};
+use super::value::{InputRow, ReadRow, Value, with_context};
 use super::{ConnectionState, request_error};
+
+/// The values of a data frame's column.
+#[derive(FromPyObject)]
+enum FrameColumn<'py> {
+    Objects(Bound<'py, PyList>),
+    Array(Array<'py>),
+}
 
 /// The open tables and the plan of a definition.
 #[pyclass(frozen)]
@@ -63,10 +76,22 @@ impl Features {
         self.features.key_fields().collect()
     }
 
+    /// The names of the fields that a training set needs.
+    #[getter]
+    fn required_fields(&self) -> Vec<&str> {
+        self.features.required_fields().collect()
+    }
+
     /// The name of the field that has an entity's time.
     #[getter]
     fn time_field(&self) -> &str {
         self.features.time_field().0
+    }
+
+    /// The unit of an entity's time.
+    #[getter]
+    fn time_unit(&self) -> String {
+        self.features.time_field().1.to_string()
     }
 
     /// A message for each index whose TTL can truncate a window.
@@ -81,37 +106,99 @@ impl Features {
         entities: &Bound<'py, PyAny>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.compute(py, InputRow::all_from_python(entities)?, blocking)
+        self.life.check_usable()?;
+        let mut entities = InputRow::all_from_python(entities)?;
+        entities.iter_mut().for_each(InputRow::clear_nans);
+        for (field, unit) in self.features.time_units() {
+            let name = &self.features.input().columns[field].name;
+            for time in entities.iter_mut().filter_map(|entity| entity.value_mut(name, field)) {
+                convert_instant(time, unit);
+            }
+        }
+
+        let features = self.features.clone();
+        let fields = self.fields.clone();
+        let compute =
+            async move { features.get_all::<ReadRow, _>(&entities).await.map_err(request_error) };
+        run(py, blocking, compute, move |py, rows| dicts(py, &fields, &rows))
     }
 
-    fn get_columns<'py>(
+    /// Takes each column with the unit of its integers, if they are times. Returns the Arrow buffers of each result
+    /// field, and the warnings.
+    fn training_set<'py>(
         &self,
         py: Python<'py>,
-        names: Vec<String>,
-        columns: Vec<InputColumn<'py>>,
+        columns: BTreeMap<String, (FrameColumn<'py>, Option<String>)>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.compute(py, InputRow::from_columns(py, &names, &columns)?, true)
+        self.life.check_usable()?;
+        let mut entities = BTreeMap::new();
+        for (name, (column, unit)) in columns {
+            let values = self.convert_column(&name, &column, parse_unit(unit.as_deref())?)?;
+            entities.insert(name, values);
+        }
+
+        let features = self.features.clone();
+        let kinds: Vec<ColumnType> =
+            features.output().columns.iter().map(|column| column.kind).collect();
+        let compute = async move { features.training_set(entities).await.map_err(request_error) };
+        run(py, true, compute, move |py, set| {
+            let columns = kinds.into_iter().zip(set.columns);
+            let buffers: Vec<_> =
+                columns.map(|(kind, values)| arrow::to_buffers(py, kind, &values)).collect();
+            (buffers, set.warnings).into_py_any(py)
+        })
     }
 }
 
 impl Features {
-    fn compute<'py>(
+    /// Converts a column of a data frame by the rules for the fields of a single entity.
+    fn convert_column(
         &self,
-        py: Python<'py>,
-        mut entities: Vec<InputRow>,
-        blocking: bool,
-    ) -> PyResult<Bound<'py, PyAny>> {
-        self.life.check_usable()?;
-        let (features, fields) = (self.features.clone(), self.fields.clone());
-        let (name, unit) = features.time_field();
-        let position = features.input().column(name).unwrap_or_default();
-        for time in entities.iter_mut().filter_map(|entity| entity.value_mut(name, position)) {
-            if let Value::Instant(instant) = *time {
-                *time = Value::Int(instant.in_unit(unit, Rounding::Down));
+        name: &str,
+        column: &FrameColumn<'_>,
+        frame_unit: Option<TimeUnit>,
+    ) -> PyResult<Vec<ColumnValue>> {
+        let input = self.features.input();
+        let field = input.column(name).ok_or_else(|| PyKeyError::new_err(name.to_owned()))?;
+        let kind = input.columns[field].kind;
+        let unit = self.features.time_units().find_map(|(at, unit)| (at == field).then_some(unit));
+
+        let convert = |entity: usize, mut value: Value| {
+            if let (Value::Int(count), Some(frame_unit)) = (&value, frame_unit) {
+                value = Value::Instant(Instant::from_count(*count, frame_unit));
             }
+            value.clear_nan();
+            convert_instant(&mut value, unit.unwrap_or_default());
+            self.features.input_value(field, &value).map_err(|Refusal { code, text }| {
+                request_error(Refusal::new(code, format!("entity {}: {text}", entity + 1)))
+            })
+        };
+        let convert_object = |(entity, object): (usize, Bound<'_, PyAny>)| {
+            let named = |error| {
+                with_context(object.py(), &format!("row {}: column {name}", entity + 1), &error)
+            };
+            convert(entity, Value::from_python(&object).map_err(named)?)
+        };
+
+        match column {
+            FrameColumn::Objects(objects) => {
+                objects.iter().enumerate().map(convert_object).collect()
+            }
+            FrameColumn::Array(array) => array.convert(|entity, element| match (element, kind) {
+                (Element::Null, _) => Ok(ColumnValue::Null),
+                (Element::Text(text), ColumnType::Varchar) => Ok(ColumnValue::Varchar(text.into())),
+                (Element::Float(number), ColumnType::Double) => Ok(ColumnValue::Double(number)),
+                (Element::Text(text), _) => convert(entity, Value::Text(text.into())),
+                (Element::Float(number), _) => convert(entity, Value::Float(number)),
+                (Element::Int(number), _) => convert(entity, Value::Int(number)),
+            }),
         }
-        let compute =
-            async move { features.get_all::<ReadRow, _>(&entities).await.map_err(request_error) };
-        run(py, blocking, compute, move |py, rows| dicts(py, &fields, &rows))
+    }
+}
+
+/// Converts a point in time to an integer in the unit of its column, as a put does.
+fn convert_instant(value: &mut Value, unit: TimeUnit) {
+    if let Value::Instant(instant) = *value {
+        *value = Value::Int(instant.in_unit(unit, Rounding::Down));
     }
 }

@@ -1,6 +1,7 @@
 //! The native module of the Python package. Applications use the classes in `stela/__init__.py` and `stela/aio.py`,
 //! which call into it. Each method has a `blocking` argument that selects between returning a result and an awaitable.
 
+mod arrow;
 mod features;
 mod run;
 mod selection;

@@ -84,6 +84,13 @@ impl Value {
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
 
+    /// Replaces NaN with null, because pandas uses it for a missing value of any type.
+    pub(crate) fn clear_nan(&mut self) {
+        if matches!(self, Self::Float(number) if number.is_nan()) {
+            *self = Self::Null;
+        }
+    }
+
     /// Formats a value for use in a key. Returns `None` for null.
     fn into_key_text(self) -> PyResult<Option<String>> {
         match self {
@@ -203,6 +210,14 @@ impl InputRow {
             }
         }
         Ok(given.into_iter().map(Self::Named).collect())
+    }
+
+    /// Replaces each NaN with null.
+    pub(crate) fn clear_nans(&mut self) {
+        match self {
+            Self::Named(values) => values.iter_mut().for_each(|(_, value)| value.clear_nan()),
+            Self::Listed(values) => values.iter_mut().for_each(Value::clear_nan),
+        }
     }
 
     /// Returns the value of the column with this name and position.

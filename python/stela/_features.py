@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
+import difflib
 import json
-import re
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from . import _frames
 from ._aggregates import Aggregates
 from ._execution import BlockingExecution
-from ._stela import Error
 
 if TYPE_CHECKING:
     import pandas
 
     from ._stela import Features as _Features
-
-#: The number of result fields that one call of a training set computes, which keeps it within the size limit.
-FIELDS_PER_CALL = 100_000
-MAX_ENTITIES_PER_CALL = 1000
 
 
 def definition_json(definition: Mapping[str, Any] | str) -> str:
@@ -34,16 +28,6 @@ def warn_about_ttls(features: _Features) -> _Features:
     for message in features.warnings:
         warnings.warn(message, stacklevel=5)
     return features
-
-
-@contextlib.contextmanager
-def _numbering_entities_after(earlier: int) -> Iterator[None]:
-    """Make the error of a call name an entity by its position among those of all calls."""
-    try:
-        yield
-    except Error as error:
-        error.args = (re.sub(r"^entity (\d+)", lambda found: f"entity {earlier + int(found[1])}", str(error)),)
-        raise
 
 
 class Features(BlockingExecution):
@@ -62,7 +46,7 @@ class Features(BlockingExecution):
         """Compute the features of an entity.
 
         The entity is a mapping or a dataclass with its keys, and optionally its time and the other columns of the
-        current event. Without a time, the current time is used.
+        current event. Without a time, the current time is used. NaN counts as null.
         """
         return self._then(self._features.get_all([entity], self._blocking), lambda rows: rows[0])
 
@@ -76,24 +60,50 @@ class Features(BlockingExecution):
     def training_set(self, entities: pandas.DataFrame) -> pandas.DataFrame:
         """Return a copy of a DataFrame with the features of each row as of that row's time.
 
-        Every row must have a time. Naive times are interpreted as UTC. Other columns, such as a label, are kept.
+        Every row must have a time. Naive times are interpreted as UTC. Other columns, such as a label, are kept. With
+        ``current_event``, the DataFrame must have the columns that the windows read, and a stored event gets the values
+        that were served just before it was stored. Warns about known reasons why values may differ from those.
         """
         if not hasattr(entities, "iloc"):
             raise TypeError(f"training_set takes a pandas DataFrame, not a {type(entities).__name__}")
-        inputs, time = dict(self._features.inputs), self._features.time_field
+        self._check_columns(entities)
+
+        inputs = dict(self._features.inputs)
+        known = entities[[name for name in entities.columns if name in inputs]].reset_index(drop=True)
+        buffers, messages = self._features.training_set(_frames.packed_columns(known, inputs))
+        for message in messages + self._rounding_warnings(known):
+            warnings.warn(message, stacklevel=2)
+
+        computed = _frames.to_pandas(_frames.from_buffers(self.fields, len(entities), buffers))
+        return entities.assign(**{name: computed[name].array for name in computed.columns})
+
+    def _rounding_warnings(self, entities: pandas.DataFrame) -> list[str]:
+        """Report the times that have another millisecond in a DataFrame than as a ``datetime``."""
+        name = self._features.time_field
+        if self._features.time_unit != "ms" or entities[name].dtype.kind != "M":
+            return []
+        micros = entities[name].to_numpy(dtype="datetime64[us]").view("int64")
+        if not (micros % 1000 >= 500).any():
+            return []
+        message = (
+            f"column {name!r} is rounded down to ms, whereas get and put round a datetime to the nearest ms: "
+            "apply .dt.round('ms') if the events were stored that way, and .dt.floor('ms') otherwise"
+        )
+        return [message]
+
+    def _check_columns(self, entities: pandas.DataFrame) -> None:
+        time = self._features.time_field
         if time not in entities.columns or entities[time].isna().any():
             raise ValueError(f"every row needs a time in column {time!r}, or it would see later rows")
-        if missing := [name for name in self._features.key_fields if name not in entities.columns]:
-            raise ValueError(f"the DataFrame lacks the key column {missing[0]!r}")
+
+        if missing := [name for name in self._features.required_fields if name not in entities.columns]:
+            name = missing[0]
+            role = "key column" if name in self._features.key_fields else "current event's column"
+            inputs = dict(self._features.inputs)
+            unused = {str(other).lower(): other for other in entities.columns if other not in inputs}
+            similar = difflib.get_close_matches(name.lower(), unused, n=1)
+            remedy = f"add it, or rename {unused[similar[0]]!r}" if similar else "add it"
+            raise ValueError(f"the DataFrame lacks the {role} {name!r}: {remedy}")
+
         if clashes := [name for name in self.fields if name in entities.columns]:
             raise ValueError(f"the DataFrame already has the column {clashes[0]!r}: drop or rename it")
-        known = entities[[name for name in entities.columns if name in inputs]].reset_index(drop=True)
-        size = max(1, min(MAX_ENTITIES_PER_CALL, FIELDS_PER_CALL // len(self.fields)))
-        rows = Aggregates([], self._features.fields)
-        for start in range(0, len(known), size):
-            for names, columns, _ in _frames.batches(known.iloc[start : start + size], inputs, None):
-                with _numbering_entities_after(len(rows)):
-                    rows += self._features.get_columns(names, columns)
-        computed = rows.to_pandas()
-        computed.index = entities.index
-        return entities.assign(**{name: computed[name].array for name in computed.columns})

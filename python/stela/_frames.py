@@ -90,6 +90,12 @@ def _has_named_index(frame: Any) -> bool:
 
 
 def _column_values(pa: Any, column: Any, kind: str | None) -> Values:
+    column, unit = _cast_for_field(pa, column, kind)
+    return column.to_pylist(), unit
+
+
+def _cast_for_field(pa: Any, column: Any, kind: str | None) -> tuple[Any, str | None]:
+    """Return an array with values that a field of this type accepts, and their unit if they are times."""
     if kind in _INTEGER_TYPES and pa.types.is_floating(column.type):
         # Pandas stores integers as floats if any is null. Fractions are rejected later, with their row number.
         with suppress(pa.ArrowInvalid):
@@ -98,11 +104,41 @@ def _column_values(pa: Any, column: Any, kind: str | None) -> Values:
         column = column.dictionary_decode()
     if pa.types.is_timestamp(column.type):
         if kind == "bigint":
-            return column.cast(pa.int64()).to_pylist(), column.type.unit
+            return column.cast(pa.int64()), column.type.unit
         column = column.cast(pa.timestamp("ms", tz=column.type.tz), safe=False).cast(pa.int64())
     elif pa.types.is_decimal(column.type):
         column = column.cast(pa.float64())
-    return column.to_pylist(), None
+    return column, None
+
+
+def packed_columns(frame: pandas.DataFrame, field_types: dict[str, str]) -> dict[str, tuple[Any, str | None]]:
+    """Convert the columns of a frame like :func:`batches`, but keep numbers and strings in Arrow's buffers."""
+    pa = _import_pyarrow()
+    table = pa.Table.from_pandas(_normalize_times(frame, field_types), preserve_index=False, nthreads=1)
+
+    columns = {}
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        if pa.types.is_string(column.type):
+            column = column.cast(pa.large_string())
+        array, unit = _cast_for_field(pa, column.combine_chunks(), field_types[name])
+        columns[name] = (_pack(pa, array), unit)
+    return columns
+
+
+def _pack(pa: Any, array: Any) -> tuple[str, int, list[bytes]] | list[Any]:
+    """Return the type, the length and the buffers of an array, or the values if it has a less common type."""
+    if pa.types.is_signed_integer(array.type):
+        array = array.cast(pa.int64())
+    elif array.type in (pa.float32(), pa.float64()):
+        array = array.cast(pa.float64())
+    elif array.type in (pa.string(), pa.large_string()):
+        array = array.cast(pa.large_string())
+    else:
+        return array.to_pylist()
+
+    # A slice shares the buffers of its parent, whereas those of a copy start with its first value.
+    buffers = pa.concat_arrays([array]).buffers()
+    return str(array.type), len(array), [b"" if buffer is None else buffer.to_pybytes() for buffer in buffers]
 
 
 @contextmanager
@@ -151,6 +187,19 @@ _ARROW_TYPES = {
     "string": "string",
     "bytes": "binary",
 }
+
+
+def from_buffers(field_types: dict[str, str], rows: int, columns: list[list[bytes]]) -> pyarrow.Table:
+    """Build an Arrow table from the buffers of each field."""
+    pa = _import_pyarrow()
+    types = {kind: getattr(pa, name)() for kind, name in _ARROW_TYPES.items()}
+    types |= {"string": pa.large_string(), "timestamp": pa.timestamp("ms", tz="UTC"), "date": pa.date32()}
+
+    arrays = [
+        pa.Array.from_buffers(types[kind], rows, [pa.py_buffer(buffer) for buffer in buffers])
+        for kind, buffers in zip(field_types.values(), columns, strict=True)
+    ]
+    return pa.table(arrays, names=list(field_types))
 
 
 def to_arrow(source: _Table | Aggregates, chunks: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:

@@ -46,10 +46,12 @@ class Features:
     inputs: list[tuple[str, str]]
     fields: list[tuple[str, str]]
     key_fields: list[str]
+    required_fields: list[str]
     time_field: str
+    time_unit: str
     warnings: list[str]
     def get_all(self, entities: Any, blocking: bool) -> Any: ...
-    def get_columns(self, names: list[str], columns: list[Any]) -> Any: ...
+    def training_set(self, columns: dict[str, Any]) -> tuple[list[list[bytes]], list[str]]: ...
 
 class Connection:
     def features(self, db: str, definition: str, blocking: bool) -> Any: ...

@@ -20,7 +20,7 @@ mod serializer;
 mod tests;
 
 use self::deserializer::{Cell, Content, RowDeserializer};
-use self::serializer::{RowFields, RowSerializer};
+use self::serializer::{FieldSerializer, RowFields, RowSerializer};
 
 /// The field that holds a row's time, unless a column has this name.
 const TIME: &str = "time";
@@ -99,6 +99,14 @@ pub(super) fn serialize_row<T: Serialize + ?Sized>(
     }
     let fields = if table.has_schema() { columns(table, fields) } else { plain(table, fields) };
     Ok((fields?, time))
+}
+
+/// Converts an application value to the type of a column.
+pub(super) fn serialize_value(
+    column: &Column,
+    value: &impl Serialize,
+) -> Result<Value, ConversionError> {
+    value.serialize(FieldSerializer)?.into_column_value(column)
 }
 
 /// Converts a row that is about to be written. If an index has no time column and the table has a `timestamp` column

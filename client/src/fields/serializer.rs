@@ -177,10 +177,10 @@ fn field<T: Serialize + ?Sized>(
 }
 
 /// Serializes the value of one field.
-struct FieldSerializer;
+pub(super) struct FieldSerializer;
 
 /// Collects a sequence of integers from 0 to 255, which is how serde presents a `Vec<u8>`.
-struct BytesSerializer(Vec<u8>);
+pub(super) struct BytesSerializer(Vec<u8>);
 
 const INVALID_FIELD_MESSAGE: &str = "a column takes a single value";
 

@@ -21,7 +21,7 @@ use super::{Aggregate, Query};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GroupKey(pub(crate) Vec<Value>);
 
-fn compare_nulls_last(one: Field<'_>, other: Field<'_>) -> Ordering {
+pub(crate) fn compare_nulls_last(one: Field<'_>, other: Field<'_>) -> Ordering {
     compare(one, other).unwrap_or_else(|| (one == Field::Null).cmp(&(other == Field::Null)))
 }
 

@@ -22,7 +22,7 @@ pub(crate) enum Distinct {
 }
 
 /// Hashes a column value. Tablets of all versions must compute the same fingerprint.
-fn fingerprint(field: Field<'_>) -> u64 {
+pub(crate) fn fingerprint(field: Field<'_>) -> u64 {
     match field {
         Field::Null => 0,
         Field::Bool(truth) => truth.into(),

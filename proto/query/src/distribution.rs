@@ -71,14 +71,7 @@ impl Distribution {
     /// Returns a percentile, given in millionths, by linear interpolation between the two nearest values. Returns
     /// `None` if there are no values.
     pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
-        let all = self.count();
-        let scaled_rank = u128::from(all.checked_sub(1)?) * u128::from(millionths);
-        let (rank, remainder) =
-            ((scaled_rank / u128::from(MILLION)) as u64, scaled_rank % u128::from(MILLION));
-        let low = self.value_at_rank(rank)?;
-        let high = if remainder == 0 { low } else { self.value_at_rank(rank + 1)? };
-        let fraction = remainder as f64 / f64::from(MILLION);
-        Some(if low == high { low } else { low * (1.0 - fraction) + high * fraction })
+        interpolate_percentile(self.count(), millionths, |rank| self.value_at_rank(rank))
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -130,4 +123,20 @@ impl Distribution {
         part.numbers.iter().for_each(|number| decoded.add(*number));
         Ok(decoded)
     }
+}
+
+/// Returns a percentile of `count` values, of which `value_at_rank` returns the one with a 0-based rank.
+pub(crate) fn interpolate_percentile(
+    count: u64,
+    millionths: u32,
+    mut value_at_rank: impl FnMut(u64) -> Option<f64>,
+) -> Option<f64> {
+    let scaled_rank = u128::from(count.checked_sub(1)?) * u128::from(millionths);
+    let rank = (scaled_rank / u128::from(MILLION)) as u64;
+    let remainder = scaled_rank % u128::from(MILLION);
+
+    let low = value_at_rank(rank)?;
+    let high = if remainder == 0 { low } else { value_at_rank(rank + 1)? };
+    let fraction = remainder as f64 / f64::from(MILLION);
+    Some(if low == high { low } else { low * (1.0 - fraction) + high * fraction })
 }

@@ -45,8 +45,8 @@ pub struct WindowDefinition {
     pub range: Option<String>,
     /// The greatest number of rows, counted before the filter.
     pub rows: Option<u32>,
-    /// Whether stored rows with exactly the entity's time count. By default they do unless the current event counts,
-    /// which may be one of them.
+    /// Whether stored rows with exactly the entity's time count. By default they do unless the current event counts.
+    /// In a training set, a stored event sees only those that were stored before it.
     pub include_current_time: Option<bool>,
     /// A filter on the window's rows.
     #[serde(rename = "where")]

@@ -3,6 +3,7 @@
 //!
 //! A [`FeatureDefinition`] is plain data. [`FeaturePlan`] checks it against the tables, and groups the windows by key. A
 //! [`WindowPass`] then computes all windows of one key from a single pass over its rows, which the client fetches.
+//! For a training set, a [`KeyPass`] slides the same windows over those rows for all entities of the key.
 
 mod definition;
 mod pass;
@@ -10,7 +11,9 @@ mod plan;
 mod retention;
 #[cfg(test)]
 mod tests;
+mod training;
 
 pub use self::definition::{FeatureDefinition, LookupDefinition, WindowDefinition};
 pub use self::pass::{Fetch, PassStep, WindowPass};
-pub use self::plan::{FeaturePlan, Lookup, Source, Step, Window};
+pub use self::plan::{FeaturePlan, Lookup, Source, Step, Window, nan_to_null};
+pub use self::training::{Entities, KeyPass, NextRead, Results, TrainingSet};

@@ -63,7 +63,7 @@ impl<'a> WindowPass<'a> {
         let start_frame = |window: &'a Window| Frame {
             window,
             start: source.start(time, window.range),
-            missing_rows: window.rows.map(|rows| rows as usize),
+            missing_rows: window.stored_rows(),
             aggregator: Aggregator::new(&window.query, &source.table.columns),
         };
         let frames = windows.iter().map(start_frame).collect();
@@ -71,11 +71,10 @@ impl<'a> WindowPass<'a> {
     }
 
     /// Returns the current event as a page of one row, with the steps that add it. They must precede all scans.
-    pub fn steps_for_event<'r>(&mut self, event: &'r [u8]) -> ([TimedRow<'r>; 1], Vec<PassStep>) {
+    pub fn steps_for_event<'r>(&self, event: &'r [u8]) -> ([TimedRow<'r>; 1], Vec<PassStep>) {
         let mut steps = Vec::new();
-        for (number, frame) in self.frames.iter_mut().enumerate() {
+        for (number, frame) in self.frames.iter().enumerate() {
             if frame.window.includes_event {
-                frame.missing_rows = frame.missing_rows.map(|missing| missing - 1);
                 steps.push(PassStep { frame: number, rows: 0..1 });
             }
         }
@@ -107,12 +106,11 @@ impl<'a> WindowPass<'a> {
 
     /// Assigns the next rows of the scan to the windows, and returns the steps that add them. They must run in order.
     pub fn steps_for_page(&mut self, rows: &[TimedRow<'_>]) -> Vec<PassStep> {
-        let current = rows.partition_point(|(time, _)| *time >= self.time);
         let longest_row = rows.iter().map(|(_, row)| row.len()).max().unwrap_or(0);
 
         let mut steps = Vec::new();
         for (number, frame) in self.frames.iter_mut().enumerate() {
-            let first = if frame.window.includes_current_time { 0 } else { current };
+            let first = rows.partition_point(|(time, _)| frame.window.is_too_new(*time, self.time));
             let taken = frame.take(&rows[first..]);
             let evaluations = frame.window.query.steps_per_row();
             let step_rows = (STEP_EVALUATIONS / evaluations)

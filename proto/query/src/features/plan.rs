@@ -1,6 +1,6 @@
 //! A feature definition, checked against its tables and divided into the reads for one entity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,9 @@ use crate::function::Accumulator;
 use crate::parse::column_number;
 use crate::query::MAX_AGGREGATES;
 use crate::time_buckets::{BucketLength, parse_length};
-use crate::{Condition, Function, MAX_EXACT_VALUES, Query, QueryText, invalid_parameter};
+use crate::{
+    Condition, Function, MAX_EXACT_VALUES, Query, QueryText, RowFilter, invalid_parameter,
+};
 
 /// The limit for `rows` in a window.
 const MAX_WINDOW_ROWS: u32 = 100_000;
@@ -34,9 +36,11 @@ pub struct FeaturePlan {
     /// The position of the time in `input`, and its unit.
     pub time: (usize, TimeUnit),
     /// The number of the main table's columns, if an entity is an event.
-    event_columns: Option<usize>,
+    pub(super) event_columns: Option<usize>,
     /// The column of the main table that has the event's time, and its unit.
-    event_time: Option<(usize, TimeUnit)>,
+    pub(super) event_time: Option<(usize, TimeUnit)>,
+    /// The position and the unit of each column of the main table that declares a time unit.
+    pub time_units: BTreeMap<usize, TimeUnit>,
 }
 
 /// The index key whose rows a window or a lookup reads.
@@ -84,11 +88,26 @@ pub struct Lookup {
     pub is_latest: bool,
     /// The filter that the row must match.
     pub filter: Option<String>,
+    parsed_filter: Option<RowFilter>,
+    /// Whether the table is the one in which the current event is stored.
+    pub(super) reads_events: bool,
     /// For each result field, its position in the plan's output and its column in the table.
     pub fields: Vec<(usize, usize)>,
 }
 
+impl Lookup {
+    /// Returns whether an encoded row matches the filter.
+    pub(super) fn matches(&self, row: &[u8]) -> bool {
+        self.parsed_filter.as_ref().is_none_or(|filter| filter.passes(row))
+    }
+}
+
 impl Window {
+    /// Returns whether a stored row is after the end of an entity's window. Both times are in the unit of the index.
+    pub(super) fn is_too_new(&self, row_time: u64, entity_time: u64) -> bool {
+        row_time > entity_time || (row_time == entity_time && !self.includes_current_time)
+    }
+
     /// Returns the greatest number of stored rows, if it is limited.
     pub(super) fn stored_rows(&self) -> Option<usize> {
         self.rows.map(|rows| rows as usize - usize::from(self.includes_event))
@@ -98,6 +117,14 @@ impl Window {
 impl Source {
     pub(super) fn definition_in<'t>(&self, table: &'t Table) -> Option<&'t Index> {
         table.live_indexes().map(|(_, index)| index).find(|index| index.name == self.index)
+    }
+
+    /// Returns whether an event is stored under the key that it reads. The source must be the main table.
+    pub(super) fn has_event_key(&self) -> bool {
+        let fields =
+            self.key.iter().map(|at| self.table.columns.get(*at).map(|column| &column.name));
+        self.definition_in(&self.table)
+            .is_some_and(|index| fields.eq(index.columns.iter().map(Some)))
     }
 
     /// Checks that the index has the same key and time in a newer definition of the table.
@@ -147,6 +174,10 @@ impl FeaturePlan {
             time: Default::default(),
             event_columns: definition.current_event.then_some(main.columns.len()),
             event_time: None,
+            time_units: main
+                .live_indexes()
+                .filter_map(|(_, index)| main.column(index.ts.as_ref()?).zip(index.time_unit))
+                .collect(),
         };
         plan.time = plan.add_time_field(&main, definition.time.as_deref())?;
         plan.event_time =
@@ -185,16 +216,39 @@ impl FeaturePlan {
     /// Sets the entity's time to `now` if it is null. If the time is a separate field, also copies it to the main table's
     /// time column, unless that has a value.
     pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
-        let set_if_null = |entity: &mut [Value], (at, unit): (usize, TimeUnit), time: Duration| {
-            if entity[at] == Value::Null {
-                let time = Field::Whole(i64::try_from(unit.floor(time)).unwrap_or(i64::MAX));
-                entity[at] = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
-            }
-        };
-        set_if_null(entity, self.time, now);
+        self.set_time_if_null(&mut entity[self.time.0], self.time, now);
         if let (Some(column), Ok(Some(time))) = (self.event_time, self.time_of(entity)) {
-            set_if_null(entity, column, time);
+            self.set_time_if_null(&mut entity[column.0], column, time);
         }
+    }
+
+    /// Replaces a null in the input field with this position and unit.
+    pub(super) fn set_time_if_null(
+        &self,
+        value: &mut Value,
+        (at, unit): (usize, TimeUnit),
+        time: Duration,
+    ) {
+        if *value == Value::Null {
+            let time = Field::Whole(i64::try_from(unit.floor(time)).unwrap_or(i64::MAX));
+            *value = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
+        }
+    }
+
+    /// Returns the names of the input fields on which the results depend, except for those with a default.
+    pub fn required_fields(&self) -> impl Iterator<Item = &str> {
+        let mut required = BTreeSet::from([self.time.0]);
+        for (source, step) in &self.steps {
+            required.extend(&source.key);
+
+            let Step::Windows(windows) = step else { continue };
+            for window in windows.iter().filter(|window| window.includes_event) {
+                let mask = window.query.column_mask();
+                let has_default = |at: usize| self.event_time.is_some_and(|(time, _)| time == at);
+                required.extend((0..mask.len()).filter(|at| mask[*at] && !has_default(*at)));
+            }
+        }
+        required.into_iter().map(|at| self.input.columns[at].name.as_str())
     }
 
     /// Returns the time of an entity since 1970, or `None` if it has none.
@@ -202,8 +256,13 @@ impl FeaturePlan {
     /// # Errors
     /// The time is before 1970, or appears to be in another unit.
     pub fn time_of(&self, entity: &[Value]) -> Result<Option<Duration>, Refusal> {
+        self.time_from(&entity[self.time.0])
+    }
+
+    /// Like [`time_of`](Self::time_of), for the value of the time field.
+    pub(super) fn time_from(&self, value: &Value) -> Result<Option<Duration>, Refusal> {
         let (at, unit) = self.time;
-        let (Value::Timestamp(time) | Value::BigInt(time)) = entity[at] else { return Ok(None) };
+        let (Value::Timestamp(time) | Value::BigInt(time)) = *value else { return Ok(None) };
         let invalid = |reason: &str| {
             invalid_parameter(format!("{} is {time}, which {reason}", self.input.columns[at].name))
         };
@@ -383,9 +442,9 @@ impl FeaturePlan {
             ));
         }
 
-        if let Some(filter) = &lookup.filter {
-            Condition::parse(filter, &table.columns)?.checked_columns()?;
-        }
+        let parse =
+            |text: &String| RowFilter::new(Condition::parse(text, &table.columns)?, table.clone());
+        let parsed_filter = lookup.filter.as_ref().map(parse).transpose()?;
         let columns = lookup
             .columns
             .iter()
@@ -403,6 +462,8 @@ impl FeaturePlan {
                 range,
                 is_latest: lookup.latest,
                 filter: lookup.filter.clone(),
+                parsed_filter,
+                reads_events,
                 fields: (first..).zip(columns).collect(),
             }),
         ));
@@ -423,6 +484,14 @@ fn share_exact_values(windows: &mut [Window]) {
     for window in windows {
         window.query.max_exact_values =
             (MAX_EXACT_VALUES_PER_PASS / sketches.max(1)).max(MAX_EXACT_VALUES);
+    }
+}
+
+/// Applies the rule that NaN in an entity is null. A data frame cannot tell the two apart.
+#[inline]
+pub fn nan_to_null(value: &mut Value) {
+    if matches!(Field::from(&*value), Field::Real(number) if number.is_nan()) {
+        *value = Value::Null;
     }
 }
 

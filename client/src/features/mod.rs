@@ -2,6 +2,8 @@
 //!
 //! The windows of one key share a scan, and all scans of a call run concurrently.
 
+mod training;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stela_query::TimedRow;
 use stela_query::features::{
-    FeatureDefinition, FeaturePlan, Lookup, PassStep, Source, Step, WindowPass,
+    FeatureDefinition, FeaturePlan, Lookup, PassStep, Source, Step, WindowPass, nan_to_null,
 };
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
@@ -159,8 +161,13 @@ impl Features {
         (&self.plan.input.columns[at].name, unit)
     }
 
+    /// Returns the position and the unit of each [`input`](Self::input) field whose times have a declared unit.
+    pub fn time_units(&self) -> impl Iterator<Item = (usize, super::TimeUnit)> {
+        self.plan.time_units.iter().map(|(field, unit)| (*field, *unit))
+    }
+
     /// Computes the features of an entity: a struct or a map with its keys, and optionally its time and the other
-    /// columns of the current event. Without a time, the current time is used.
+    /// columns of the current event. Without a time, the current time is used. NaN counts as null.
     ///
     /// # Errors
     /// Fails if the entity has an unknown field or an invalid value, if a read fails, or if the result cannot be
@@ -267,6 +274,7 @@ impl Features {
             else {
                 return Err(Code::Malformed.into());
             };
+            values.iter_mut().for_each(nan_to_null);
             self.plan.set_missing_time(&mut values, now);
             let (time, event) =
                 (self.plan.time_of(&values)?.unwrap_or(now), self.plan.event_of(&values));
@@ -294,11 +302,7 @@ impl Features {
         turn: Turn,
     ) -> Result<Computed, Refusal> {
         let ((source, step), table) = (&self.plan.steps[number], &self.tables[number]);
-        let text = |at: &usize| {
-            Some(&entity.values[*at])
-                .filter(|value| **value != Value::Null)
-                .map(|value| value.text().into())
-        };
+        let text = |at: &usize| key_text(&entity.values[*at]);
         let key: Vec<Option<Bytes>> = source.key.iter().map(text).collect();
         let has_null = key.contains(&None);
         let key = GivenKey::Columns(key);
@@ -313,6 +317,11 @@ impl Features {
             Step::Lookup(lookup) => look_up(source, lookup, entity.time, scan()).await,
         }
     }
+}
+
+/// Formats a value for a key. Returns `None` for null.
+fn key_text(value: &Value) -> Option<Bytes> {
+    (*value != Value::Null).then(|| value.text().into())
 }
 
 fn check_result_size(bytes: usize) -> Result<(), Refusal> {

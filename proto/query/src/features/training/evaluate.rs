@@ -1,0 +1,219 @@
+//! Computes the windows or the lookup of some entities from the rows of their key.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use stela_types::code::Refusal;
+use stela_types::row::{self, Field, Locator};
+use stela_types::schema::ColumnType;
+
+use super::own_rows::OwnRows;
+use super::sliding::{Input, SlidingAggregate};
+use super::{Entities, Position, Results, invalid_row};
+use crate::TimedRow;
+use crate::features::{Lookup, Source, Step, Window};
+use crate::filter::Fields;
+
+/// The input of `count(*)` for every row.
+const ANY_ROW: Field<'static> = Field::Bool(true);
+
+/// All rows that some entities need.
+#[derive(Clone, Copy)]
+pub(super) struct Evaluation<'a> {
+    pub(super) source: &'a Source,
+    pub(super) entities: &'a Entities,
+    /// The rows, ordered by time and then by arrival.
+    pub(super) rows: &'a [TimedRow<'a>],
+}
+
+/// The contents of one entity's window.
+struct Frame {
+    rows: Range<usize>,
+    has_event: bool,
+}
+
+impl<'a> Evaluation<'a> {
+    /// Evaluates entities that are ordered by time. Returns the time of the first for which a lookup finds no row.
+    pub(super) fn run(
+        self,
+        step: &Step,
+        positions: &mut [Position],
+        results: &mut Results,
+    ) -> Result<Option<u64>, Refusal> {
+        self.locate(step, positions, results)?;
+        match step {
+            Step::Windows(windows) => {
+                windows.iter().try_for_each(|window| self.slide(window, positions, results))?;
+                Ok(None)
+            }
+            Step::Lookup(lookup) => self.look_up(lookup, positions, results),
+        }
+    }
+
+    /// Returns the number of the first row, from `start` on, whose time is not `is_skipped`.
+    fn skip(self, start: usize, is_skipped: impl Fn(u64) -> bool) -> usize {
+        start + self.rows[start..].iter().take_while(|(time, _)| is_skipped(*time)).count()
+    }
+
+    /// Determines the visible rows of each entity.
+    fn locate(
+        self,
+        step: &Step,
+        positions: &mut [Position],
+        results: &mut Results,
+    ) -> Result<(), Refusal> {
+        let may_see_own_row = match step {
+            Step::Windows(windows) => {
+                windows.iter().any(|window| window.includes_event && window.includes_current_time)
+            }
+            Step::Lookup(lookup) => lookup.reads_events,
+        };
+
+        let mut own_rows = OwnRows::new(self);
+        let mut end = 0;
+        for tied in positions.chunk_by_mut(|one, other| one.time == other.time) {
+            let now = tied[0].time;
+            let start = self.skip(end, |time| time < now);
+            end = self.skip(start, |time| time == now);
+
+            tied.iter_mut().for_each(|position| position.visible_rows = end);
+            if may_see_own_row && start < end {
+                own_rows.hide(tied, start..end, results)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes each aggregate of a window for all entities.
+    fn slide(
+        self,
+        window: &Window,
+        positions: &[Position],
+        results: &mut Results,
+    ) -> Result<(), Refusal> {
+        let columns = &self.source.table.columns;
+        let mut frames = self.frames(window, positions);
+        let rows = self.apply_filter(window, positions, &mut frames)?;
+
+        let mut inputs: Vec<Input<'a>> = Vec::with_capacity(rows.len());
+        let mut values = Vec::new();
+        let mut decoded_column = None;
+        let mut first_field = window.first_field;
+        for aggregate in &window.query.aggregates {
+            if decoded_column.replace(aggregate.column) != Some(aggregate.column) {
+                let locator = aggregate.column.map(|at| Locator::new(columns, at));
+                inputs.clear();
+                for (time, row) in rows.iter() {
+                    let field = locator.as_ref().map_or(Ok(ANY_ROW), |locator| locator.field(row));
+                    inputs.push((*time, field.map_err(invalid_row)?));
+                }
+            }
+
+            let column = aggregate.column.map(|at| &columns[at]);
+            let kind = column.map_or(ColumnType::Bool, |column| column.kind);
+            let mut sliding = SlidingAggregate::new(aggregate.function, kind, &inputs);
+            let mut field_count = 0;
+            for (&Position { entity, time, .. }, frame) in positions.iter().zip(&frames) {
+                let of_event =
+                    || aggregate.column.map_or(ANY_ROW, |at| self.entities.field(entity, at));
+                sliding.move_to(frame.rows.clone())?;
+                let partial = sliding.partial(frame.has_event.then(|| (time, of_event())))?;
+                partial.finalize(*aggregate, column, self.source.unit, &mut values)?;
+
+                field_count = values.len();
+                for (field, value) in
+                    results.columns[first_field..].iter_mut().zip(values.drain(..))
+                {
+                    field[entity] = value;
+                }
+            }
+            first_field += field_count;
+        }
+        Ok(())
+    }
+
+    /// Returns the frame of each entity, before the filter.
+    fn frames(self, window: &Window, positions: &[Position]) -> Vec<Frame> {
+        let max_rows = window.stored_rows().unwrap_or(usize::MAX);
+        let mut too_old = 0;
+        let mut not_too_new = 0;
+
+        let frame = |position: &Position| {
+            let oldest = self.source.start(self.entities.times[position.entity], window.range);
+            too_old = self.skip(too_old, |time| time < oldest);
+            not_too_new = self.skip(not_too_new, |time| !window.is_too_new(time, position.time));
+
+            let end = not_too_new.min(position.visible_rows);
+            let start = too_old.clamp(end.saturating_sub(max_rows), end);
+            Frame { rows: start..end, has_event: window.includes_event }
+        };
+        positions.iter().map(frame).collect()
+    }
+
+    /// Returns the rows that match a window's filter, and makes the frames refer to them.
+    fn apply_filter(
+        self,
+        window: &Window,
+        positions: &[Position],
+        frames: &mut [Frame],
+    ) -> Result<Cow<'a, [TimedRow<'a>]>, Refusal> {
+        let Some(condition) = &window.query.condition else { return Ok(self.rows.into()) };
+        let mask = window.query.column_mask();
+        let mut fields = Fields::new();
+
+        let mut matching = Vec::with_capacity(self.rows.len());
+        let mut matches_before = Vec::with_capacity(self.rows.len() + 1);
+        for (time, bytes) in self.rows {
+            matches_before.push(matching.len());
+            fields.clear();
+            row::first(&self.source.table.columns, mask, bytes, |field| fields.push(field))
+                .map_err(invalid_row)?;
+            if condition.holds(&fields) {
+                matching.push((*time, *bytes));
+            }
+        }
+        matches_before.push(matching.len());
+
+        for (position, frame) in positions.iter().zip(frames) {
+            frame.rows = matches_before[frame.rows.start]..matches_before[frame.rows.end];
+            if frame.has_event {
+                fields.clear();
+                fields.extend((0..mask.len()).map(|at| self.entities.field(position.entity, at)));
+                frame.has_event = condition.holds(&fields);
+            }
+        }
+        Ok(matching.into())
+    }
+
+    /// Copies the columns of each entity's newest matching row. Returns the time of the first entity that has none.
+    fn look_up(
+        self,
+        lookup: &Lookup,
+        positions: &[Position],
+        results: &mut Results,
+    ) -> Result<Option<u64>, Refusal> {
+        let matching: Vec<usize> =
+            (0..self.rows.len()).filter(|at| lookup.matches(self.rows[*at].1)).collect();
+
+        let mut first_miss = None;
+        let mut decoded_row = None;
+        let mut values = Vec::new();
+        for position in positions {
+            let oldest = self.source.start(self.entities.times[position.entity], lookup.range);
+            let visible = &matching[..matching.partition_point(|at| *at < position.visible_rows)];
+            let Some(newest) = visible.last().filter(|at| self.rows[**at].0 >= oldest) else {
+                first_miss.get_or_insert(position.time);
+                continue;
+            };
+
+            if decoded_row.replace(newest) != Some(newest) {
+                values = row::decode(&self.source.table.columns, self.rows[*newest].1)
+                    .map_err(invalid_row)?;
+            }
+            for (field, column) in &lookup.fields {
+                results.columns[*field][position.entity] = values[*column].clone();
+            }
+        }
+        Ok(first_miss)
+    }
+}

@@ -1,0 +1,99 @@
+//! Converts between column values and the buffers of Arrow arrays, which avoids a Python object for each value.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use stela_client::{ColumnType, Value};
+
+/// Returns the buffers of an array with these values. A string column is a `large_string` array.
+pub(crate) fn to_buffers<'py>(
+    py: Python<'py>,
+    kind: ColumnType,
+    values: &[Value],
+) -> Vec<Bound<'py, PyBytes>> {
+    let validity = bitmap(values, |value| !matches!(value, Value::Null));
+    let width = match kind {
+        ColumnType::Bool | ColumnType::Varchar => 0,
+        ColumnType::SmallInt => 2,
+        ColumnType::Int | ColumnType::Date | ColumnType::Float => 4,
+        ColumnType::BigInt | ColumnType::Timestamp | ColumnType::Double => 8,
+    };
+
+    let mut data = Vec::with_capacity(width * values.len());
+    let mut offsets = Vec::from(0_i64.to_ne_bytes());
+    for value in values {
+        match value {
+            Value::Null | Value::Bool(_) => data.resize(data.len() + width, 0),
+            Value::SmallInt(number) => data.extend(number.to_ne_bytes()),
+            Value::Int(number) | Value::Date(number) => data.extend(number.to_ne_bytes()),
+            Value::BigInt(number) | Value::Timestamp(number) => data.extend(number.to_ne_bytes()),
+            Value::Float(number) => data.extend(number.to_ne_bytes()),
+            Value::Double(number) => data.extend(number.to_ne_bytes()),
+            Value::Varchar(text) => data.extend_from_slice(text.as_bytes()),
+        }
+        if kind == ColumnType::Varchar {
+            offsets.extend((data.len() as i64).to_ne_bytes());
+        }
+    }
+
+    let buffers = match kind {
+        ColumnType::Bool => vec![validity, bitmap(values, |value| *value == Value::Bool(true))],
+        ColumnType::Varchar => vec![validity, offsets, data],
+        _ => vec![validity, data],
+    };
+    buffers.iter().map(|buffer| PyBytes::new(py, buffer)).collect()
+}
+
+fn bitmap(values: &[Value], is_set: impl Fn(&Value) -> bool) -> Vec<u8> {
+    let byte = |eight: &[Value]| {
+        eight.iter().rfold(0, |bits, value| (bits << 1) | u8::from(is_set(value)))
+    };
+    values.chunks(8).map(byte).collect()
+}
+
+/// An `int64`, `double` or `large_string` array without an offset: its type, its length and its buffers. The validity
+/// buffer is empty if no value is null.
+#[derive(FromPyObject)]
+pub(crate) struct Array<'py>(String, usize, Vec<Bound<'py, PyBytes>>);
+
+/// A value of an [`Array`].
+pub(crate) enum Element<'a> {
+    Null,
+    Int(i64),
+    Float(f64),
+    Text(&'a str),
+}
+
+impl Array<'_> {
+    /// Converts each element, which is passed with its position.
+    pub(crate) fn convert(
+        &self,
+        convert: impl Fn(usize, Element<'_>) -> PyResult<Value>,
+    ) -> PyResult<Vec<Value>> {
+        let Self(kind, length, buffers) = self;
+        let [validity, words, text] =
+            [0, 1, 2].map(|at| buffers.get(at).map_or(&[][..], |buffer| buffer.as_bytes()));
+        let (words, _) = words.as_chunks::<8>();
+
+        let offset = |at: usize| usize::try_from(i64::from_ne_bytes(*words.get(at)?)).ok();
+        let element = |at: usize| match kind.as_str() {
+            _ if validity.get(at / 8).is_some_and(|bits| (bits >> (at % 8)) & 1 == 0) => {
+                Some(Element::Null)
+            }
+            "int64" => Some(Element::Int(i64::from_ne_bytes(*words.get(at)?))),
+            "double" => Some(Element::Float(f64::from_ne_bytes(*words.get(at)?))),
+            "large_string" => {
+                std::str::from_utf8(text.get(offset(at)?..offset(at + 1)?)?).ok().map(Element::Text)
+            }
+            _ => None,
+        };
+
+        let mut values = Vec::with_capacity(words.len());
+        for at in 0..*length {
+            let invalid =
+                || PyValueError::new_err(format!("value {} of a {kind} array is invalid", at + 1));
+            values.push(convert(at, element(at).ok_or_else(invalid)?)?);
+        }
+        Ok(values)
+    }
+}
