@@ -47,7 +47,7 @@ mod tests {
     async fn only_rejections_by_the_rate_quota_are_retried() {
         let limited = || WriteError::Refused(Quota::default().rate_error("db", Duration::ZERO));
         for last in [
-            Ok(PutOutcome::default()),
+            Ok(()),
             Err(WriteError::Refused(Quota::default().storage_error("db"))),
             Err(WriteError::Unknown(limited().to_string())),
         ] {

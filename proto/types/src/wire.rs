@@ -441,7 +441,7 @@ pub fn decode_sources(sources: &[pb::ColumnSource]) -> Result<ColumnSources, Mal
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Ack, ColumnSource, ColumnSources, OptionChanges, Read, Replace, Sync};
+    use crate::schema::{Ack, OptionChanges, Read, Replace, Sync};
 
     /// Regression test: adding a column to such a table crashed a nameserver built with overflow checks. Other builds
     /// counted the new column as an original one.
