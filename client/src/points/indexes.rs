@@ -10,7 +10,8 @@ use stela_types::code::Refusal;
 use stela_types::row;
 use stela_types::schema::limits;
 
-use super::{Point, PointWrite, invalid_row, lookup};
+use super::lookup::{self, Lookup, StoredPoint};
+use super::{Point, PointWrite, invalid_row};
 use crate::WriteError;
 use crate::metering::Reserved;
 
@@ -25,6 +26,51 @@ impl PointWrite<'_> {
             *number != self.first_index && !index.deleted && definition.options.replace.is_nothing()
         });
         others.map(|(number, _)| number).collect()
+    }
+
+    /// Returns the readable indexes that may keep a point which has expired in the first one.
+    pub(super) fn indexes_with_more_history(&self) -> Vec<u32> {
+        let mut others = self.other_indexes();
+        let definition = self.table.routes.definition();
+        let first = &definition.indexes[self.first_index as usize];
+
+        others.retain(|number| {
+            let other = &definition.indexes[*number as usize];
+            let is_age_different =
+                first.ttl.abs != 0 && (first.ttl != other.ttl || first.ts != other.ts);
+            !other.added.filling && (first.ttl.lat != 0 || is_age_different)
+        });
+        others
+    }
+
+    /// Searches those indexes for the points that a lookup in the first one has not found. This may shorten the lookup.
+    pub(super) async fn find_expired(
+        &self,
+        patches: &[Point],
+        lookup: &mut Lookup,
+    ) -> Result<(), Refusal> {
+        for index in self.indexes_with_more_history() {
+            let mut positions = Vec::new();
+            let mut entries = Vec::new();
+            for (at, (patch, stored)) in patches.iter().zip(&lookup.points).enumerate() {
+                if stored.is_none()
+                    && let Some(entry) = self.entry_in(index, &patch.value, patch.time)?
+                {
+                    positions.push(at);
+                    entries.push(entry);
+                }
+            }
+
+            let other = self.look_up(index, &entries).await?;
+            if let Some(first_unread) = positions.get(other.points.len()) {
+                lookup.points.truncate(*first_unread);
+            }
+            lookup.memory.extend(other.memory);
+            for (at, stored) in positions.into_iter().zip(other.points) {
+                lookup.points[at] = stored.map(|stored| StoredPoint { is_expired: true, ..stored });
+            }
+        }
+        Ok(())
     }
 
     /// Makes the other indexes agree with the first one, in which these points have been stored.

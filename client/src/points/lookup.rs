@@ -5,6 +5,7 @@ use foldhash::HashMap;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use stela_types::code::Refusal;
+use stela_types::point;
 
 use super::{Point, PointWrite};
 use crate::metering::Reserved;
@@ -21,13 +22,22 @@ pub(super) struct StoredPoint {
     pub(super) newest: Bytes,
     /// The merge of all rows.
     pub(super) union: Bytes,
+    /// Whether the point has expired in the first index, and was found in another one.
+    pub(super) is_expired: bool,
+}
+
+impl StoredPoint {
+    /// Returns the version that a write to the first index must expect.
+    pub(super) fn version(&self) -> u64 {
+        if self.is_expired { 0 } else { point::version(&self.newest) }
+    }
 }
 
 /// The stored versions of the first points of a list.
 #[derive(Default)]
 pub(super) struct Lookup {
     pub(super) points: Vec<Option<StoredPoint>>,
-    memory: Vec<Reserved>,
+    pub(super) memory: Vec<Reserved>,
 }
 
 /// Makes the points of each slot adjacent, and keeps their order.
@@ -73,6 +83,7 @@ impl PointWrite<'_> {
     }
 
     async fn scan_slot(&self, index: u32, slot: &[Point]) -> Result<Lookup, Refusal> {
+        let _permit = self.throttling.reads.acquire().await;
         let positions: HashMap<_, usize> = slot
             .iter()
             .map(|point| self.identity(&point.value).map(<[u8]>::to_vec))
@@ -93,7 +104,7 @@ impl PointWrite<'_> {
                 _ => newest.clone(),
             };
             bytes = bytes + union.len() - size(stored.as_ref());
-            *stored = Some(StoredPoint { newest, union });
+            *stored = Some(StoredPoint { newest, union, is_expired: false });
 
             while bytes > MAX_SLOT_BYTES && points.len() > 1 {
                 bytes -= size(points.pop().flatten().as_ref());

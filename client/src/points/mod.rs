@@ -24,15 +24,18 @@ use stela_types::level::Level;
 use stela_types::point::{self, Identity, Layout, MERGE_LEVEL};
 use stela_types::row::{Field, Locator, RowError};
 use stela_types::schema::{Table, limits};
+use tokio::sync::Semaphore;
 
 use self::lookup::StoredPoint;
 use self::send::Outcome;
 use super::{Row, TableHandle, WriteError};
 
-/// The way in which a write of points deals with a write rate quota.
+/// The limits under which points are written.
 #[derive(Clone, Copy, Debug)]
-pub struct Throttling {
-    /// The time until which the write waits for the quota.
+pub struct Throttling<'a> {
+    /// One permit for each concurrent read. The writes of a request share them, because each read reserves memory.
+    pub reads: &'a Semaphore,
+    /// The time until which the write waits for a write rate quota.
     pub wait_until: Instant,
     /// Whether to read all points before writing them. A retry then spends no quota on those that are stored already.
     pub reads_first: bool,
@@ -71,7 +74,7 @@ impl TableHandle {
     pub async fn merge_points(
         &self,
         rows: Vec<Row>,
-        throttling: Throttling,
+        throttling: Throttling<'_>,
     ) -> Result<usize, Refusal> {
         let mut write = PointWrite::new(self, throttling);
         if write.layout.is_some() {
@@ -90,7 +93,7 @@ struct PointWrite<'a> {
     first_index: u32,
     /// The location of the identity, or `None` if rows do not merge.
     layout: Option<Bytes>,
-    throttling: Throttling,
+    throttling: Throttling<'a>,
     /// The time after which conflicts are no longer retried.
     deadline: Instant,
     oversized: usize,
@@ -99,7 +102,7 @@ struct PointWrite<'a> {
 }
 
 impl<'a> PointWrite<'a> {
-    fn new(table: &'a TableHandle, throttling: Throttling) -> Self {
+    fn new(table: &'a TableHandle, throttling: Throttling<'a>) -> Self {
         let definition = table.routes.definition();
         let layout = point::layout_of(&definition).filter(|_| table.format_level() >= MERGE_LEVEL);
         Self {
@@ -126,7 +129,7 @@ impl<'a> PointWrite<'a> {
         let patches = self.to_points(rows)?;
         let mut patches = self.combine(patches)?;
 
-        if !self.throttling.reads_first {
+        if !self.throttling.reads_first && self.indexes_with_more_history().is_empty() {
             // The other indexes need the replaced version, whose keys may differ.
             let mode = if self.other_indexes().is_empty() {
                 MergeMode::Covered
@@ -141,7 +144,8 @@ impl<'a> PointWrite<'a> {
 
         lookup::group_by_slot(&mut patches);
         while !patches.is_empty() {
-            let lookup = self.look_up(self.first_index, &patches).await?;
+            let mut lookup = self.look_up(self.first_index, &patches).await?;
+            self.find_expired(&patches, &mut lookup).await?;
             let conflicts = self.merge_with_stored(&patches, &lookup.points).await?;
             if !conflicts.is_empty() {
                 self.check_deadline()?;
@@ -207,7 +211,7 @@ impl<'a> PointWrite<'a> {
         let mut origins = Vec::new();
         for (patch, stored) in patches.iter().zip(stored) {
             let mut point = patch.clone();
-            if let Some(StoredPoint { newest, union }) = stored {
+            if let Some(StoredPoint { newest, union, .. }) = stored {
                 if self.merge(union, &[&patch.value])? == union {
                     unchanged.push(Point { value: newest.clone(), ..point });
                     continue;
@@ -219,17 +223,17 @@ impl<'a> PointWrite<'a> {
                 self.oversized += 1;
             } else {
                 merged.push(point);
-                origins.push((patch, stored.as_ref().map(|stored| &stored.newest)));
+                origins.push((patch, stored.as_ref()));
             }
         }
 
         let expected: Vec<_> =
-            origins.iter().map(|(_, old)| old.map_or(0, |old| point::version(old))).collect();
+            origins.iter().map(|(_, old)| old.map_or(0, StoredPoint::version)).collect();
         let outcomes = self.send(self.first_index, &merged, MergeMode::Expected, &expected).await;
 
         let mut replaced = Vec::new();
         for ((_, old), new) in Outcome::Stored.select(&outcomes, origins.iter().zip(&merged)) {
-            replaced.extend(old.map(|old| (old.clone(), new.clone())));
+            replaced.extend(old.map(|old| (old.newest.clone(), new.clone())));
         }
         self.remove_moved_entries(&replaced).await?;
 

@@ -6,6 +6,8 @@
 //! * The lines of a measurement are applied in order, so repeating a request leaves the same points.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -13,6 +15,7 @@ use parking_lot::Mutex;
 use stela_client::metering::Reserved;
 use stela_client::{Code, Refusal, Row, Throttling};
 use stela_types::quota::is_rate_limited;
+use tokio::sync::Semaphore;
 use tokio::task::coop::consume_budget;
 
 use super::columns::stela_name;
@@ -28,7 +31,14 @@ use crate::threads::Disconnected;
 /// that InfluxDB recommends per request then need only one round of syncs.
 pub(super) const BATCH_BYTES: usize = 2 << 20;
 pub(super) const ROW_OVERHEAD_BYTES: usize = 256;
-const MAX_CONCURRENT_TABLES: usize = 16;
+/// The limit on concurrent writes. It is high, so that unavailable tables do not delay the others.
+const MAX_CONCURRENT_WRITES: usize = 1024;
+/// The limit on the tables that are opened, created or extended concurrently.
+const MAX_CONCURRENT_CHANGES: usize = 16;
+/// The time for which a request waits for a write rate quota. Collectors give up after 5 s by default.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for a request with lines that have no timestamp, because its retry would start over with new points.
+const UNTIMED_QUOTA_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the measurements of a request, which is the default size of Telegraf's entire buffer.
 const MAX_MEASUREMENTS: usize = 10_000;
 
@@ -63,7 +73,11 @@ type Measurements = BTreeMap<String, Measurement>;
 pub(super) struct Ingestion<'a> {
     pub(super) catalog: Catalog<'a>,
     pub(super) lines: TimedLines<'a>,
-    pub(super) throttling: Throttling,
+    pub(super) started: Instant,
+    pub(super) has_untimed_lines: AtomicBool,
+    /// See [`Throttling`].
+    pub(super) reads_first: bool,
+    pub(super) reads: Semaphore,
     pub(super) disconnected: &'a Disconnected,
     pub(super) report: Mutex<Report>,
 }
@@ -84,7 +98,7 @@ impl Ingestion<'_> {
                 writes.push(self.write_deferred(name, measurement).boxed());
             }
         }
-        run_concurrently(writes).await
+        run_concurrently(writes, MAX_CONCURRENT_CHANGES).await
     }
 
     /// Runs the first pass.
@@ -103,6 +117,10 @@ impl Ingestion<'_> {
                     continue;
                 }
             };
+
+            if point.time.is_none() {
+                self.has_untimed_lines.store(true, Ordering::Relaxed);
+            }
 
             let name = stela_name(&point.measurement);
             let is_full = measurements.len() >= MAX_MEASUREMENTS;
@@ -211,7 +229,7 @@ impl Ingestion<'_> {
                 writes.push(self.flush(measurement).boxed());
             }
         }
-        run_concurrently(writes).await
+        run_concurrently(writes, MAX_CONCURRENT_WRITES).await
     }
 
     /// Sends the pending rows of a measurement, and records the outcome. Fails only if the caller has disconnected.
@@ -223,7 +241,7 @@ impl Ingestion<'_> {
             return Ok(());
         };
 
-        let outcome = table.merge_points(rows, self.throttling).await;
+        let outcome = table.merge_points(rows, self.throttling()).await;
 
         // A put of rows that do not merge waits for the quota by itself, possibly for longer than the caller does.
         let mut report = self.report.lock();
@@ -258,6 +276,16 @@ impl Ingestion<'_> {
         Ok(())
     }
 
+    fn throttling(&self) -> Throttling<'_> {
+        let is_untimed = self.has_untimed_lines.load(Ordering::Relaxed);
+        let timeout = if is_untimed { UNTIMED_QUOTA_TIMEOUT } else { QUOTA_TIMEOUT };
+        Throttling {
+            reads: &self.reads,
+            wait_until: self.started + timeout,
+            reads_first: self.reads_first,
+        }
+    }
+
     fn check_connection(&self) -> Result<(), Refusal> {
         if self.disconnected.0.is_cancelled() {
             return Err(Refusal::new(Code::RpcFailed, "the caller has disconnected"));
@@ -267,8 +295,10 @@ impl Ingestion<'_> {
 }
 
 /// Runs the writes to several tables. An error aborts none of them, because that could leave a row in only some indexes.
-async fn run_concurrently(writes: Vec<BoxFuture<'_, Result<(), Refusal>>>) -> Result<(), Refusal> {
-    let outcomes: Vec<_> =
-        stream::iter(writes).buffer_unordered(MAX_CONCURRENT_TABLES).collect().await;
+async fn run_concurrently(
+    writes: Vec<BoxFuture<'_, Result<(), Refusal>>>,
+    limit: usize,
+) -> Result<(), Refusal> {
+    let outcomes: Vec<_> = stream::iter(writes).buffer_unordered(limit).collect().await;
     outcomes.into_iter().collect()
 }

@@ -16,15 +16,16 @@ mod throttled;
 mod timed_lines;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use axum::extract::{Extension, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
-use stela_client::Throttling;
 use stela_common::guard::Caller;
 use stela_common::guard::influx::{InfluxApi, parameter};
+use tokio::sync::Semaphore;
 
 use self::error::Excerpt;
 use self::ingest::{BATCH_BYTES, Ingestion, ROW_OVERHEAD_BYTES};
@@ -42,8 +43,8 @@ use super::threads::{Disconnected, Lane};
 
 /// The version of InfluxDB whose write APIs are implemented. Its clients look for this header.
 const VERSION_HEADER: [(&str, &str); 1] = [("x-influxdb-version", "1.8.10")];
-/// The time for which a request waits for a write rate quota. Collectors give up after 5 s by default.
-const QUOTA_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit on the stored points that a request reads at a time.
+const MAX_CONCURRENT_READS: usize = 128;
 
 /// `GET /ping`
 pub(super) async fn ping() -> Response {
@@ -76,10 +77,10 @@ pub(super) async fn write(
                 precision_ns,
                 now: stela_common::clock::wall_time(),
             },
-            throttling: Throttling {
-                wait_until: Instant::now() + QUOTA_TIMEOUT,
-                reads_first: gateway.throttled.contains(&db),
-            },
+            started: Instant::now(),
+            has_untimed_lines: AtomicBool::new(false),
+            reads_first: gateway.throttled.contains(&db),
+            reads: Semaphore::new(MAX_CONCURRENT_READS),
             disconnected: &disconnected,
             report: Mutex::default(),
         };

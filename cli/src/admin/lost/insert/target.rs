@@ -12,6 +12,7 @@ use stela_client::{
 use stela_common::clock::wall_ms;
 use stela_files::rate_quota::retry_rate_limited;
 use stela_types::schema::Table;
+use tokio::sync::Semaphore;
 
 use super::mapping::content_hash;
 use crate::admin::lost::file::SavedFile;
@@ -195,7 +196,9 @@ impl Target {
 
     /// Merges rows into their points.
     pub(super) async fn merge(&self, rows: &[Row]) -> Result<()> {
-        let throttling = Throttling { wait_until: Instant::now(), reads_first: true };
+        let reads = Semaphore::new(Semaphore::MAX_PERMITS);
+        let throttling =
+            Throttling { reads: &reads, wait_until: Instant::now(), reads_first: true };
         let merge = || async {
             self.handle.merge_points(rows.to_vec(), throttling).await.map_err(WriteError::Refused)
         };
