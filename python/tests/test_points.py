@@ -1,10 +1,11 @@
 """Lines merge into points in every kind of table. ``influx_tests`` compares the plain case with InfluxDB."""
 
+import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import Cluster
+from conftest import STELA, Cluster
 
 import stela
 from line_protocol import START_NS, post
@@ -82,3 +83,32 @@ def test_a_point_that_grows_too_large_blocks_no_other(write: Write, cluster: Clu
     status, text = post(cluster.nameservers, f"/write?db={DB}", f'm b="{large}" 0\nm b="small" {START_NS}')
     assert status == 400 and "stored=1 dropped=1" in text
     assert [row["b"] for row in client.table("m", db=DB).scan("m")] == ["small", None]
+
+
+def test_a_point_merges_after_it_has_expired_in_the_first_index(
+    write: Write, cluster: Cluster, client: stela.Client
+) -> None:
+    write(f"m,host=h a=0,b=0 {START_NS}")
+    table = client.table("m", db=DB)
+    table.add_index(stela.Index("host", "time", name="host"))
+    command = [
+        "ns-client",
+        f"--nameservers={cluster.nameservers}",
+        f"--database={DB}",
+        "--cmd=setttl m latest 1 series",
+    ]
+    subprocess.run([STELA, *command], check=True)
+    for field in ["a=1", "b=2"]:
+        write(f"m,host=h {field} {START_NS - 10**9}", server=1)
+    assert len(table.scan("m,host=h")) == 1
+    assert [(row["a"], row["b"]) for row in table.scan("h", index="host")] == [(0, 0), (1, 2)]
+
+
+def test_own_columns_keep_their_meaning(write: Write, client: stela.Client) -> None:
+    columns = {"_series": "string", "time": "timestamp", "_nanos": "bigint", "host": "string", "status": "string"}
+    client.create_table("m", columns, stela.Index("_series", "time"), db=DB)
+    write(f'm,host=h status="old" {START_NS}')
+    write(f'm,host=h,status=tag host="field",status="new" {START_NS + 7}')
+    [row] = client.table("m", db=DB).scan("m,host=h,status=tag")
+    expected = {"_nanos": 7, "host": "h", "host_field": "field", "status": "new", "status_tag": "tag"}
+    assert {name: row[name] for name in expected} == expected

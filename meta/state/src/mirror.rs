@@ -361,6 +361,10 @@ fn extends(source: &Table, local: &Table) -> bool {
             && (source.deleted || !local.deleted)
     };
     source.columns.starts_with(&local.columns)
+        && local
+            .column_sources
+            .iter()
+            .all(|(name, own)| source.column_sources.get(name).is_none_or(|other| other == own))
         && source.indexes.len() >= local.indexes.len()
         && source.indexes.iter().zip(&local.indexes).all(is_same_index)
 }

@@ -12,7 +12,7 @@ use crate::schema::{Column, ColumnType, Table};
 pub const MERGE_LEVEL: Level = Level(5);
 /// The `string` column that holds the measurement and the tags.
 pub const SERIES_COLUMN: &str = "_series";
-/// The `int` column that holds the nanoseconds since the row's timestamp. It is null instead of 0.
+/// The `int` or `bigint` column that holds the nanoseconds since the row's timestamp. It is null instead of 0.
 pub const NANOS_COLUMN: &str = "_nanos";
 
 /// The flag of a [`Layout`] byte whose column belongs to the identity.
@@ -74,7 +74,9 @@ pub fn layout_of(table: &Table) -> Option<Vec<u8>> {
 /// Returns the position of [`NANOS_COLUMN`]. A column with that name and another type holds an ordinary tag or field.
 #[must_use]
 pub fn nanos_column(table: &Table) -> Option<usize> {
-    table.column(NANOS_COLUMN).filter(|at| table.columns[*at].kind == ColumnType::Int)
+    table
+        .column(NANOS_COLUMN)
+        .filter(|at| matches!(table.columns[*at].kind, ColumnType::Int | ColumnType::BigInt))
 }
 
 fn value_size(kind: ColumnType) -> u8 {

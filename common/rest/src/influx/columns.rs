@@ -104,6 +104,15 @@ pub(super) struct MappedColumn {
     pub(super) source: Option<ColumnSource>,
     /// Whether an index or `NOT NULL` depends on the column, so that a tag of its name must not go elsewhere.
     is_essential: bool,
+    /// Whether the column has no source, but is known to hold a field.
+    is_for_field: bool,
+}
+
+impl MappedColumn {
+    /// Returns whether the column has a suffix, because its plain name was taken.
+    pub(super) fn has_suffix(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| stela_name(&source.name) != self.name)
+    }
 }
 
 /// The columns of a table, and their sources.
@@ -131,6 +140,7 @@ impl ColumnMap {
                 kind: column.kind,
                 source,
                 is_essential: column.not_null,
+                is_for_field: false,
             });
         }
 
@@ -152,6 +162,22 @@ impl ColumnMap {
             self.by_source[usize::from(source.is_tag)].insert(source.name.clone(), at);
         }
         self.columns.push(column);
+    }
+
+    /// Returns the columns that either a tag or a field could claim.
+    pub(super) fn strings_without_source(&self) -> Vec<usize> {
+        let is_unknown =
+            |column: &MappedColumn| column.kind == ColumnType::Varchar && column.source.is_none();
+        self.by_name
+            .values()
+            .flatten()
+            .copied()
+            .filter(|at| is_unknown(&self.columns[*at]))
+            .collect()
+    }
+
+    pub(super) fn reserve_for_field(&mut self, at: usize) {
+        self.columns[at].is_for_field = true;
     }
 
     /// Rejects a point whose only field is `time`, as InfluxDB does.
@@ -195,6 +221,7 @@ impl ColumnMap {
 
         for name in cell.candidates() {
             let at = match self.by_name.get(&name) {
+                Some(Some(at)) if cell.is_tag && self.columns[*at].is_for_field => continue,
                 Some(Some(at)) if self.columns[*at].source.is_none() => *at,
                 Some(_) => continue,
                 None if check_name("column", &name).is_ok() => return Ok(Location::Missing(name)),
@@ -251,6 +278,7 @@ impl ColumnMap {
                     kind: cell.column_type(),
                     source: Some(cell.source()),
                     is_essential: false,
+                    is_for_field: false,
                 });
                 Ok(())
             }

@@ -3,17 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use stela_client::metering::Reserved;
-use stela_client::{ColumnType, Refusal, Row, RowBuilder, TableHandle, TimeUnit, Value};
+use stela_client::{Client, ColumnType, Refusal, Row, RowBuilder, TableHandle, TimeUnit, Value};
 use stela_types::point::{self, MERGE_LEVEL, NANOS_COLUMN, SERIES_COLUMN};
 use stela_types::row::Field;
 
-use super::columns::{Cell, ColumnMap, Location};
+use super::columns::{Cell, ColumnMap, Location, stela_name};
 use super::error::DropReason;
 use super::line::Point;
 
 /// The memory of a column in a [`ColumnMap`], besides four copies of its name.
 const COLUMN_OVERHEAD_BYTES: usize = 192;
+/// The number of partitions of which a page is sampled.
+const SAMPLED_PARTITIONS: u32 = 16;
 
 /// The reason why a point is not a row.
 pub(super) enum Mismatch {
@@ -63,6 +66,32 @@ impl Target {
 
         let map = ColumnMap::new(schema, &[series, time, nanos]);
         Ok(Self { table, map, series, time, unit, nanos, may_gain_nanos, _memory: memory })
+    }
+
+    /// Samples the stored rows to learn which `string` columns without a source hold fields, and reserves them for those.
+    pub(super) async fn infer_fields(&mut self, client: &Client) -> Result<(), Refusal> {
+        let Some(series_column) = self.series else { return Ok(()) };
+        let schema = self.table.schema();
+        self.map = ColumnMap::new(schema, &[self.series, self.time, self.nanos]);
+        let mut unknown = self.map.strings_without_source();
+
+        for pid in 0..schema.partition_num.min(SAMPLED_PARTITIONS) {
+            if unknown.is_empty() {
+                break;
+            }
+            let page = client
+                .traverse(&self.table, pid, self.table.first_index(), 0, Bytes::new())
+                .await?;
+            for values in page.rows.iter().filter_map(|(_, _, row)| self.table.decode(row).ok()) {
+                let series = values[series_column].text().replace("\\ ", " ");
+                for at in unknown.extract_if(.., |at| values[*at] != Value::Null) {
+                    if !stela_name(&series).contains(&format!(",{}=", schema.columns[at].name)) {
+                        self.map.reserve_for_field(at);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether a point with this time needs a column for its nanoseconds that the table lacks.
@@ -120,7 +149,8 @@ impl Target {
             };
         }
         if let Some(at) = self.nanos.filter(|_| self.nanos_of(time) != 0) {
-            buffers.values[at] = Value::Int(self.nanos_of(time).cast_signed());
+            let nanos = Field::Whole(self.nanos_of(time).into());
+            buffers.values[at] = nanos.value(self.map.columns[at].kind).unwrap_or(Value::Null);
         }
 
         // New columns cannot make an invalid row valid, so they are reported only for a valid one.

@@ -72,7 +72,8 @@ async fn execute(
                 json!({ "statement_id": id })
             }
             Statement::ShowDatabases => {
-                let series = database_series(client.databases().await?, caller);
+                let series =
+                    database_series(tables::with_lookup_timeout(client.databases()).await?, caller);
                 json!({ "statement_id": id, "series": [series] })
             }
         };
@@ -103,7 +104,7 @@ async fn ensure_database(
 
     // A collector with only the role writer repeats the statement at every start.
     if require_role(caller, Role::Writer, Some(name)).is_ok() {
-        match admin.use_db(name).await {
+        match tables::with_lookup_timeout(admin.use_db(name)).await {
             Ok(_) => return Ok(()),
             Err(error) => tables::ignore(Code::DatabaseNotFound, error)?,
         }

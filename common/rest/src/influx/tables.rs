@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use stela_client::{Code, ColumnType, NewTable, Refusal};
 use stela_common::guard::Caller;
 use stela_types::access::Role;
-use stela_types::point::{NANOS_COLUMN, SERIES_COLUMN};
+use stela_types::point::{MERGE_LEVEL, NANOS_COLUMN, SERIES_COLUMN};
 use stela_types::schema::{ColumnSources, Table, check_name, limits};
 use tokio::task::coop::consume_budget;
 
@@ -144,6 +144,22 @@ impl<'a> Catalog<'a> {
                 return Ok(());
             }
 
+            // A column with a suffix needs its recorded source. For a new table, the level is known only in the next round.
+            if additions.cells.iter().any(MappedColumn::has_suffix) {
+                match target.as_mut().filter(|target| target.table.format_level() >= MERGE_LEVEL) {
+                    Some(target) => {
+                        target.infer_fields(self.upstream.client().await?).await?;
+                        additions = plan(Some(target), lines, wanted).await;
+                    }
+                    None => additions.cells.retain(|column| !column.has_suffix()),
+                }
+            }
+            if target.is_some() && additions.columns().is_empty() {
+                let text =
+                    "a tag or field whose name is taken needs format level 5: upgrade all servers";
+                return Err(Refusal::new(Code::InvalidParameter, text));
+            }
+
             // The column for nanoseconds belongs to the time, so it needs no further role.
             let allowed = self
                 .caller
@@ -192,13 +208,7 @@ impl<'a> Catalog<'a> {
                 opened => opened.map(Some),
             }
         };
-        let timed_out = |_| {
-            Err(Refusal::new(
-                Code::RpcFailed,
-                "the nameservers do not respond: a majority of them must be up",
-            ))
-        };
-        match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_else(timed_out) {
+        match with_lookup_timeout(lookup).await {
             Ok(Some(table)) => Target::new(table).await.map(Some),
             Ok(None) => Ok(None),
             Err(error) => Err(self.lookup_error.get_or_init(|| error).clone()),
@@ -233,6 +243,15 @@ impl<'a> Catalog<'a> {
             created => created.or_else(|error| ignore(Code::TableExists, error)),
         }
     }
+}
+
+/// Limits the time of a read from the nameservers.
+pub(super) async fn with_lookup_timeout<T>(
+    lookup: impl Future<Output = Result<T, Refusal>>,
+) -> Result<T, Refusal> {
+    let text = "the nameservers do not respond: a majority of them must be up";
+    let outcome = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
+    outcome.map_err(|_| Refusal::new(Code::RpcFailed, text))?
 }
 
 /// Turns an error with the expected code into success.

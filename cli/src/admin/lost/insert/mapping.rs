@@ -53,8 +53,14 @@ impl<'a> Mapping<'a> {
             "table {name} would replace rows that the saved table kept apart: {remedy}"
         );
 
-        let by_name = || source.columns.iter().map(|column| target.column(&column.name)).collect();
-        let target_columns = (!target.columns.starts_with(&source.columns)).then(by_name);
+        let columns: Vec<_> = source
+            .columns
+            .iter()
+            .map(|column| target_column(source, target, &column.name))
+            .collect();
+        let is_prefix = target.columns.starts_with(&source.columns)
+            && (0..).zip(&columns).all(|(at, column)| *column == Some(at));
+        let target_columns = (!is_prefix).then_some(columns);
         Ok(Self { source, target, source_indexes, target_columns })
     }
 
@@ -135,6 +141,15 @@ impl<'a> Mapping<'a> {
             }
         }
         Some((row::encode(columns, &values).ok()?.into(), values))
+    }
+}
+
+/// Returns the target's column for a saved one. Two tables may have different names for the column of a tag or a field.
+fn target_column(saved: &Table, target: &Table, name: &str) -> Option<usize> {
+    let Some(source) = saved.column_sources.get(name) else { return target.column(name) };
+    match target.column_sources.iter().find(|(_, other)| *other == source) {
+        Some((name, _)) => target.column(name),
+        None => target.column(name).filter(|_| !target.column_sources.contains_key(name)),
     }
 }
 
