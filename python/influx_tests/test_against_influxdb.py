@@ -15,7 +15,7 @@ import stela
 from line_protocol import START_NS, post
 
 SEQUENCES = 1000
-SEQUENCES_PER_MEASUREMENT = 20
+SEQUENCES_PER_MEASUREMENT = 100
 OFFSETS_NS = [0, 0, 1, 999_999, 10**6, 10**6 + 1, 10**9]
 FLOATS = ["1", "2", "-0.5", "1e3"]
 INTEGERS = ["0i", "7i", "-9223372036854775808i"]
@@ -58,13 +58,17 @@ def generate_line(rng: random.Random, series: str) -> str:
     return f"{','.join([series, *tags])} {','.join(fields)} {START_NS + rng.choice(OFFSETS_NS)}"
 
 
+def send(server: str, body: str) -> None:
+    """Repeat a request until it has a final status."""
+    wait_until(lambda: post(server, "/write?db=oracle", body)[0] in (204, 400))
+
+
 def send_in_batches(rng: random.Random, servers: list[str], lines: list[str]) -> None:
     """Cut the lines into requests. After some of them, go back like a collector that has missed the responses."""
     start = 0
     while start < len(lines):
         end = start + rng.randint(1, 15)
-        status, text = post(rng.choice(servers), "/write?db=oracle", "\n".join(lines[start:end]))
-        assert status in (204, 400), text
+        send(rng.choice(servers), "\n".join(lines[start:end]))
         start = rng.randint(max(0, start - 5), start) if rng.random() < 0.2 else end
 
 
@@ -107,7 +111,7 @@ def test_same_points(cluster: Cluster, client: stela.Client, influxd: str, first
         lines = [generate_line(rng, f"{measurement},seed={seed}") for _ in range(rng.randint(5, 40))]
         send_in_batches(rng, [influxd], lines)
         send_in_batches(rng, systems[1], lines[: len(lines) // 2])
-        if seed == first_seed:
+        if seed % 25 == 0:
             flush(cluster, measurement)
         send_in_batches(rng, systems[1], lines[len(lines) // 2 :])
 

@@ -71,7 +71,8 @@ fn every_interface_inherits_only_what_it_omits() {
 fn a_restore_copies_the_defaults_without_applying_them() {
     let source = cluster_with_defaults();
     source.command_in_db("create t 0 1 1 ack=all");
-    let location = source.root().join("backups").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let location = directory.path().display().to_string();
     source.stela(&["backup", "create", "--to", &location]);
 
     let target = Cluster::start(1);
