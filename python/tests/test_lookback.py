@@ -76,3 +76,42 @@ def test_results_do_not_depend_on_the_start(client: stela.Client, unit: str) -> 
         found = table.aggregate("a", start=start, increase="n", **common)
         assert sum(row["increase_n"] for row in found) == sum(step for at, step in steps if at >= start)
     client.drop_table(table.name)
+
+
+def test_a_range_without_rows(readings: stela.Table) -> None:
+    readings.put_all({"sensor": "roof", "at": START - n * HOUR, "count": 100 - n} for n in range(1, 50))
+    common: dict[str, Any] = {"start": START, "fill": "previous", "lookback": True}
+
+    [without_end] = readings.aggregate("roof", every="1h", last="count", **common)
+    assert without_end == {"time": START, "last_count": 99}
+    [without_buckets] = readings.aggregate("roof", last="count", sum="count", increase="count", **common)
+    assert without_buckets == without_end | {"sum_count": None, "increase_count": None}
+    [without_values] = readings.aggregate(by="sensor", every="1h", twa="celsius", rate="celsius", **common)
+    assert without_values["sensor"] == "roof"
+
+
+def test_the_search_of_a_key_skips_silence_and_nulls(readings: stela.Table) -> None:
+    for sensor, last in ("attic", START - 9000 * HOUR), ("roof", START):
+        readings.put_all({"sensor": sensor, "at": last - n * MINUTE, "count": n} for n in range(1, 200))
+        readings.put_all({"sensor": sensor, "at": last - 500 * HOUR + n * MINUTE, "celsius": n} for n in (1, 3))
+    query: dict[str, Any] = {"by": "sensor", "start": START, "every": "1h", "fill": "previous", "lookback": True}
+    query |= {"last": "count", "avg": "celsius", "max": "short"}
+
+    expected = readings.aggregate(**query)
+    assert [(row["last_count"], row["avg_celsius"]) for row in expected] == [(1, 2)] * 2
+    for keys in ["roof", "attic", "none"], ["roof", "attic", "roof"]:
+        assert readings.aggregate(keys=keys, **query) == expected
+
+
+def test_earlier_buckets_and_groups_do_not_count_against_the_limit(client: stela.Client) -> None:
+    columns = {"key": "int", "at": "timestamp", "n": "int"}
+    table = client.create_table("many_earlier", columns, stela.Index("key", "at"), partitions=32, replicas=1)
+    start = int(START.timestamp()) * 1000
+    for key in range(101):
+        table.put_all((key, start - 1 - n, key * 1000 + n) for n in range(1000))
+    table.put((0, start, -1))
+
+    common: dict[str, Any] = {"start": start, "every": "1ms", "stddev": "n", "lookback": "1d"}
+    assert len(table.aggregate(by="key", fill="previous", **common)) == 101
+    assert len(table.aggregate(by="n", fill="linear", **common)) == 1
+    client.drop_table(table.name)

@@ -1,5 +1,7 @@
 //! Aggregate queries. Each tablet computes partial aggregates over its own rows, and the client merges them.
 
+mod lookback;
+
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
@@ -60,22 +62,23 @@ struct Source {
 struct Pass<'a> {
     schema: &'a Table,
     index: u32,
+    /// The keys to aggregate, or `None` for the whole table.
+    keys: Option<&'a [GivenKey]>,
     /// The inclusive start of the time range.
     start: u64,
     /// The exclusive end of the time range.
     end: Option<u64>,
-    /// The search that the pass belongs to, if it covers rows before the query's range.
-    lookback: Option<Lookback<'a>>,
+    /// The search that the pass belongs to and the result that it continues, if it covers rows before the query's range.
+    lookback: Option<(Lookback<'a>, &'a QueryResult<'a>)>,
 }
 
 impl Pass<'_> {
     /// Merges partial aggregates of the pass into a result.
     fn merge(&self, answer: &mut QueryResult<'_>, parts: PartialResult) -> Result<(), Refusal> {
-        answer.merge(parts)?;
-        if let Some(lookback) = &self.lookback {
-            lookback.prune(answer);
+        match self.lookback {
+            Some((lookback, result)) => lookback.add_rows(answer, parts, result),
+            None => answer.merge(parts),
         }
-        Ok(())
     }
 }
 
@@ -258,9 +261,9 @@ impl<'a, T> AggregateRows<'a, T> {
     }
 
     /// Returns the sources to query. Duplicate keys count once.
-    fn sources(&self) -> Result<Vec<Source>, Refusal> {
+    fn sources(&self, keys: Option<&[GivenKey]>) -> Result<Vec<Source>, Refusal> {
         let table = self.selector.table;
-        let Some(keys) = &self.keys else {
+        let Some(keys) = keys else {
             let all_keys = |pid| Source { pid, key: None, filter: self.matching.clone() };
             return Ok((0..table.schema().partition_num).map(all_keys).collect());
         };
@@ -339,7 +342,7 @@ impl<'a, T> AggregateRows<'a, T> {
         };
 
         // The sources are merged in order, so that the result does not depend on the timing of the replies.
-        let mut partials = stream::iter(self.sources()?.into_iter().enumerate())
+        let mut partials = stream::iter(self.sources(pass.keys)?.into_iter().enumerate())
             .map(aggregate)
             .buffered(MAX_CONCURRENT_SOURCES);
         while let Some(finished) = partials.next().await {
@@ -385,22 +388,24 @@ impl<'a, T> AggregateRows<'a, T> {
             query.check_several_keys(&index.columns)?;
         }
 
-        let pass = Pass { schema: &schema, index, start: start.unwrap_or(0), end, lookback: None };
+        let pass = Pass {
+            schema: &schema,
+            index,
+            keys: self.keys.as_deref(),
+            start: start.unwrap_or(0),
+            end,
+            lookback: None,
+        };
         let mut answer = QueryResult::new(&query, &schema.columns);
         self.run_pass(pass, &mut answer, reserved).await?;
 
         let mut earlier_rows = Vec::new();
         let mut of_earlier = Reserved::default();
         if let Some(lookback) = self.text.lookback(&query)? {
+            let search =
+                lookback::Search { request: &self, query: &query, pass, lookback, result: &answer };
             let mut earlier = QueryResult::new(&query, &schema.columns);
-            let mut searched = pass.start;
-            while !lookback.is_complete(&earlier, &answer)
-                && let Some(start) = lookback.next_start(pass.start, searched)
-            {
-                let pass = Pass { start, end: Some(searched), lookback: Some(lookback), ..pass };
-                self.run_pass(pass, &mut earlier, &mut of_earlier).await?;
-                searched = start;
-            }
+            search.run(&mut earlier, &mut of_earlier).await?;
 
             of_earlier.add(earlier.max_row_bytes()).await?;
             earlier_rows = answer.continue_from(earlier, &lookback)?;

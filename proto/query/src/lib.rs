@@ -53,7 +53,7 @@ pub use condition::{ColumnPredicate, Comparison, Condition};
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
 pub use gap_fill::GapFill;
-pub use lookback::Lookback;
+pub use lookback::{Lookback, SearchRanges};
 pub use partial::TimedRow;
 pub use query::Query;
 pub use result::QueryResult;

@@ -81,6 +81,7 @@ impl<'a> QueryResult<'a> {
         lookback: &Lookback<'_>,
     ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
         lookback.connect(&mut earlier.partials, &mut self.partials);
+        lookback.clear_unfilled(&mut earlier.partials);
         if lookback.adds_groups {
             self.earlier_groups = earlier.groups().into_iter().cloned().collect();
         }
@@ -90,6 +91,12 @@ impl<'a> QueryResult<'a> {
     /// Returns the groups of the result.
     pub(crate) fn groups(&self) -> BTreeSet<&GroupKey> {
         self.partials.buckets.keys().map(|(group, _)| group).chain(&self.earlier_groups).collect()
+    }
+
+    /// Returns the buckets of a group, oldest first.
+    pub(crate) fn buckets_of(&self, group: &GroupKey) -> impl Iterator<Item = &[PartialAggregate]> {
+        let ids = (group.clone(), 0)..=(group.clone(), u64::MAX);
+        self.partials.buckets.range(ids).map(|(_, parts)| &parts[..])
     }
 
     fn insert_bucket(&mut self, id: BucketId, parts: Vec<PartialAggregate>) -> Result<(), Refusal> {
@@ -165,13 +172,13 @@ impl<'a> QueryResult<'a> {
     }
 
     /// Adds the missing buckets in a time range to every group. An open bound defaults to the first or last bucket of
-    /// any group.
+    /// any group. Groups that have only earlier rows get at least the first bucket.
     fn fill(&mut self, start: Option<u64>, end: Option<u64>) -> Result<(), Refusal> {
         let starts = || self.partials.buckets.keys().map(|(_, start)| *start);
         let first = start.or_else(|| starts().min());
         let last = match end {
             Some(end) => end.checked_sub(1),
-            None => starts().max(),
+            None => starts().max().max(first.filter(|_| !self.earlier_groups.is_empty())),
         };
         let (Some(first), Some(last)) = (first, last) else { return Ok(()) };
         let mut groups: Vec<GroupKey> = self.groups().into_iter().cloned().collect();
