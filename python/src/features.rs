@@ -88,10 +88,14 @@ impl Features {
         self.features.time_field().0
     }
 
-    /// The unit of an entity's time.
+    /// The unit of each field that declares one.
     #[getter]
-    fn time_unit(&self) -> String {
-        self.features.time_field().1.to_string()
+    fn time_units(&self) -> BTreeMap<&str, String> {
+        let columns = &self.features.input().columns;
+        self.features
+            .time_units()
+            .map(|(at, unit)| (&*columns[at].name, unit.to_string()))
+            .collect()
     }
 
     /// A message for each index whose TTL can truncate a window.

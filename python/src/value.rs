@@ -84,6 +84,14 @@ impl Value {
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
 
+    /// Converts a field of a row. As in a data frame, `pandas.NA` and `pandas.NaT` are null.
+    fn from_field(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+        Self::from_python(object).or_else(|error| {
+            let kind = object.get_type().name()?;
+            if kind == "NAType" || kind == "NaTType" { Ok(Self::Null) } else { Err(error) }
+        })
+    }
+
     /// Replaces NaN with null, because pandas uses it for a missing value of any type.
     pub(crate) fn clear_nan(&mut self) {
         if matches!(self, Self::Float(number) if number.is_nan()) {
@@ -181,7 +189,7 @@ impl InputRow {
                 format!("a row must be a dict, a dataclass or a tuple, and no {kind} is accepted");
             return Err(PyTypeError::new_err(text));
         };
-        values.map(|value| Value::from_python(&value?)).collect::<PyResult<_>>().map(Self::Listed)
+        values.map(|value| Value::from_field(&value?)).collect::<PyResult<_>>().map(Self::Listed)
     }
 
     /// Converts the columns of a data frame to rows.
@@ -275,7 +283,7 @@ impl InputRow {
 
 fn named((name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)) -> PyResult<(String, Value)> {
     let name: String = name.extract()?;
-    match Value::from_python(&value) {
+    match Value::from_field(&value) {
         Ok(value) => Ok((name, value)),
         Err(e) => Err(with_context(value.py(), &format!("column {name}"), &e)),
     }

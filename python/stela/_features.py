@@ -70,19 +70,34 @@ class Features(BlockingExecution):
 
         inputs = dict(self._features.inputs)
         known = entities[[name for name in entities.columns if name in inputs]].reset_index(drop=True)
+        self._check_integers(known)
         buffers, messages = self._features.training_set(_frames.packed_columns(known, inputs))
-        for message in messages + self._rounding_warnings(known):
+
+        # A column that no feature reads matters only if it has kept an event from finding its row.
+        has_unmatched = any("the event differs" in message for message in messages)
+        for name in known.columns if has_unmatched else self._features.required_fields:
+            messages += self._rounding_warnings(known, name)
+        for message in messages:
             warnings.warn(message, stacklevel=2)
 
         computed = _frames.to_pandas(_frames.from_buffers(self.fields, len(entities), buffers))
         return entities.assign(**{name: computed[name].array for name in computed.columns})
 
-    def _rounding_warnings(self, entities: pandas.DataFrame) -> list[str]:
+    def _check_integers(self, entities: pandas.DataFrame) -> None:
+        """Reject keys that floats may have rounded, and warn about other such columns that the features read."""
+        inputs = dict(self._features.inputs)
+        for name in self._features.required_fields:
+            if _frames.may_be_rounded(entities[name], inputs[name]):
+                message = f"column {name!r} has floats that are too large to be exact: create it with dtype='Int64'"
+                if name in self._features.key_fields:
+                    raise ValueError(message)
+                warnings.warn(message, stacklevel=3)
+
+    def _rounding_warnings(self, entities: pandas.DataFrame, name: str) -> list[str]:
         """Report the times that have another millisecond in a DataFrame than as a ``datetime``."""
-        name = self._features.time_field
-        if self._features.time_unit != "ms" or entities[name].dtype.kind != "M":
+        if self._features.time_units.get(name, "ms") != "ms" or entities[name].dtype.kind != "M":
             return []
-        micros = entities[name].to_numpy(dtype="datetime64[us]").view("int64")
+        micros = entities[name].dropna().to_numpy(dtype="datetime64[us]").view("int64")
         if not (micros % 1000 >= 500).any():
             return []
         message = (

@@ -125,6 +125,17 @@ def packed_columns(frame: pandas.DataFrame, field_types: dict[str, str]) -> dict
     return columns
 
 
+def may_be_rounded(column: pandas.Series[Any], kind: str) -> bool:
+    """Return whether a column for an integer field has floats that are too large to identify an integer."""
+    if kind not in _INTEGER_TYPES:
+        return False
+    values = column.cat.categories.to_series() if column.dtype.name == "category" else column
+    if values.dtype.kind != "f":
+        return False
+    significant_bits = 24 if getattr(values.dtype, "itemsize", 8) == 4 else 53
+    return bool((values.abs() >= 2.0**significant_bits).any())
+
+
 def _pack(pa: Any, array: Any) -> tuple[str, int, list[bytes]] | list[Any]:
     """Return the type, the length and the buffers of an array, or the values if it has a less common type."""
     if pa.types.is_signed_integer(array.type):

@@ -48,7 +48,7 @@ class Features:
     key_fields: list[str]
     required_fields: list[str]
     time_field: str
-    time_unit: str
+    time_units: dict[str, str]
     warnings: list[str]
     def get_all(self, entities: Any, blocking: bool) -> Any: ...
     def training_set(self, columns: dict[str, Any]) -> tuple[list[list[bytes]], list[str]]: ...

@@ -162,3 +162,13 @@ def test_a_short_ttl_is_reported_with_its_remedy(
 
     assert "ok" in ns_client(cluster.nameservers, command)
     client.features(truncated)
+
+
+def test_the_remedy_for_a_ttl_names_the_database(client: stela.Client) -> None:
+    client.create_db("short_lived")
+    client.create_table("t", {"k": "string"}, "k", db="short_lived", partitions=1, ttl_minutes=5)
+    window = {"name": "w", "range": "1h", "aggregates": ["count(*)"]}
+    with pytest.warns(UserWarning, match="run 'use short_lived' and then 'setttl t absolute 60 k'"):
+        client.features({"table": "t", "windows": [window]}, db="short_lived")
+    client.drop_table("t", db="short_lived")
+    client.drop_db("short_lived")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
-from conftest import Cluster, http
+from conftest import Cluster, http, ns_client
 
 import stela
 
@@ -205,3 +205,91 @@ def test_times_that_serving_rounds_up_are_reported(client: stela.Client, reading
     with pytest.warns(UserWarning, match="column 'at' is rounded down to ms"):
         features.training_set(frame)
     assert list(features.training_set(frame.assign(at=frame["at"].dt.round("ms")))["w_count"]) == [1, 2]
+
+
+def test_another_rounded_column_is_named(client: stela.Client) -> None:
+    columns = {"sensor": "string", "at": "timestamp", "celsius": "double", "seen": "timestamp"}
+    table = client.create_table("rounded", columns, stela.Index("sensor", "at"), partitions=1)
+    event = {"sensor": "roof", "at": START, "celsius": 1, "seen": START + timedelta(microseconds=700)}
+    table.put(event)
+    with pytest.warns(UserWarning, match="the event differs"), pytest.warns(UserWarning, match="'seen' is rounded"):
+        client.features(definition(table)).training_set(pd.DataFrame([event]))
+    client.drop_table(table.name)
+
+
+def test_indexes_that_are_not_ordered_by_the_time_of_the_event(client: stela.Client) -> None:
+    rng = random.Random(SEED)
+    columns = {"sensor": "string", "at": "timestamp", "celsius": "double", "due": "timestamp"}
+    indexes = [stela.Index("sensor", time, name=time or "arrival") for time in ("at", "due", None)]
+    table = client.create_table("other_orders", columns, indexes, partitions=1)
+    lookup = {"name": "any", "table": table.name, "index": "due", "columns": ["celsius"]}
+    lookups = [lookup, lookup | {"name": "some", "range": "9ms", "where": "celsius > 0.5"}]
+    features = client.features({"table": table.name, "current_event": True, "lookups": lookups})
+
+    future = int(datetime.now(timezone.utc).timestamp() + 600) * 1000
+    replayed = []
+    for time in range(future, future + 150):
+        event = {"sensor": "roof", "at": time, "celsius": rng.random(), "due": time + rng.randrange(-30, 5)}
+        replayed.append(event | features.get(event))
+        table.put(event)
+
+    served = pd.DataFrame(replayed)
+    events = served[list(columns)]
+    for step in 1, 7, 70:
+        pd.testing.assert_frame_equal(features.training_set(events[::step]), served[::step])
+    with pytest.warns(UserWarning, match="ahead of the writer's clock"):
+        client.features(definition(table, index="arrival")).training_set(events)
+
+    tied = tied_events(1, 2).assign(due=START)
+    table.put_all(tied)
+    with pytest.warns(UserWarning, match="ignores another event with the same time"):
+        features.training_set(tied)
+    client.drop_table(table.name)
+
+
+def test_a_ttl_by_count_is_reported_once_it_is_used_up(client: stela.Client) -> None:
+    columns = {"sensor": "string", "at": "timestamp", "celsius": "double"}
+    table = client.create_table("by_count", columns, stela.Index("sensor", "at"), partitions=1, ttl_rows=5)
+    events = tied_events(*range(10)).assign(at=pd.date_range(START, periods=10, freq="s"))
+    window = client.features(definition(table, rows=3))
+    lookups = [{"name": "l", "table": table.name, "columns": ["celsius"]}]
+    lookup = client.features({"table": table.name, "lookups": lookups})
+
+    table.put_all(events[:4])
+    assert list(window.training_set(events[:4])["w_count"]) == [1, 2, 3, 3]
+    table.put_all(events[4:])
+    for features, affected in (window, 7), (lookup, 5):
+        features.training_set(events[affected:])
+        with pytest.warns(UserWarning, match=f"entity 1 and {affected - 1} more: rows .* may have expired"):
+            features.training_set(events)
+    client.drop_table(table.name)
+
+
+def test_a_ttl_that_was_shortened_is_reported(client: stela.Client, cluster: Cluster, readings: stela.Table) -> None:
+    features = client.features(definition(readings))
+    assert "ok" in ns_client(cluster.nameservers, f"setttl {readings.name} absolute 60")
+    with pytest.warns(UserWarning, match="may have expired"):
+        features.training_set(tied_events(1).assign(at=START.replace(year=2020)))
+
+
+def test_a_separate_time_needs_the_time_of_the_event(client: stela.Client, readings: stela.Table) -> None:
+    features = client.features(definition(readings) | {"time": "when"})
+    with pytest.warns(UserWarning, match="add the column 'at'"):
+        features.training_set(tied_events(1).rename(columns={"at": "when"}))
+
+
+def test_keys_that_floats_have_rounded_are_rejected(client: stela.Client) -> None:
+    columns = {"sensor": "bigint", "at": "timestamp", "celsius": "double"}
+    table = client.create_table("large_keys", columns, stela.Index("sensor", "at"), partitions=1)
+    features = client.features(definition(table))
+    events = tied_events(1, 2)
+    features.training_set(events.assign(sensor=pd.Series([2**53 - 1, None])))
+    features.training_set(events.assign(sensor=pd.Series([2**53 + 1, None], dtype="Int64")))
+    with pytest.raises(ValueError, match="column 'sensor' has floats that are too large"):
+        features.training_set(events.assign(sensor=pd.Series([2**53 + 1, None])))
+    client.drop_table(table.name)
+
+
+def test_the_nulls_of_pandas_are_null_in_serving(client: stela.Client, readings: stela.Table) -> None:
+    entity = {"sensor": "roof", "at": START, "celsius": pd.NA, "day": pd.NaT}
+    assert client.features(definition(readings)).get(entity) == {"w_count": 1, "w_sum_celsius": None}

@@ -1,9 +1,13 @@
 //! Builds a training set. The entities are grouped by key, and the rows of each key are read once.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -12,6 +16,7 @@ use stela_query::features::{
 };
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{Field, Value};
+use stela_types::schema::{Table, TtlKind};
 use tokio::sync::Semaphore;
 
 use super::{Features, key_text};
@@ -25,6 +30,8 @@ const MAX_LONG_SCANS: usize = 8;
 /// Each page of a scan may have this many times the rows of the one before, up to `MAX_PAGE_ROWS`.
 const PAGE_GROWTH: usize = 4;
 const MAX_PAGE_ROWS: usize = 16_384;
+/// The longest wait for the current TTLs.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Features {
     /// Computes the features that past entities had at their times, from one pass over the rows of each key. A current
@@ -42,8 +49,23 @@ impl Features {
         let entities = Entities::new(&self.plan, columns)?;
         self.check_units().await?;
 
+        let mut definitions = BTreeMap::new();
+        for table in &self.tables {
+            if let Entry::Vacant(entry) = definitions.entry(table.name()) {
+                // Reads need no nameserver, so the cached TTLs apply if none responds.
+                entry.insert(
+                    fetch_definition(table)
+                        .await
+                        .map_or_else(|| table.routes.definition(), Arc::new),
+                );
+            }
+        }
+
         let results = Mutex::new(Results::new(&self.plan, &entities));
         for ((source, step), table) in self.plan.steps.iter().zip(&self.tables) {
+            let ttl = source.ttl_in(&definitions[table.name()]);
+            let is_by_count =
+                ttl.lat > 0 && matches!(ttl.kind, TtlKind::Latest | TtlKind::AbsOrLat);
             let long_scans = Semaphore::new(MAX_LONG_SCANS);
             let reader = StepReader {
                 source,
@@ -52,14 +74,16 @@ impl Features {
                 entities: &entities,
                 results: &results,
                 long_scans,
+                max_kept_rows: is_by_count.then_some(ttl.lat),
             };
             stream::iter(group_by_key(&entities, &source.key))
                 .map(Ok)
                 .try_for_each_concurrent(MAX_CONCURRENT_KEYS, |group| reader.read_key(group))
                 .await?;
             source.check_unchanged(&table.routes.definition())?;
+            results.lock().finish_step(source, step, &entities, ttl, Duration::from_millis(now()));
         }
-        Ok(results.into_inner().finish(&self.plan, &entities, Duration::from_millis(now())))
+        Ok(results.into_inner().finish(&self.plan, &entities))
     }
 
     /// Returns the names of the fields that a training set needs: the time, the keys, and the columns of the current
@@ -80,6 +104,17 @@ impl Features {
     }
 }
 
+/// Fetches the current definition of a table. Unlike a refresh of its routes, this does not wait for a rate limit.
+async fn fetch_definition(table: &TableHandle) -> Option<Table> {
+    let admin = table.client.admin();
+    let request = pin!(admin.show_table(table.db(), table.name(), false));
+    let timeout = pin!(table.client.0.driver.sleep(REFRESH_TIMEOUT));
+    let Either::Left((Ok(reply), _)) = select(request, timeout).await else { return None };
+
+    let mut listed = reply.tables.iter().filter_map(|row| row.table.as_ref());
+    Table::try_from(listed.find(|other| other.db == table.db() && other.name == table.name())?).ok()
+}
+
 /// The reads of one step of the plan.
 struct StepReader<'a> {
     source: &'a Source,
@@ -88,6 +123,8 @@ struct StepReader<'a> {
     entities: &'a Entities,
     results: &'a Mutex<Results>,
     long_scans: Semaphore,
+    /// The number of rows of a key beyond which they expire, whatever their age.
+    max_kept_rows: Option<u64>,
 }
 
 impl<'a> StepReader<'a> {
@@ -101,8 +138,16 @@ impl<'a> StepReader<'a> {
         let key = GivenKey::Columns(key);
 
         let mut pass = KeyPass::new(self.source, self.step, self.entities, &group);
+        if self.max_kept_rows.is_some() {
+            pass.track_missing_rows();
+        }
         while let Some(fetch) = pass.next_fetch() {
             self.read_pages(&key, fetch, &mut pass).await?;
+            if !pass.short_of_rows().is_empty()
+                && self.may_have_lost_rows(&key, fetch.oldest).await?
+            {
+                self.results.lock().add_truncated(pass.short_of_rows());
+            }
         }
 
         if let (Step::Lookup(lookup), Some(time)) = (self.step, pass.miss_by_arrival_time()) {
@@ -113,6 +158,12 @@ impl<'a> StepReader<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a TTL by count can have removed rows from `start` on, because newer ones have used it up.
+    async fn may_have_lost_rows(&self, key: &GivenKey, start: u64) -> Result<bool, Refusal> {
+        let rows = self.table.count(key).index(&self.source.index).start(start).await?;
+        Ok(self.max_kept_rows.is_some_and(|limit| rows >= limit))
     }
 
     /// Feeds a pass with growing pages of a scan, for as long as it needs them.

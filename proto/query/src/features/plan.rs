@@ -65,6 +65,16 @@ pub enum Step {
     Lookup(Lookup),
 }
 
+impl Step {
+    /// Returns whether the step reads the table in which the current event is stored.
+    pub(super) fn reads_events(&self) -> bool {
+        match self {
+            Self::Windows(windows) => windows.iter().any(|window| window.includes_event),
+            Self::Lookup(lookup) => lookup.reads_events,
+        }
+    }
+}
+
 /// A checked [`WindowDefinition`].
 #[derive(Debug)]
 pub struct Window {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stela_types::schema::{Ttl, TtlKind};
+use stela_types::schema::{Table, Ttl, TtlKind};
 
 use super::{FeaturePlan, Source, Step};
 
@@ -53,9 +53,10 @@ impl Reach {
 }
 
 impl Source {
-    /// Returns the TTL that the index had when the plan was made.
-    pub(super) fn ttl(&self) -> Ttl {
-        self.definition_in(&self.table).map(|index| index.ttl).unwrap_or_default()
+    /// Returns the TTL of the index in a definition of its table.
+    #[must_use]
+    pub fn ttl_in(&self, table: &Table) -> Ttl {
+        self.definition_in(table).map(|index| index.ttl).unwrap_or_default()
     }
 }
 
@@ -65,22 +66,24 @@ impl FeaturePlan {
     pub fn ttl_warnings(&self) -> Vec<String> {
         let mut by_index = BTreeMap::new();
         for (source, step) in &self.steps {
-            let ttl = source.ttl();
+            let ttl = source.ttl_in(&source.table);
             if ttl.abs == 0 && ttl.lat == 0 {
                 continue;
             }
             for reach in Reach::of_step(step).into_iter().filter(|reach| reach.is_truncated_by(ttl))
             {
-                let index = (&source.table.name, &source.index);
+                let index = (&source.table.db, &source.table.name, &source.index);
                 by_index.entry(index).or_insert((ttl, Vec::new())).1.push(reach);
             }
         }
 
         let mut warnings = Vec::new();
-        for ((table, index), (ttl, truncated)) in by_index {
+        for ((db, table, index), (ttl, truncated)) in by_index {
             let labels: Vec<&str> = truncated.iter().map(|reach| reach.label.as_str()).collect();
+            let use_db =
+                if db.is_empty() { String::new() } else { format!("'use {db}' and then ") };
             warnings.push(format!(
-                "the TTL of index {index} of table {table} ({}) can remove rows of {}: run 'setttl {table} {} {index}', or keep 'range' and 'rows' within the TTL",
+                "the TTL of index {index} of table {table} ({}) can remove rows of {}: run {use_db}'setttl {table} {} {index}', or keep 'range' and 'rows' within the TTL",
                 setttl_arguments(ttl),
                 labels.join(", "),
                 setttl_arguments(sufficient_ttl(ttl, &truncated)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stela_types::code::Refusal;
 use stela_types::row::{Field, Value};
-use stela_types::schema::{Column, ColumnType};
+use stela_types::schema::{Column, ColumnType, TimeUnit};
 
 use crate::features::{FeaturePlan, nan_to_null};
 use crate::invalid_parameter;
@@ -20,6 +20,8 @@ pub struct Entities {
     pub(super) times: Vec<Duration>,
     /// Whether each column of the main table was given, if the entities are events.
     pub(super) event_mask: Vec<bool>,
+    /// The column of the main table that has the event's time, and its unit.
+    pub(super) event_time: Option<(usize, TimeUnit)>,
 }
 
 impl Entities {
@@ -61,7 +63,7 @@ impl Entities {
                 plan.set_time_if_null(value, column, *time);
             }
         }
-        Ok(Self { columns, times, event_mask })
+        Ok(Self { columns, times, event_mask, event_time: plan.event_time })
     }
 
     /// Returns the number of entities.

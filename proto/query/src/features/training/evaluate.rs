@@ -7,6 +7,7 @@ use stela_types::code::Refusal;
 use stela_types::row::{self, Field, Locator};
 use stela_types::schema::ColumnType;
 
+use super::event_times::EventTimes;
 use super::own_rows::OwnRows;
 use super::sliding::{Input, SlidingAggregate};
 use super::{Entities, Position, Results, invalid_row};
@@ -33,21 +34,66 @@ struct Frame {
 }
 
 impl<'a> Evaluation<'a> {
-    /// Evaluates entities that are ordered by time. Returns the time of the first for which a lookup finds no row.
+    /// Evaluates entities that are ordered by time. Returns those for which a lookup finds no row.
     pub(super) fn run(
         self,
         step: &Step,
         positions: &mut [Position],
         results: &mut Results,
-    ) -> Result<Option<u64>, Refusal> {
-        self.locate(step, positions, results)?;
+    ) -> Result<Vec<Position>, Refusal> {
+        let matching: Vec<usize> = match step {
+            Step::Windows(_) => Vec::new(),
+            Step::Lookup(lookup) => {
+                (0..self.rows.len()).filter(|at| lookup.matches(self.rows[*at].1)).collect()
+            }
+        };
+
+        match EventTimes::new(self.source, step, self.entities) {
+            None => self.locate(step, positions, results)?,
+            Some(times) if times.is_by_arrival => {
+                self.locate(step, positions, results)?;
+                times.report_early_rows(self, positions, results);
+            }
+            // Only a lookup may use an index with another time column.
+            Some(times) => times.hide_later_events(self, &matching, positions, results)?,
+        }
+
         match step {
             Step::Windows(windows) => {
                 windows.iter().try_for_each(|window| self.slide(window, positions, results))?;
-                Ok(None)
+                Ok(Vec::new())
             }
-            Step::Lookup(lookup) => self.look_up(lookup, positions, results),
+            Step::Lookup(lookup) => self.look_up(lookup, &matching, positions, results),
         }
+    }
+
+    /// Returns the evaluated entities that would also have used a row before the oldest one.
+    pub(super) fn short_of_rows(
+        self,
+        step: &Step,
+        positions: &[Position],
+        misses: &[Position],
+    ) -> Vec<usize> {
+        let reaches_oldest = |position: &Position, range| {
+            let start = self.source.start(self.entities.times[position.entity], range);
+            self.rows.first().is_none_or(|(oldest, _)| start <= *oldest)
+        };
+        let is_full = |position: &Position, window: &Window| {
+            let visible = &self.rows[..position.visible_rows];
+            window.stored_rows().is_some_and(|rows| {
+                rows <= visible
+                    .partition_point(|(time, _)| !window.is_too_new(*time, position.time))
+            })
+        };
+        let is_short = |position: &&Position| match step {
+            Step::Windows(windows) => windows
+                .iter()
+                .any(|window| reaches_oldest(position, window.range) && !is_full(position, window)),
+            Step::Lookup(lookup) => !lookup.is_latest && reaches_oldest(position, lookup.range),
+        };
+
+        let candidates = if matches!(step, Step::Lookup(_)) { misses } else { positions };
+        candidates.iter().filter(is_short).map(|position| position.entity).collect()
     }
 
     /// Returns the number of the first row, from `start` on, whose time is not `is_skipped`.
@@ -185,24 +231,22 @@ impl<'a> Evaluation<'a> {
         Ok(matching.into())
     }
 
-    /// Copies the columns of each entity's newest matching row. Returns the time of the first entity that has none.
+    /// Copies the columns of each entity's newest matching row. Returns the entities that have none.
     fn look_up(
         self,
         lookup: &Lookup,
+        matching: &[usize],
         positions: &[Position],
         results: &mut Results,
-    ) -> Result<Option<u64>, Refusal> {
-        let matching: Vec<usize> =
-            (0..self.rows.len()).filter(|at| lookup.matches(self.rows[*at].1)).collect();
-
-        let mut first_miss = None;
+    ) -> Result<Vec<Position>, Refusal> {
+        let mut misses = Vec::new();
         let mut decoded_row = None;
         let mut values = Vec::new();
         for position in positions {
             let oldest = self.source.start(self.entities.times[position.entity], lookup.range);
             let visible = &matching[..matching.partition_point(|at| *at < position.visible_rows)];
             let Some(newest) = visible.last().filter(|at| self.rows[**at].0 >= oldest) else {
-                first_miss.get_or_insert(position.time);
+                misses.push(*position);
                 continue;
             };
 
@@ -214,6 +258,6 @@ impl<'a> Evaluation<'a> {
                 results.columns[*field][position.entity] = values[*column].clone();
             }
         }
-        Ok(first_miss)
+        Ok(misses)
     }
 }

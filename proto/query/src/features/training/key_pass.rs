@@ -3,9 +3,12 @@
 //! An entity is evaluated once all of its rows have arrived, and rows that no other entity needs are then dropped. The
 //! pass therefore holds about two windows and a page, and skips the history between entities that are far apart.
 
+use std::time::Duration;
+
 use stela_types::code::Refusal;
 
 use super::evaluate::Evaluation;
+use super::event_times::EventTimes;
 use super::{Entities, Position, Results};
 use crate::TimedRow;
 use crate::features::{Fetch, Source, Step};
@@ -33,10 +36,12 @@ pub struct KeyPass<'a, R> {
     pending: Vec<Position>,
     /// The rows of the current scan that are still needed, newest first.
     rows: Vec<(u64, R)>,
-    /// The time of the oldest row so far that matches a lookup's filter.
-    oldest_match: Option<u64>,
+    /// The earliest time of an entity for which a lookup has read a matching row that certainly precedes it.
+    oldest_matched: Option<Duration>,
     /// The earliest time of an entity for which a lookup has found no row.
     oldest_miss: Option<u64>,
+    /// The entities that would have used more rows than the last scan has found, if they are tracked.
+    short_of_rows: Option<Vec<usize>>,
 }
 
 impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
@@ -63,9 +68,21 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
             entities,
             pending,
             rows: Vec::new(),
-            oldest_match: None,
+            oldest_matched: None,
             oldest_miss: None,
+            short_of_rows: None,
         }
+    }
+
+    /// Makes the pass collect the entities that are [short of rows](Self::short_of_rows).
+    pub fn track_missing_rows(&mut self) {
+        self.short_of_rows = Some(Vec::new());
+    }
+
+    /// Returns the entities that would have used rows before the oldest one that was found.
+    #[must_use]
+    pub fn short_of_rows(&self) -> &[usize] {
+        self.short_of_rows.as_deref().unwrap_or_default()
     }
 
     /// Returns the scan that covers the remaining entities. If its newest time is `u64::MAX`, it has no upper bound.
@@ -116,11 +133,7 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
         is_last: bool,
         results: &mut Results,
     ) -> Result<NextRead, Refusal> {
-        if let Step::Lookup(lookup) = self.step
-            && let Some((time, _)) = page.iter().rfind(|(_, row)| lookup.matches(row.as_ref()))
-        {
-            self.oldest_match = Some(*time);
-        }
+        self.record_matches(&page);
         if self.rows.is_empty() {
             self.rows = page;
         } else {
@@ -141,8 +154,11 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
         let rows: Vec<TimedRow<'_>> =
             self.rows.iter().rev().map(|(time, row)| (*time, row.as_ref())).collect();
         let evaluation = Evaluation { source: self.source, entities: self.entities, rows: &rows };
-        let miss = evaluation.run(self.step, &mut self.pending[waiting..], results)?;
-        self.oldest_miss = miss.or(self.oldest_miss);
+        let misses = evaluation.run(self.step, &mut self.pending[waiting..], results)?;
+        self.oldest_miss = misses.first().map(|position| position.time).or(self.oldest_miss);
+        if is_last && let Some(entities) = &mut self.short_of_rows {
+            *entities = evaluation.short_of_rows(self.step, &self.pending, &misses);
+        }
 
         self.pending.truncate(waiting);
         self.rows.drain(..unneeded_rows);
@@ -158,6 +174,25 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
         let has_time_column = self.source.definition_in(&self.source.table)?.ts.is_some();
         let may_be_latest = !lookup.reads_events && lookup.range.is_none();
         (!has_time_column && may_be_latest && !lookup.is_latest).then_some(time)
+    }
+
+    /// Records the entities for which a page has a row of the lookup.
+    fn record_matches(&mut self, page: &[(u64, R)]) {
+        let Step::Lookup(lookup) = self.step else { return };
+        let event_times = EventTimes::new(self.source, self.step, self.entities)
+            .filter(|times| !times.is_by_arrival);
+        let Some((time, row)) = page.iter().rfind(|(_, row)| lookup.matches(row.as_ref())) else {
+            return;
+        };
+
+        let first = self.pending.partition_point(|position| {
+            position.time <= *time
+                || event_times
+                    .as_ref()
+                    .is_some_and(|times| times.of_entity(position) <= times.of_row(row.as_ref()))
+        });
+        let matched = self.pending.get(first).map(|position| self.entities.times[position.entity]);
+        self.oldest_matched = matched.into_iter().chain(self.oldest_matched).min();
     }
 
     /// Returns whether the scan has passed all rows that an entity needs. That includes all rows with its own time.
@@ -180,7 +215,9 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
             }
             Step::Lookup(lookup) => {
                 has_passed(lookup.range)
-                    || self.oldest_match.is_some_and(|time| time < position.time)
+                    || self
+                        .oldest_matched
+                        .is_some_and(|time| time <= self.entities.times[position.entity])
             }
         }
     }

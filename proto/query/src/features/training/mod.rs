@@ -6,6 +6,7 @@
 
 mod entities;
 mod evaluate;
+mod event_times;
 mod key_pass;
 mod own_rows;
 mod results;

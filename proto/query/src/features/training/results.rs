@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_types::row::{Field, Value};
-use stela_types::schema::TtlKind;
+use stela_types::schema::{Ttl, TtlKind};
 
 use super::Entities;
 use crate::features::{FeaturePlan, Lookup, Source, Step};
@@ -27,6 +27,13 @@ pub struct Results {
     pub(super) unmatched: BTreeSet<usize>,
     /// The events that cannot be told from a stored row of another event.
     pub(super) ambiguous: BTreeSet<usize>,
+    /// The events that see their own row or a later one in an index without a time column.
+    pub(super) ahead_of_clock: BTreeSet<usize>,
+    /// The events whose lookup depends on the order of events with equal times, which its index does not keep.
+    pub(super) unordered: BTreeSet<usize>,
+    /// The entities for which a TTL by count may have removed rows of the current step.
+    truncated: Vec<usize>,
+    expiry_warnings: Vec<String>,
     /// The names of the lookups that have missed a row because it arrived later, each with its table.
     late_lookups: BTreeMap<String, String>,
 }
@@ -40,6 +47,10 @@ impl Results {
             columns: plan.output.columns.iter().map(nulls).collect(),
             unmatched: BTreeSet::new(),
             ambiguous: BTreeSet::new(),
+            ahead_of_clock: BTreeSet::new(),
+            unordered: BTreeSet::new(),
+            truncated: Vec::new(),
+            expiry_warnings: Vec::new(),
             late_lookups: BTreeMap::new(),
         }
     }
@@ -55,9 +66,35 @@ impl Results {
         self.late_lookups.insert(lookup.name.clone(), source.table.name.clone());
     }
 
-    /// Returns the training set. `now` is the current time since 1970.
+    /// Records entities for which a TTL by count may have removed rows of the current step.
+    pub fn add_truncated(&mut self, entities: &[usize]) {
+        self.truncated.extend(entities);
+    }
+
+    /// Ends a step, and reports the entities whose rows `ttl` may have removed. `now` is the current time since 1970.
+    pub fn finish_step(
+        &mut self,
+        source: &Source,
+        step: &Step,
+        entities: &Entities,
+        ttl: Ttl,
+        now: Duration,
+    ) {
+        let mut affected = expired_by_age(step, entities, ttl, now);
+        affected.append(&mut self.truncated);
+        affected.sort_unstable();
+        affected.dedup();
+
+        let problem = format!(
+            "rows that the features need may have expired, because index {} of table {} has the TTL {ttl}: use newer entities, or keep a longer history",
+            source.index, source.table.name
+        );
+        self.expiry_warnings.extend(describe(affected.into_iter(), &problem));
+    }
+
+    /// Returns the training set.
     #[must_use]
-    pub fn finish(self, plan: &FeaturePlan, entities: &Entities, now: Duration) -> TrainingSet {
+    pub fn finish(self, plan: &FeaturePlan, entities: &Entities) -> TrainingSet {
         let mut warnings = Vec::new();
         warnings.extend(describe(
             self.unmatched.into_iter(),
@@ -67,11 +104,17 @@ impl Results {
             self.ambiguous.into_iter(),
             "the event equals several stored rows with its key and time, and is taken for the earliest: add a column that tells them apart",
         ));
+        warnings.extend(describe(
+            self.ahead_of_clock.into_iter(),
+            "event times are ahead of the writer's clock, so an index without a time column shows the event its own row or later ones: use an index with the event's time column",
+        ));
+        warnings.extend(describe(
+            self.unordered.into_iter(),
+            "a lookup ignores another event with the same time, which serving may have found: use an index with the event's time column",
+        ));
         warnings.extend(earlier_events_warning(plan, entities));
 
-        for (source, step) in &plan.steps {
-            warnings.extend(expiry_warning(source, step, entities, now));
-        }
+        warnings.extend(self.expiry_warnings);
         for (name, table) in self.late_lookups {
             warnings.push(format!(
                 "lookup '{name}' misses rows that were written to table {table} after the entity's time: set \"latest\": true to find them"
@@ -81,7 +124,7 @@ impl Results {
     }
 }
 
-/// Reports the events whose own time precedes a separate time field. Their windows cover their stored rows.
+/// Reports the events whose own time may precede a separate time field. Their windows cover their stored rows.
 fn earlier_events_warning(plan: &FeaturePlan, entities: &Entities) -> Option<String> {
     let (column, unit) =
         plan.event_columns.and(plan.event_time).filter(|column| *column != plan.time)?;
@@ -91,29 +134,30 @@ fn earlier_events_warning(plan: &FeaturePlan, entities: &Entities) -> Option<Str
     };
 
     let [own, separate] = [column, plan.time.0].map(|at| &plan.input.columns[at].name);
+    if !entities.event_mask[column] && plan.steps.iter().any(|(_, step)| step.reads_events()) {
+        let problem = format!(
+            "{own} is missing, so the event counts twice if it was stored with a time before {separate}: add the column '{own}'"
+        );
+        return describe(0..entities.count(), &problem);
+    }
+
     let problem = format!(
         "{own} is before {separate}, so the event counts twice if it is stored: set \"time\": \"{own}\""
     );
     describe((0..entities.count()).filter(is_earlier), &problem)
 }
 
-/// Reports the entities whose windows or lookup reach back further than the TTL keeps rows today.
-fn expiry_warning(
-    source: &Source,
-    step: &Step,
-    entities: &Entities,
-    now: Duration,
-) -> Option<String> {
-    let ttl = source.ttl();
+/// Returns the entities whose windows or lookup reach back further than the TTL keeps rows today.
+fn expired_by_age(step: &Step, entities: &Entities, ttl: Ttl, now: Duration) -> Vec<usize> {
     if ttl.abs == 0
         || ttl.kind == TtlKind::Latest
         || (ttl.kind == TtlKind::AbsAndLat && ttl.lat == 0)
     {
-        return None;
+        return Vec::new();
     }
     let range = match step {
         Step::Windows(windows) => windows.iter().filter_map(|window| window.range).max(),
-        Step::Lookup(lookup) if lookup.is_latest => return None,
+        Step::Lookup(lookup) if lookup.is_latest => return Vec::new(),
         Step::Lookup(lookup) => lookup.range,
     };
 
@@ -121,11 +165,7 @@ fn expiry_warning(
     let is_affected = |entity: &usize| {
         entities.times[*entity].saturating_sub(range.unwrap_or_default()) < oldest_kept
     };
-    let problem = format!(
-        "rows that the features need may have expired, because index {} of table {} has the TTL {ttl}: use newer entities, or keep a longer history",
-        source.index, source.table.name
-    );
-    describe((0..entities.count()).filter(is_affected), &problem)
+    (0..entities.count()).filter(is_affected).collect()
 }
 
 /// Returns a message about some entities, if there are any.

@@ -1,7 +1,6 @@
 //! Replays generated events against a model of an index: each is served and stored, and training must then agree.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
@@ -90,7 +89,7 @@ impl Model {
             }
         }
 
-        let set = results.finish(&self.plan, &entities, Duration::ZERO);
+        let set = results.finish(&self.plan, &entities);
         assert_eq!(set.warnings, Vec::<String>::new());
         (set.columns, read_rows)
     }

@@ -1,0 +1,114 @@
+//! Reads events through an index that is not ordered by their time.
+//!
+//! Such an index can have an event's own row, and those of later events, before the event's time. The time column of each
+//! row tells whether serving can have seen it.
+
+use std::collections::BTreeSet;
+
+use stela_types::code::Refusal;
+use stela_types::row::{self, Field, Locator};
+use stela_types::schema::TimeUnit;
+
+use super::evaluate::Evaluation;
+use super::{Entities, Position, Results, invalid_row};
+use crate::features::{Source, Step, nan_to_null};
+
+/// The time column of the events in an index with another order.
+pub(super) struct EventTimes<'a> {
+    column: Locator<'a>,
+    unit: TimeUnit,
+    entities: &'a Entities,
+    /// Whether the index is ordered by the writer's clock rather than by another column.
+    pub(super) is_by_arrival: bool,
+}
+
+impl<'a> EventTimes<'a> {
+    /// Returns `None` unless the step reads events through such an index.
+    pub(super) fn new(source: &'a Source, step: &Step, entities: &'a Entities) -> Option<Self> {
+        let (at, unit) = entities.event_time.filter(|_| step.reads_events())?;
+        let columns = &source.table.columns;
+        let of_index = source.definition_in(&source.table)?.ts.as_ref();
+        (of_index != Some(&columns[at].name)).then(|| Self {
+            column: Locator::new(columns, at),
+            unit,
+            entities,
+            is_by_arrival: of_index.is_none(),
+        })
+    }
+
+    /// Returns the time of a stored event, or 0 if it has none.
+    pub(super) fn of_row(&self, row: &[u8]) -> u64 {
+        match self.column.field(row) {
+            Ok(Field::Whole(time)) => u64::try_from(time).unwrap_or(0),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn of_entity(&self, position: &Position) -> u64 {
+        self.unit.floor(self.entities.times[position.entity])
+    }
+
+    /// Reports each event before whose time the index has a row of that time or a later one.
+    pub(super) fn report_early_rows(
+        &self,
+        evaluation: Evaluation<'_>,
+        positions: &[Position],
+        results: &mut Results,
+    ) {
+        let mut rows = evaluation.rows.iter().peekable();
+        let mut latest = None;
+        for position in positions {
+            while let Some((_, row)) = rows.next_if(|(time, _)| *time < position.time) {
+                latest = latest.max(Some(self.of_row(row)));
+            }
+            if latest >= Some(self.of_entity(position)) {
+                results.ahead_of_clock.insert(position.entity);
+            }
+        }
+    }
+
+    /// Ends each event's visible rows at the newest of the `matching` rows that belongs to an earlier event.
+    pub(super) fn hide_later_events(
+        &self,
+        evaluation: Evaluation<'_>,
+        matching: &[usize],
+        positions: &mut [Position],
+        results: &mut Results,
+    ) -> Result<(), Refusal> {
+        let rows = evaluation.rows;
+        let mut unreached = matching.iter().peekable();
+        // These rows are not after the event in the index. They are ordered by the times of their own events.
+        let mut hidden = BTreeSet::new();
+        let mut visible_rows = 0;
+
+        for position in positions {
+            let now = self.of_entity(position);
+            while let Some(at) = unreached.next_if(|at| rows[**at].0 <= position.time) {
+                hidden.insert((self.of_row(rows[*at].1), *at));
+            }
+            while let Some((_, at)) = hidden.first().filter(|(time, _)| *time < now) {
+                visible_rows = visible_rows.max(at + 1);
+                hidden.pop_first();
+            }
+            position.visible_rows = visible_rows;
+
+            let mut tied = hidden.range((now, visible_rows)..=(now, usize::MAX));
+            if let Some((_, at)) = tied.next()
+                && (tied.next().is_some()
+                    || !self.is_own_row(evaluation.source, rows[*at].1, position.entity)?)
+            {
+                results.unordered.insert(position.entity);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_own_row(&self, source: &Source, row: &[u8], entity: usize) -> Result<bool, Refusal> {
+        let mut values = row::decode(&source.table.columns, row).map_err(invalid_row)?;
+        values.iter_mut().for_each(nan_to_null);
+
+        let mut columns = values.iter().zip(&self.entities.event_mask).enumerate();
+        Ok(columns
+            .all(|(at, (value, is_given))| !is_given || value == self.entities.value(entity, at)))
+    }
+}
