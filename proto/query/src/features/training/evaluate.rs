@@ -167,10 +167,8 @@ impl<'a> Evaluation<'a> {
                 partial.finalize(*aggregate, column, self.source.unit, &mut values)?;
 
                 field_count = values.len();
-                for (field, value) in
-                    results.columns[first_field..].iter_mut().zip(values.drain(..))
-                {
-                    field[entity] = value;
+                for (field, value) in (first_field..).zip(values.drain(..)) {
+                    results.set(field, entity, value);
                 }
             }
             first_field += field_count;
@@ -255,7 +253,7 @@ impl<'a> Evaluation<'a> {
                     .map_err(invalid_row)?;
             }
             for (field, column) in &lookup.fields {
-                results.columns[*field][position.entity] = values[*column].clone();
+                results.set(*field, position.entity, values[*column].clone());
             }
         }
         Ok(misses)

@@ -9,6 +9,8 @@ use stela_types::schema::{Ttl, TtlKind};
 use super::Entities;
 use crate::features::{FeaturePlan, Lookup, Source, Step};
 
+const MAX_BUFFERED_VALUES: usize = 512;
+
 /// The features of past entities.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
@@ -22,7 +24,9 @@ pub struct TrainingSet {
 /// A training set under construction.
 #[derive(Debug)]
 pub struct Results {
-    pub(super) columns: Vec<Vec<Value>>,
+    columns: Vec<Vec<Value>>,
+    /// The values that are not in `columns` yet, each after its field and its entity.
+    buffered: Vec<(usize, usize, Value)>,
     /// The events that differ from all stored rows with their key and time, although there are some.
     pub(super) unmatched: BTreeSet<usize>,
     /// The events that cannot be told from a stored row of another event.
@@ -45,6 +49,7 @@ impl Results {
         let nulls = |_| std::iter::repeat_with(|| Value::Null).take(entities.count()).collect();
         Self {
             columns: plan.output.columns.iter().map(nulls).collect(),
+            buffered: Vec::new(),
             unmatched: BTreeSet::new(),
             ambiguous: BTreeSet::new(),
             ahead_of_clock: BTreeSet::new(),
@@ -52,6 +57,22 @@ impl Results {
             truncated: Vec::new(),
             expiry_warnings: Vec::new(),
             late_lookups: BTreeMap::new(),
+        }
+    }
+
+    /// Sets a field of an entity. The entities of a key are scattered, so the writes are buffered to let their cache
+    /// misses overlap.
+    #[inline]
+    pub(super) fn set(&mut self, field: usize, entity: usize, value: Value) {
+        self.buffered.push((field, entity, value));
+        if self.buffered.len() == MAX_BUFFERED_VALUES {
+            self.flush();
+        }
+    }
+
+    fn flush(&mut self) {
+        for (field, entity, value) in self.buffered.drain(..) {
+            self.columns[field][entity] = value;
         }
     }
 
@@ -94,7 +115,9 @@ impl Results {
 
     /// Returns the training set.
     #[must_use]
-    pub fn finish(self, plan: &FeaturePlan, entities: &Entities) -> TrainingSet {
+    pub fn finish(mut self, plan: &FeaturePlan, entities: &Entities) -> TrainingSet {
+        self.flush();
+
         let mut warnings = Vec::new();
         warnings.extend(describe(
             self.unmatched.into_iter(),
