@@ -42,19 +42,25 @@ impl Control {
 
 /// Describes a partition of a visible, replicated table that cannot commit a write.
 fn unwritable_partition(state: &State) -> Option<String> {
-    let describe = |table: &Table, pid: PartitionId, problem: &str| {
+    let mut visible = state.replicated_tables().filter(|(_, table)| table.hidden.is_none());
+    visible.find_map(|(_, table)| unwritable_partition_of(state, table))
+}
+
+/// Returns whether a table is dropped and cannot commit a seal, so that a switchover must not wait for it.
+pub(super) fn is_dropped_and_down(state: &State, table: &Table) -> bool {
+    table.hidden.is_some() && unwritable_partition_of(state, table).is_some()
+}
+
+fn unwritable_partition_of(state: &State, table: &Table) -> Option<String> {
+    let describe = |pid: PartitionId, problem: &str| {
         Some(format!("partition {pid} of table {} {problem}", table.full_name()))
     };
-    for (_, table) in state.replicated_tables().filter(|(_, table)| table.hidden.is_none()) {
-        for (pid, partition) in state.partitions_of(table.tid) {
-            if !state.is_leader_running(partition) {
-                return describe(table, pid, "has no leader");
-            }
-            if !state
-                .meets_minimums(table.tid, partition.in_sync.iter().map(|member| member.tablet))
-            {
-                return describe(table, pid, "has too few in-sync replicas");
-            }
+    for (pid, partition) in state.partitions_of(table.tid) {
+        if !state.is_leader_running(partition) {
+            return describe(pid, "has no leader");
+        }
+        if !state.meets_minimums(table.tid, partition.in_sync.iter().map(|member| member.tablet)) {
+            return describe(pid, "has too few in-sync replicas");
         }
     }
     None

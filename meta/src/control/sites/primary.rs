@@ -14,13 +14,33 @@ use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::Mode;
 use stela_types::ids::StreamId;
 
+use super::obstacles::is_dropped_and_down;
 use super::wire::{encode_catalog, encode_routes};
 use super::{Control, SitesState};
 
 /// A switchover is aborted, and writes resume, if the successor has not caught up within this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// A switchover waits this long for the dropped tables, whose tablets may be gone for good.
-const DROPPED_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A switchover continues without the dropped tables after this time, so that they cannot abort it.
+const DROPPED_DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
+/// If the tablets of a dropped table are down, the other dropped tables get this long after the visible ones.
+const DROPPED_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The times of a switchover, as one controller has seen them.
+struct Drain {
+    generation: Generation,
+    started: Millis,
+    /// When the successor first had all visible tables.
+    visible_drained: Option<Millis>,
+}
+
+impl Drain {
+    /// Returns whether to stop waiting for the dropped tables, given that the successor has all visible ones.
+    fn skips_dropped(&mut self, is_any_down: bool, now: Millis) -> bool {
+        let waited = now.since(*self.visible_drained.get_or_insert(now));
+        (is_any_down && waited >= DROPPED_GRACE_PERIOD)
+            || now.since(self.started) >= DROPPED_DRAIN_TIMEOUT
+    }
+}
 
 /// The catalog and the routes as of one Raft index.
 pub(super) struct Published {
@@ -38,8 +58,8 @@ impl Published {
 #[derive(Default)]
 pub(super) struct PrimaryState {
     published: Option<Published>,
-    /// The generation that is being drained, and when this controller first saw that.
-    draining: Option<(Generation, Millis)>,
+    /// The running or last switchover.
+    draining: Option<Drain>,
     /// The time before which all standbys have every write, or 0 if it is unknown.
     pub(super) complete_until_ms: u64,
 }
@@ -99,20 +119,26 @@ impl SitesState {
         successor: ClusterId,
     ) -> Option<ReplicationChange> {
         let (generation, now) = (replication.role.generation(), Millis::now());
-        self.primary.draining.take_if(|(draining, _)| *draining != generation);
-        let (_, since) = *self.primary.draining.get_or_insert((generation, now));
-
-        let skips_dropped = now.since(since) >= DROPPED_DRAIN_TIMEOUT;
         let catalog_hash = self.primary.publish(state, replication).catalog.hash;
+        self.primary.draining.take_if(|drain| drain.generation != generation);
+        let drain = self.primary.draining.get_or_insert(Drain {
+            generation,
+            started: now,
+            visible_drained: None,
+        });
+
+        let is_any_down =
+            state.replicated_tables().any(|(_, table)| is_dropped_and_down(state, table));
         let is_drained = self.peers.get(&successor).is_some_and(|peer| {
-            (peer.site.drained || (peer.site.visible_drained && skips_dropped))
-                && peer.generation() == Some(generation)
+            peer.generation() == Some(generation)
                 && peer.site.catalog_hash == catalog_hash
+                && (peer.site.drained
+                    || (peer.site.visible_drained && drain.skips_dropped(is_any_down, now)))
         });
         if is_drained {
             Some(ReplicationChange::CompleteSwitchover(generation))
         } else {
-            (now.since(since) >= DRAIN_TIMEOUT)
+            (now.since(drain.started) >= DRAIN_TIMEOUT)
                 .then_some(ReplicationChange::AbortSwitchover(Some(generation)))
         }
     }
@@ -190,6 +216,22 @@ pub(super) async fn pass(control: &Control) {
                 tracing::warn!("a standby knows newer metadata; this cluster was rolled back")
             }
             (Ok(()), _) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_switchover_still_waits_for_its_dropped_tables() {
+        let generation = Generation::first(ClusterId(1));
+        let mut drain = Drain { generation, started: Millis(0), visible_drained: None };
+        for (now_ms, is_any_down, skips) in
+            [(3000, true, false), (4000, true, true), (11_000, false, false), (12_000, false, true)]
+        {
+            assert_eq!(drain.skips_dropped(is_any_down, Millis(now_ms)), skips, "{now_ms} ms");
         }
     }
 }

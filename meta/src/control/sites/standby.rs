@@ -19,6 +19,7 @@ use stela_types::ids::{StreamId, TableId};
 use stela_types::schema::Table;
 use stela_types::wire::Malformed;
 
+use super::obstacles::is_dropped_and_down;
 use super::wire::decode_catalog;
 use super::{Control, SitesState};
 
@@ -95,16 +96,19 @@ impl StandbyState {
 }
 
 impl SitesState {
-    /// Returns whether the standby has the primary's catalog, and all entries up to the seals (X9).
+    /// Returns whether the standby has the primary's catalog, and all entries up to the seals (X9). A dropped table
+    /// whose tablets are down does not count.
     pub(super) fn is_drained(&self, state: &State, replication: &Replication) -> bool {
-        self.has_drained(state, replication.role.generation(), |_| true)
+        self.has_drained(state, replication.role.generation(), |table| {
+            !is_dropped_and_down(state, table)
+        })
     }
 
     fn has_drained(
         &self,
         state: &State,
         generation: Generation,
-        is_needed: fn(&Table) -> bool,
+        is_needed: impl Fn(&Table) -> bool,
     ) -> bool {
         let catalog = self.standby.catalog(generation);
         let has_catalog = catalog.is_some_and(|(_, hash)| Some(*hash) == self.standby.applied_hash);
