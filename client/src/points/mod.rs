@@ -33,7 +33,7 @@ use super::{Row, TableHandle, WriteError};
 /// The limits under which points are written.
 #[derive(Clone, Copy, Debug)]
 pub struct Throttling<'a> {
-    /// One permit for each concurrent read. The writes of a request share them, because each read reserves memory.
+    /// The semaphore that limits the concurrent reads of an entire request, because each read reserves memory.
     pub reads: &'a Semaphore,
     /// The time until which the write waits for a write rate quota.
     pub wait_until: Instant,
@@ -86,7 +86,7 @@ impl TableHandle {
     }
 }
 
-/// One call of [`TableHandle::merge_points`].
+/// The state of a call to [`TableHandle::merge_points`].
 struct PointWrite<'a> {
     table: &'a TableHandle,
     definition: Arc<Table>,

@@ -1,6 +1,6 @@
 //! Decides whether a row replaces the stored version of its [point](stela_types::point).
 //!
-//! A memtable refers to values in the log, so a replica cannot store the result of a merge by itself. It reports a
+//! A memtable refers to values in the log, so a replica cannot store a merged row that the log lacks. It reports a
 //! conflict instead, and the writer sends the merged row together with the version that it has read.
 //!
 //! **Invariant**: a row replaces at most one row, which is the newest with its identity. Plain puts and version 0.4 may

@@ -243,7 +243,7 @@ impl Ingestion<'_> {
 
         let outcome = table.merge_points(rows, self.throttling()).await;
 
-        // A put of rows that do not merge waits for the quota by itself, possibly for longer than the caller does.
+        // Without merging, the put ignores `wait_until`, so the caller may have timed out while it waited for the quota.
         let mut report = self.report.lock();
         report.is_throttled |= !table.merges_points() && self.disconnected.0.is_cancelled();
         match outcome {

@@ -27,7 +27,7 @@ pub enum NextRead {
     Scan,
 }
 
-/// One step of a plan, for the entities that share a key. `R` is an encoded row.
+/// The state of a step of the plan for the entities that share a key. `R` is an encoded row.
 pub struct KeyPass<'a, R> {
     source: &'a Source,
     step: &'a Step,

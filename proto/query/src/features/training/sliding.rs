@@ -1,4 +1,4 @@
-//! One aggregate over a frame that slides from old rows to new ones, in constant or logarithmic time per row.
+//! Computes an aggregate over a frame that slides from old rows to new ones, in constant or logarithmic time per row.
 //!
 //! The state only narrows the frame down to what decides the result. That is added to the [`PartialAggregate`] that
 //! serving uses too, which defines the treatment of nulls, ties and overflows.
