@@ -9,6 +9,7 @@ mod clients;
 mod credentials;
 mod defaults;
 mod degraded_tables;
+mod deployment;
 mod environment;
 mod health;
 mod http;

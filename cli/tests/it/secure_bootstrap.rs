@@ -10,93 +10,14 @@ use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::raft::raft_client::RaftClient;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::{nameserver, raft, tablet};
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::{Builder, Runtime};
 use tonic::transport::Endpoint;
 
-use crate::process::{Outcome, Server, address, stela, wait_for_exit};
+use crate::deployment::{Deployment, LOGIN, NAMESERVER_PORT, PASSWORD, PEER, SECURED, TABLET_PORT};
 use crate::settings::cluster::wait_until;
 
-const PASSWORD: &str = "canary p\u{e4}ss:word";
-const PEER: &str = "--peer_secrets=secrets";
-const SECURED: &str = "--peer_secrets=secrets --admin_password_file=password";
-const LOGIN: &str = "--user=root --password_file=password";
-const NAMESERVER_PORT: u16 = 6527;
-const TABLET_PORT: u16 = 9527;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// The addresses and files of a cluster. All commands run in its directory.
-struct Deployment {
-    root: TempDir,
-    ip: String,
-    nameservers: Vec<String>,
-}
-
-impl Deployment {
-    fn new(nameservers: usize) -> Self {
-        let ip = address();
-        let nameservers =
-            (NAMESERVER_PORT..).take(nameservers).map(|port| format!("{ip}:{port}")).collect();
-        let deployment = Self { root: tempfile::tempdir().unwrap(), ip, nameservers };
-        deployment.write("secrets", "canary-of-the-servers\n");
-        deployment.write("password", PASSWORD);
-        deployment
-    }
-
-    fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
-        fs::write(self.root.path().join(name), contents).unwrap();
-    }
-
-    fn command(&self, line: &str) -> std::process::Command {
-        let mut command = stela(&line.split_whitespace().collect::<Vec<_>>());
-        command.current_dir(&self.root).env("STELA_NAMESERVERS", self.nameservers.join(","));
-        command
-    }
-
-    fn run(&self, line: &str, input: &str) -> Outcome {
-        wait_for_exit(
-            self.command(line).stdin(std::process::Stdio::piped()).spawn().unwrap(),
-            input,
-        )
-    }
-
-    #[track_caller]
-    fn expect_ok(&self, line: &str) -> String {
-        let outcome = self.run(line, "");
-        assert_eq!(outcome.status, 0, "{line}: {outcome:?}");
-        outcome.out
-    }
-
-    fn start(&self, role: &str, port: u16, flags: &str) -> Server {
-        let files =
-            format!("--db_root_path={port} --log_file=log --log=info,stela=debug,openraft=off");
-        Server::spawn(
-            self.command(&format!("{role} --endpoint={}:{port} {files} {flags}", self.ip)),
-        )
-    }
-
-    fn nameserver(&self, number: u16, flags: &str) -> Server {
-        self.start("nameserver --bootstrap", NAMESERVER_PORT + number, flags)
-    }
-
-    /// Returns the log that all servers share.
-    fn log(&self) -> String {
-        fs::read_to_string(self.root.path().join("log")).unwrap_or_default()
-    }
-
-    #[track_caller]
-    fn wait_for_log(&self, text: &str) {
-        wait_until(&format!("the log has '{text}'"), || self.log().contains(text));
-    }
-
-    #[track_caller]
-    fn wait_for_login(&self, credentials: &str) {
-        wait_until("the login works", || {
-            self.run(&format!("access show {credentials}"), "").status == 0
-        });
-    }
-}
 
 /// The port, request and HTTP status of each response. A successful gRPC call counts as 200.
 type Responses = BTreeSet<(u16, &'static str, u16)>;
