@@ -288,7 +288,13 @@ fn apply_message(
         // Nameservers of the first release have no users and send no access policy.
         node.config.guard.update_policy(&Access::default());
     }
-    node.config.guard.policy_freshness.confirm();
+
+    // A leader that has lost its quorum still opens streams, but it grants no lease.
+    let freshness = &node.config.guard.policy_freshness;
+    if down.lease_sent != 0 || !freshness.is_confirmed() {
+        freshness.confirm();
+    }
+
     secure::Security::process_default().set_secret_recipients(match node.level() >= PROOFS {
         true => SendsSecret::ToNobody,
         false => SendsSecret::ToAll,

@@ -23,6 +23,7 @@ mod omissions;
 mod placement;
 mod process;
 mod proxy;
+mod quorum_loss;
 mod quota;
 mod reference;
 mod restarts;
