@@ -374,6 +374,12 @@ impl Client {
         tables.insert(open.tid(), open.clone());
         Ok(open)
     }
+
+    /// Releases the handle of a table that has been dropped.
+    #[doc(hidden)]
+    pub fn forget_table(&self, tid: u32) {
+        self.1.lock().remove(&tid);
+    }
 }
 
 /// The former name of [`QueryText`].

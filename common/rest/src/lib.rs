@@ -92,6 +92,13 @@ impl Gateway {
         Ok(())
     }
 
+    /// Releases what is cached about a table that has been dropped.
+    pub fn forget_table(&self, db: &str, table: &str, tid: u32) {
+        let name = TablePath { db: db.into(), table: table.into() };
+        self.regular.forget_table(&name, tid);
+        self.bulk.forget_table(&name, tid);
+    }
+
     /// Returns the client for the requests that begin in a lane.
     fn upstream(&self, lane: Lane) -> &Arc<Upstream> {
         match lane {

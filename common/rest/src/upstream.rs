@@ -144,6 +144,18 @@ impl Upstream {
         }
     }
 
+    /// Releases the handles of a dropped table. A newer table with the same name stays cached.
+    pub(crate) fn forget_table(&self, name: &TablePath, tid: u32) {
+        if let Some(client) = self.client.get() {
+            client.forget_table(tid);
+        }
+
+        let mut tables = self.tables.lock();
+        if tables.get(name).is_some_and(|cached| cached.handle.tid() == tid) {
+            tables.remove(name);
+        }
+    }
+
     pub(crate) fn has_table(&self, name: &TablePath) -> bool {
         self.tables.lock().contains_key(name)
     }
@@ -286,6 +298,20 @@ mod tests {
 
         last_refresh(&upstream, &name).ended.cancelled().await;
         assert_eq!(upstream.tables.lock()[&name].handle.tid(), 2);
+    }
+
+    #[tokio::test]
+    async fn forgetting_a_table_frees_its_handle_and_keeps_its_successor() {
+        let (upstream, name, _nameserver) = outdated_upstream().await;
+        let dropped = Arc::downgrade(&upstream.tables.lock()[&name].handle);
+        upstream.open(&name).await.unwrap();
+
+        upstream.forget_table(&name, 1);
+        assert_eq!(dropped.strong_count(), 0);
+        assert!(upstream.has_table(&name));
+
+        upstream.forget_table(&name, 2);
+        assert!(!upstream.has_table(&name));
     }
 
     #[tokio::test]
