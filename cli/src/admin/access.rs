@@ -49,7 +49,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         if let Some((on, tls)) = change {
             let set = client.admin().set_access(on, tls).await;
-            set.map_err(with_prefix("nothing has changed"))?;
+            set.map_err(with_prefix("cannot change the access settings"))?;
         }
         let now = match client.admin().show_access().await {
             Err(e) if e.code == Code::NotAllowed && change.is_some() => {

@@ -292,7 +292,7 @@ impl Nameservers {
                     return Err(Refusal::new(Code::Malformed, text));
                 }
                 Err(AttemptError::Forbidden(text)) => {
-                    return Err(Refusal::new(Code::NotAllowed, text));
+                    return Err(denial(text, write && maybe_applied));
                 }
                 Err(AttemptError::OtherCluster(text)) => {
                     self.advance_past(&peer);
@@ -303,7 +303,7 @@ impl Nameservers {
                     Refusal::new(Code::RpcFailed, text)
                 }
                 Err(AttemptError::Denied(text)) => {
-                    let refusal = Refusal::new(Code::NotAllowed, text);
+                    let refusal = denial(text, write && maybe_applied);
                     if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_RETRY_PERIOD
                     {
                         return Err(refusal);
@@ -562,6 +562,14 @@ impl AttemptError {
             _ => Self::NoAnswer { sent: !wire::connection_refused(status), text },
         }
     }
+}
+
+/// Returns the error for a denied request. An earlier attempt may itself have changed who has access.
+fn denial(mut text: String, may_be_applied: bool) -> Refusal {
+    if may_be_applied {
+        text += "; an earlier attempt of this request may have succeeded";
+    }
+    Refusal::new(Code::NotAllowed, text)
 }
 
 /// The reason why a nameserver cannot be contacted.
