@@ -132,6 +132,18 @@ fn a_flood_is_bounded_and_evicts_only_its_own_kind() {
 }
 
 #[test]
+fn an_overtaken_command_keeps_the_order_of_times_but_a_corrected_clock_applies() {
+    let mut state = State::default();
+    for now in [100_000, 99_000, 101_000, 50_000] {
+        let event = Event::new(EventKind::Move, now.to_string(), "a test");
+        state.record_event(event, now, &mut Changed::new());
+    }
+
+    let times: Vec<u64> = state.timeline.values().map(|event| event.time).collect();
+    assert_eq!(times, [100_000, 100_000, 101_000, 50_000]);
+}
+
+#[test]
 fn long_and_varying_texts_are_bounded_and_filters_miss_nothing() {
     let mut state = State::default();
     let long = "é".repeat(1_000);

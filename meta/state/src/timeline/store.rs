@@ -15,10 +15,13 @@ const MAX_GROUP_PAUSE_MS: u64 = 10 * 60_000;
 const MAX_GROUP_DURATION_MS: u64 = 60 * 60_000;
 /// The number of open groups that differ only in their reason or table. Further ones join the newest.
 const MAX_SIMILAR_GROUPS: usize = 8;
+/// The longest time by which a command is expected to be overtaken by later ones.
+const MAX_REORDERING_MS: u64 = 10_000;
 
 impl State {
     /// Records an event that occurred at `now`.
     pub(crate) fn record_event(&mut self, mut event: Event, now: u64, changed: &mut Changed) {
+        let now = self.ordered_time(now);
         event.time = now;
         if event.first_time == 0 {
             event.first_time = now;
@@ -41,6 +44,13 @@ impl State {
 
         self.timeline.insert(id, event);
         changed.insert(Key::Event(id));
+    }
+
+    /// Returns the time of the newest event instead of a slightly earlier `now`. Commands get their time before they
+    /// are ordered. A larger step back is a correction of the clock, and is kept.
+    fn ordered_time(&self, now: u64) -> u64 {
+        let newest = self.timeline.last_key_value().map_or(0, |(_, event)| event.time);
+        if newest.abs_diff(now) <= MAX_REORDERING_MS { newest.max(now) } else { now }
     }
 
     /// Returns the ID of the open group to which an event belongs.
