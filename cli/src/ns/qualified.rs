@@ -1,8 +1,9 @@
 //! Runs a command whose table is named `db/table` or `db.table`, by selecting that database for its duration.
+//!
+//! Invariant: a repeated `drop a.b` never falls through from the table `a.b` to a table of another database.
 
 use std::sync::Arc;
 
-use anyhow::Result;
 use parking_lot::Mutex;
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 
@@ -13,6 +14,21 @@ use crate::shell::{Confirm, Words, commands};
 
 /// The prefix of the table in commands that take named arguments.
 const NAMED_TABLE: &str = "table_name=";
+/// The commands that only read a table.
+const READING_COMMANDS: &[&str] = &[
+    "agg",
+    "count",
+    "get",
+    "gettablepartition",
+    "info",
+    "preview",
+    "scan",
+    "showopstatus",
+    "showschema",
+    "showtable",
+];
+/// The commands that only add something. A command in neither list counts as destructive.
+const ADDING_COMMANDS: &[&str] = &["addindex", "addreplica", "addtablefield", "put", "undrop"];
 
 /// Restores the selected database when a command ends or is interrupted.
 struct SelectionGuard {
@@ -45,7 +61,11 @@ pub(super) async fn run(
     let is_required = !selected.is_empty() && selected == session.db_flag;
     let scope = if is_required { Scope::Required(&selected) } else { Scope::Preferred(&selected) };
     let name = TableName::new(&args[position][prefix.len()..], scope);
-    let (db, table) = match resolve(session, words.command(), name).await {
+    let existing = existing_tables(session, words.command(), name).await;
+    let (reachable, protected): (Vec<_>, Vec<_>) = existing.into_iter().partition(|candidate| {
+        *candidate == name.literal() || may_split(words.command(), &selected, candidate.0)
+    });
+    let (db, table) = match name.select(|candidate| reachable.contains(&candidate)) {
         Ok(resolved) => resolved,
         Err(error) => return Answer::error(&error),
     };
@@ -53,7 +73,20 @@ pub(super) async fn run(
     let _guard = SelectionGuard { selection: session.db.clone(), previous: selected.clone() };
     db.clone_into(&mut session.db.lock());
     let words = words.with_arg(position, format!("{prefix}{table}"));
-    commands::run(COMMANDS, session, &words, prompt).await
+    let answer = commands::run(COMMANDS, session, &words, prompt).await;
+    match protected.first() {
+        Some((db, table)) if answer.failed && reachable.is_empty() => {
+            answer.because(format!("to change a table of database '{db}', write {db}/{table}"))
+        }
+        _ => answer,
+    }
+}
+
+/// Returns whether a command may reach a table of `db` by splitting a name at a dot.
+fn may_split(command: &str, selected: &str, db: &str) -> bool {
+    let may_change =
+        if selected.is_empty() { ADDING_COMMANDS.contains(&command) } else { db == selected };
+    may_change || READING_COMMANDS.contains(&command)
 }
 
 /// Returns the position of the argument that names a table.
@@ -67,23 +100,25 @@ fn table_position(command: &str, args: &[&str]) -> Option<usize> {
     }
 }
 
-async fn resolve<'a>(
+/// Returns the tables that a name can stand for.
+async fn existing_tables<'a>(
     session: &Session,
     command: &str,
     name: TableName<'a>,
-) -> Result<QualifiedName<'a>> {
+) -> Vec<QualifiedName<'a>> {
     // Released scripts create tables with dots in their names, and use open tables while no nameserver responds.
     let (db, table) = name.literal();
     let is_open = session.tables.lock().contains_key(&(db.to_owned(), table.to_owned()));
     if command == "create" || is_open || !name.needs_lookup() {
-        return name.select(|candidate| candidate == (db, table));
+        return vec![(db, table)];
     }
 
     // If a lookup fails, the name is taken literally, and the command reports the failure in its own words.
     if command == "undrop" {
         let dropped = table::dropped_tables(session).await.unwrap_or_default();
-        return name.select(|(db, table)| dropped.iter().any(|it| it.db == db && it.name == table));
+        let mut candidates = name.candidates();
+        candidates.retain(|&(db, table)| dropped.iter().any(|it| it.db == db && it.name == table));
+        return candidates;
     }
-    let existing = name.look_up(&session.client).await.unwrap_or_default();
-    name.select(|candidate| existing.contains(&candidate))
+    name.look_up(&session.client).await.unwrap_or_default()
 }
