@@ -13,6 +13,10 @@ use crate::package_config;
 /// The timeout for connecting to a loopback port. The kernel answers immediately unless the port's backlog is full.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The variables that show, even if they are empty, that the user means a cluster other than the demo.
+const ADDRESS_VARIABLES: [&str; 4] =
+    ["STELA_NAMESERVERS", "STELA_ZK_CLUSTER", "STELA_ENDPOINT", package_config::PATH_VARIABLE];
+
 /// The error for a command that has no cluster to connect to.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -21,13 +25,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 )]
 pub(crate) struct NoCluster(SocketAddr);
 
-/// Returns the comma-separated nameservers, or `None` if `STELA_CLUSTER_CONF` is set and yields none.
+/// Returns the comma-separated nameservers, or `None` if the package names none and a variable rules out the demo.
 ///
 /// # Errors
 /// Fails if the package's configuration is unreadable, or with [`NoCluster`].
 pub(crate) fn nameservers() -> Result<Option<String>> {
     let configured = package_config::nameservers()?;
-    if configured.is_some() || std::env::var_os(package_config::PATH_VARIABLE).is_some() {
+    if configured.is_some() || ADDRESS_VARIABLES.iter().any(|name| std::env::var_os(name).is_some())
+    {
         return Ok(configured);
     }
 
