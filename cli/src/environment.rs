@@ -17,6 +17,9 @@ use crate::flags::{self, Flags};
 /// is meant for that role: `STELA_LOG=debug` must not set `backup create --log`.
 const SHARED_FLAGS: [&str; 3] = ["nameservers", "cluster", "output"];
 
+/// The ID of a `--db` that no variable sets, because its command was released without the flag.
+pub(crate) const EXPLICIT_DB: &str = "explicit_db";
+
 /// A command line with the flags that were added to it.
 #[derive(Debug)]
 pub(crate) struct Completed {
@@ -24,6 +27,8 @@ pub(crate) struct Completed {
     /// The variables in effect, other than those of [`SHARED_FLAGS`]. The caller reports them, because a forgotten
     /// `STELA_TABLE` would otherwise restrict a backup silently.
     pub(crate) variables: Vec<String>,
+    /// A variable that names a database, but has no effect on this command.
+    pub(crate) ignored_database: Option<&'static str>,
 }
 
 /// A flag that the command line lacks, and its origin.
@@ -47,14 +52,21 @@ pub(crate) fn complete(
     let mut line = CommandLine { parser, args, flags_start: 1, fallbacks: Vec::new() };
     let absent = line.absent_flags();
     let mut lacks_nameservers = false;
+    let mut ignored_database = None;
     for flag in absent {
         let Some(long) = flag.get_long() else { continue };
         let variable = format!("STELA_{}", long.replace('-', "_").to_ascii_uppercase());
         let is_shared = SHARED_FLAGS.contains(&long);
         let is_of_role = !is_shared && Flags::is_defined(&long.replace('-', "_"));
-        let Some(value) = environment(&variable).filter(|value| !value.is_empty() && !is_of_role)
+        let is_ignored = is_of_role || flag.get_id().as_str() == EXPLICIT_DB;
+        let Some(value) = environment(&variable).filter(|value| !value.is_empty() && !is_ignored)
         else {
             lacks_nameservers |= long == "nameservers";
+            if long == "db" {
+                ignored_database = ["STELA_DB", "STELA_DATABASE"]
+                    .into_iter()
+                    .find(|&name| environment(name).is_some_and(|db| !db.is_empty()));
+            }
             continue;
         };
         let mut arg = OsString::from(format!("--{long}"));
@@ -82,7 +94,15 @@ pub(crate) fn complete(
     Ok(Completed {
         args,
         variables: line.fallbacks.into_iter().filter_map(|f| f.variable).collect(),
+        ignored_database,
     })
+}
+
+/// Warns that a variable does not select the database. Obeying it would change the target of released scripts.
+pub(crate) fn warn_of_ignored_database(variable: &str) {
+    crate::eprint_error(&format!(
+        "this command ignores {variable}: give --db to select a database"
+    ));
 }
 
 struct CommandLine<'a> {
@@ -177,7 +197,7 @@ mod tests {
         let parser = parser_of(line.split(' ').next().unwrap()).unwrap();
         let environment =
             |name: &str| variables.iter().find(|(known, _)| *known == name).map(|it| it.1.into());
-        let Completed { args, variables } =
+        let Completed { args, variables, .. } =
             complete(&parser, &args, environment, || Ok(Some("conf:1".into())))?;
         Ok((args.join(" ".as_ref()).into_string().unwrap(), variables))
     }
@@ -222,6 +242,22 @@ mod tests {
         let (line, variables) = completed("import --nameservers a:1 f.csv", &set).unwrap();
         assert_eq!(line, "import --table=t --dry-run --nameservers a:1 f.csv");
         assert_eq!(variables, ["STELA_TABLE", "STELA_DRY_RUN"]);
+    }
+
+    #[test]
+    fn an_ignored_database_is_reported() {
+        let parser = parser_of("table").unwrap();
+        for (line, variable, is_ignored) in [
+            ("table show t --nameservers=a:1", "STELA_DB", true),
+            ("table list --nameservers=a:1", "STELA_DATABASE", true),
+            ("table merge t --db=b --nameservers=a:1", "STELA_DB", false),
+        ] {
+            let args: Vec<OsString> = line.split(' ').map(Into::into).collect();
+            let environment = |name: &str| (name == variable).then(|| OsString::from("a"));
+            let outcome = complete(&parser, &args, environment, || Ok(None)).unwrap();
+            assert_eq!(outcome.args, args);
+            assert_eq!(outcome.ignored_database, is_ignored.then_some(variable));
+        }
     }
 
     #[test]

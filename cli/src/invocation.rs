@@ -386,6 +386,9 @@ fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
     if !completed.variables.is_empty() {
         eprint_status(&format!("using {} from the environment", completed.variables.join(", ")));
     }
+    if let Some(variable) = completed.ignored_database {
+        environment::warn_of_ignored_database(variable);
+    }
     let matches = line.try_get_matches_from_mut(completed.args);
     let outcome = matches.and_then(|mut m| run(&mut m).map_err(|e| e.format(&mut line)));
     Some(match outcome {

@@ -7,16 +7,22 @@ use stela_proto::nameserver::{PartitionRow, ReplicaRow, TableRow};
 use stela_proto::tablet::{MergeRunsReply, ReplicaRequest};
 use stela_types::wire;
 
-use super::{Cluster, lost, resolve_table, size, with_prefix};
+use super::table::ExplicitTarget;
+use super::{Cluster, lost, size, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 const COLUMNS: [&str; 7] =
     ["pid", "endpoint", "runs_before", "runs_after", "size_before", "size_after", "result"];
 
 /// Merges all partitions of a table, or only one. The exit status is an error if any replica was not merged.
-pub(super) async fn run(name: &str, only: Option<u32>, cluster: &Cluster) -> Result<ExitCode> {
+pub(super) async fn run(
+    target: &ExplicitTarget,
+    only: Option<u32>,
+    cluster: &Cluster,
+) -> Result<ExitCode> {
     let client = cluster.connect().await?;
-    let (db, table) = resolve_table(&client, name).await?;
+    let (db, table) = target.resolve(&client).await?;
+    let name = target.table.as_str();
     let tid = client.table(db, table).await.map_err(with_prefix(name))?.tid();
     let listed = client.admin().show_table(db, table, false).await.map_err(with_prefix(name))?;
     let is_table = |row: &&TableRow| row.table.as_ref().is_some_and(|table| table.tid == tid);

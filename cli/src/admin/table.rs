@@ -4,11 +4,30 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use stela_client::Client;
+use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 use stela_types::schema::Options;
 
 use super::{Cluster, block_on, catalog, check_indexes, merge, with_prefix};
+use crate::environment::EXPLICIT_DB;
 use crate::options;
 use crate::print::Answer;
+
+/// The arguments that name an existing table, whatever `STELA_DB` says.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct ExplicitTarget {
+    /// The table, as TABLE, DB/TABLE or DB.TABLE
+    pub(super) table: String,
+    /// The table's database
+    #[arg(id = EXPLICIT_DB, long = "db", value_name = "NAME")]
+    db: Option<String>,
+}
+
+impl ExplicitTarget {
+    pub(super) async fn resolve(&self, client: &Client) -> Result<QualifiedName<'_>> {
+        let scope = self.db.as_deref().map_or(Scope::Cluster, Scope::Required);
+        TableName::new(&self.table, scope).resolve(client).await
+    }
+}
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -37,8 +56,8 @@ Example:
     /// Change the options of a table
     #[command(after_help = options::help())]
     Set {
-        /// The table, as TABLE, DB/TABLE or DB.TABLE
-        table: String,
+        #[command(flatten)]
+        target: ExplicitTarget,
         /// The options to change; the others keep their values
         #[arg(required = true, value_name = "OPTION=VALUE")]
         options: Vec<String>,
@@ -47,8 +66,8 @@ Example:
     },
     /// Show a table's options
     Show {
-        /// The table, as TABLE, DB/TABLE or DB.TABLE
-        table: String,
+        #[command(flatten)]
+        target: ExplicitTarget,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -57,8 +76,8 @@ Example:
 Tablets free the space of deleted, replaced and expired rows automatically, once that is worth the writing. This command \
 rewrites the whole table, one replica at a time, while it keeps serving requests.")]
     Merge {
-        /// The table, as TABLE, DB/TABLE or DB.TABLE
-        table: String,
+        #[command(flatten)]
+        target: ExplicitTarget,
         /// Merge only this partition
         #[arg(long, value_name = "PID")]
         partition: Option<u32>,
@@ -84,35 +103,37 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::List { db, cluster } => catalog::list_tables(db.as_deref(), &cluster).await,
             Command::Create(args) => catalog::create_table(&args).await,
             Command::Drop(args) => catalog::drop_table(&args).await,
-            Command::Set { table, options, cluster } => {
+            Command::Set { target, options, cluster } => {
                 let changes = options::parse_changes(&options)?;
                 let client = cluster.connect().await?;
-                let (db, name) = super::resolve_table(&client, &table).await?;
+                let (db, name) = target.resolve(&client).await?;
+                let table = &target.table;
                 client
                     .admin()
                     .change_options(db, name, &changes)
                     .await
                     .map_err(with_prefix(&format!("cannot change the options of {table}")))?;
                 cluster.print_answer(&Answer::table(options::options_table(
-                    &fetch_options(&client, &table).await?,
+                    &fetch_options(&client, &target).await?,
                 )))
             }
-            Command::Merge { table, partition, cluster } => {
-                merge::run(&table, partition, &cluster).await
+            Command::Merge { target, partition, cluster } => {
+                merge::run(&target, partition, &cluster).await
             }
             Command::CheckIndexes(args) => check_indexes::run(&args).await,
-            Command::Show { table, cluster } => {
+            Command::Show { target, cluster } => {
                 let client = cluster.connect().await?;
                 cluster.print_answer(&Answer::table(options::options_table(
-                    &fetch_options(&client, &table).await?,
+                    &fetch_options(&client, &target).await?,
                 )))
             }
         }
     })
 }
 
-async fn fetch_options(client: &Client, table: &str) -> Result<Options> {
-    let (db, name) = super::resolve_table(client, table).await?;
+async fn fetch_options(client: &Client, target: &ExplicitTarget) -> Result<Options> {
+    let (db, name) = target.resolve(client).await?;
+    let table = &target.table;
     match client.table(db, name).await {
         Ok(table) => Ok(table.schema().options),
         Err(refusal) => bail!("{table}: {}; ns_client's showtable lists the tables", refusal.text),

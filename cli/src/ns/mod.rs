@@ -111,14 +111,26 @@ pub(crate) fn connect_cluster(
     if options.command.is_none() && !options.style.json {
         print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
+    if !flags.is_given("database") && std::env::var_os("STELA_DB").is_some_and(|db| !db.is_empty())
+    {
+        crate::environment::warn_of_ignored_database("STELA_DB");
+    }
+
     let mut list =
         [flags.list("zk_cluster"), flags.list("nameservers")].into_iter().find(|l| !l.is_empty());
     if list.is_none() && flags.list("endpoint").is_empty() {
-        let configured =
-            default_cluster::nameservers().map_err(|error| match error.is::<NoCluster>() {
-                true => shell::start_failed(options, NO_ENDPOINT, Some(&error.to_string())),
-                false => fail(&format!("{error:#}"), usage),
-            })?;
+        // An empty address usually comes from a script's unset variable, and must not select the demo.
+        let is_given =
+            ["zk_cluster", "nameservers", "endpoint"].iter().any(|name| flags.is_given(name));
+        let fallback = if is_given {
+            crate::package_config::nameservers()
+        } else {
+            default_cluster::nameservers()
+        };
+        let configured = fallback.map_err(|error| match error.is::<NoCluster>() {
+            true => shell::start_failed(options, NO_ENDPOINT, Some(&error.to_string())),
+            false => fail(&format!("{error:#}"), usage),
+        })?;
         list = configured.map(|text| text.split(',').map(Into::into).collect());
     }
     let discovers_leader = list.is_some();

@@ -25,7 +25,8 @@ use self::entries::{Entry, Indexes};
 use self::gaps::Gap;
 use self::report::Report;
 use self::verdict::Verdict;
-use super::{Cluster, resolve_table, with_prefix};
+use super::table::ExplicitTarget;
+use super::{Cluster, with_prefix};
 use crate::print::Answer;
 
 /// The approximate memory of the gaps that are resolved together.
@@ -36,8 +37,8 @@ const FIRST_RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// The arguments of `stela table check-indexes`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Args {
-    /// The table, as TABLE, DB/TABLE or DB.TABLE
-    table: String,
+    #[command(flatten)]
+    target: ExplicitTarget,
     /// Write each missing row to the indexes that lack it
     #[arg(long)]
     repair: bool,
@@ -62,9 +63,9 @@ impl Args {
 
 /// Checks a table. The exit status is an error unless every index is known to be complete afterwards.
 pub(super) async fn run(args: &Args) -> Result<ExitCode> {
-    let name = &args.table;
+    let name = &args.target.table;
     let client = args.cluster.connect().await?;
-    let (db, table) = resolve_table(&client, name).await?;
+    let (db, table) = args.target.resolve(&client).await?;
     let table = client.table(db, table).await.map_err(with_prefix(name))?;
 
     // A table with `replace=time` has a single index or a single partition, so its rows change atomically.
