@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::NewTable;
 use stela_terminal::table_name::{Scope, TableName};
 use stela_types::code::Code;
+use stela_types::options::TableOption;
 use stela_types::schema::{Column, ColumnType, Ttl};
 
 use super::{Cluster, confirm, with_prefix};
@@ -43,10 +44,10 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "COL", requires = "key")]
     time: Option<String>,
     /// The number of partitions
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     partitions: Option<u32>,
     /// The number of replicas per partition
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     replicas: Option<u32>,
     /// Expire rows that are older than this; 0 means never
     #[arg(long, value_name = "N")]
@@ -68,6 +69,29 @@ pub(crate) struct CreateArgs {
 }
 
 impl CreateArgs {
+    /// Checks the options, and the columns that the indexes name.
+    fn validate(&self) -> Result<()> {
+        if let Some(word) = self.options.iter().find(|word| !options::is_option(word)) {
+            let forms: Vec<_> = TableOption::ALL
+                .iter()
+                .map(|option| format!("{}={}", option.name, option.syntax))
+                .collect();
+            bail!("invalid table option '{word}': use one of {}", forms.join(", "));
+        }
+        options::parse_new(&self.options)?;
+
+        let names: Vec<&str> = self.columns.iter().map(|column| column.name.as_str()).collect();
+        let keys = self.key.iter().flat_map(|key| key.split(',')).map(|name| ("--key", name));
+        for (flag, name) in keys.chain(self.time.as_deref().map(|name| ("--time", name))) {
+            ensure!(
+                names.contains(&name),
+                "{flag} names the unknown column '{name}': use one of {}",
+                names.join(", ")
+            );
+        }
+        Ok(())
+    }
+
     fn definition(&self, db: &str, name: &str) -> NewTable {
         let mut table = NewTable::new(name).in_db(db);
         for column in &self.columns {
@@ -89,7 +113,7 @@ impl CreateArgs {
             table = table.option(option, value);
         }
 
-        if self.if_not_exists { table.exist_ok() } else { table }
+        table
     }
 }
 
@@ -106,6 +130,13 @@ pub(crate) struct DropArgs {
     yes: bool,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+fn parse_count(text: &str) -> Result<u32> {
+    text.parse::<u32>()
+        .ok()
+        .filter(|count| *count > 0)
+        .context("it must be a positive 32-bit integer")
 }
 
 fn parse_column(text: &str) -> Result<Column> {
@@ -154,7 +185,7 @@ pub(super) async fn list_tables(db: Option<&str>, cluster: &Cluster) -> Result<E
 
 /// Creates a table, and its database if that is requested.
 pub(super) async fn create_table(args: &CreateArgs) -> Result<ExitCode> {
-    options::parse_new(&args.options)?;
+    args.validate()?;
     let client = args.cluster.connect().await?;
     let (db, name) = super::resolve_new_table(&client, args.target.name()).await?;
     let table = full_name(db, name);
@@ -170,13 +201,20 @@ pub(super) async fn create_table(args: &CreateArgs) -> Result<ExitCode> {
             _ => client.create_table(args.definition(db, name)).await,
         };
     }
-    outcome.map_err(with_prefix(&format!("cannot create table {table}")))?;
 
-    let text = if args.if_not_exists {
-        format!("table {table} exists")
-    } else {
-        format!("created table {table}")
-    };
+    let exists = outcome.as_ref().is_err_and(|error| error.code == Code::TableExists);
+    if exists && args.if_not_exists {
+        // This call compares the existing table with the definition.
+        outcome = client.create_table(args.definition(db, name).exist_ok()).await;
+    }
+    if let Err(error) = outcome {
+        // The nameserver keeps OpenMLDB's prefix for the sake of the shells.
+        let cause = error.text.trim_start_matches("check TableMeta failed! ");
+        bail!("cannot create table {table}: {cause}");
+    }
+
+    let text =
+        if exists { format!("table {table} exists") } else { format!("created table {table}") };
     args.cluster.print_answer(&Answer::done(text))
 }
 

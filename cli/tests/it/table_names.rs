@@ -19,6 +19,8 @@ fn tables_are_managed_by_their_qualified_names() {
     run(&format!("{create} --create_db"));
     assert_fails(create, "exists");
     run(&format!("{create} --if-not-exists"));
+    assert_fails("table create t x:int --key=y", "unknown column 'y'");
+    assert_fails("table create t --option=foo=1", "leader_zone");
     cluster.command("create cpu.load 0 1 1");
     assert_eq!(names("table list"), ["cpu.load", "orders"]);
     assert_fails("table list --db=typo", "typo");
@@ -32,6 +34,13 @@ fn tables_are_managed_by_their_qualified_names() {
     cluster.stela(&["sql-client", "--strict-exit", "--cmd=DESC shop/orders"]);
     let outcome = cluster.try_stela(&["ns-client", "--db=shop", "--cmd=info /cpu.load"]);
     assert!(outcome.out.contains("--db names 'shop'"), "{outcome:?}");
+
+    // A dot leads neither a destructive command into a database, nor a write out of the selected one.
+    for script in ["drop shop.orders\n", "createdb scratch\nuse scratch\nput shop.orders bob 6\n"] {
+        let outcome = pipe(&["ns-client", "--interactive=false", &nameservers], script);
+        assert!(outcome.err.contains("write shop/orders"), "{outcome:?}");
+    }
+    run("table show orders --db=shop");
 
     // A restore finds the name in the backup, after the table has left the cluster.
     let backups = tempfile::tempdir().unwrap();

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use flate2::write::GzEncoder;
 use stela_client::{Client, TableHandle};
 use stela_common::fs;
+use stela_types::code::Code;
 use stela_types::row::{self, Value};
 use stela_types::schema::{ColumnType, Table};
 
@@ -164,9 +165,15 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let client = Client::connect(options).await?;
     let target = args.of.resolve(&client).await?;
     let handle = client.table(&target.db, &target.table).await;
-    let handle = handle.map_err(|e| anyhow!("table {}: {}", target.table, e.text))?;
+    let handle = handle.map_err(|error| match error.code {
+        // The message for an unqualified name is released.
+        Code::TableNotFound if target.table != args.of.table => {
+            anyhow!("table {} does not exist: stela table list shows the tables", args.of.table)
+        }
+        _ => anyhow!("table {}: {}", args.of.table, error.text),
+    })?;
     let listing = client.admin().show_table(&target.db, &target.table, false).await;
-    let listing = listing.map_err(|e| anyhow!("table {}: {}", target.table, e.text))?.tables;
+    let listing = listing.map_err(|e| anyhow!("table {}: {}", args.of.table, e.text))?.tables;
     let table =
         listing.first().and_then(|row| row.table.as_ref()).context("the table was dropped")?;
     let table = Table::try_from(table)?;
