@@ -10,6 +10,11 @@ fn words(name: &str) -> impl Iterator<Item = String> {
     name.split(is_separator).filter(|word| !word.is_empty()).map(str::to_lowercase)
 }
 
+/// Returns whether two column names are equal apart from case and word separators.
+pub(super) fn is_same_name(first: &str, second: &str) -> bool {
+    words(first).eq(words(second))
+}
+
 /// The number of columns, and their names if there are any.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Columns {
@@ -59,6 +64,11 @@ impl Columns {
     /// Returns the name of a column, or its 1-based number if it has none.
     pub(super) fn name(&self, at: usize) -> String {
         self.names.get(at).cloned().unwrap_or_else(|| format!("{}", at + 1))
+    }
+
+    /// Returns whether at least one column has this name.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.names.iter().any(|known| is_same_name(known, name))
     }
 
     /// Finds a column by name: first an exact match, then ignoring case, then ignoring word separators. Returns `None`

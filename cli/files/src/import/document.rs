@@ -26,7 +26,7 @@ pub(super) enum RowLocation {
 /// Reads the rows of a document, which a background thread parses.
 pub(super) struct Document {
     rows: Receiver<io::Result<Box<RawValue>>>,
-    fields: Fields,
+    pub(super) fields: Fields,
     /// The 1-based number of the next row.
     number: u64,
 }

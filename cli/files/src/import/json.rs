@@ -8,6 +8,7 @@ use std::io;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::columns::is_same_name;
 use super::lines::Lines;
 use super::record::{FieldKind, InvalidRecord, NextRecord, Record};
 
@@ -47,20 +48,26 @@ struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 pub(super) struct Fields {
     columns: BTreeMap<String, usize>,
     values: Vec<Option<(Vec<u8>, FieldKind)>>,
+    /// The columns that get the current time. An object that has one is invalid.
+    pub(super) stamped_columns: Vec<String>,
 }
 
 impl Fields {
     pub(super) fn new(columns: &[String]) -> Self {
         let positions = columns.iter().cloned().zip(0..).collect();
-        Self { columns: positions, values: vec![None; columns.len()] }
+        Self { columns: positions, values: vec![None; columns.len()], stamped_columns: Vec::new() }
     }
 
     /// Reads an object into a record.
     pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), InvalidRecord> {
         self.values.fill(None);
+        let mut late_column = None;
         let found = for_each_field(object, "", MAX_DEPTH, &mut |name, value| {
-            if let (Some(at), Some((value, kind))) = (self.columns.get(name), value) {
+            let Some((value, kind)) = value else { return };
+            if let Some(at) = self.columns.get(name) {
                 self.values[*at] = Some((value.into_owned(), kind));
+            } else if self.stamped_columns.iter().any(|column| is_same_name(column, name)) {
+                late_column = Some(name.to_owned());
             }
         });
         record.clear();
@@ -70,14 +77,14 @@ impl Fields {
                 None => record.finish_field(FieldKind::Null),
             }
         }
-        found
+        late_column.map_or(found, |column| Err(InvalidRecord::LateTimeColumn { column }))
     }
 }
 
 /// Reads records from JSON Lines.
 pub(super) struct Json {
     lines: Lines,
-    fields: Fields,
+    pub(super) fields: Fields,
 }
 
 impl Json {

@@ -11,6 +11,10 @@ pub(super) enum InvalidRecord {
     InvalidJson { reason: String },
     #[error("the header in line {header_line} has no column {column}")]
     MissingColumn { header_line: u64, column: String },
+    #[error(
+        "the row has the time column {column}, which the first rows lack: import it without --time-now"
+    )]
+    LateTimeColumn { column: String },
     #[error("{actual} fields instead of {expected}")]
     TooManyFields { actual: usize, expected: usize },
     #[error("the file ends in the middle of a line, after {actual} of {expected} fields")]

@@ -33,6 +33,8 @@ pub(super) struct Sections {
     /// Whether a record has been read after the first header.
     seen_record: bool,
     scratch: Record,
+    /// The columns that get the current time. The rows under a header that has one are invalid.
+    pub(super) stamped_columns: Vec<String>,
 }
 
 impl Sections {
@@ -48,6 +50,7 @@ impl Sections {
             seen_short_record: false,
             seen_record: false,
             scratch: read,
+            stamped_columns: Vec::new(),
         }
     }
 
@@ -151,6 +154,9 @@ impl Sections {
             header_line: line,
             column: self.expected.columns.name(*at),
         });
+        if let Some(column) = self.stamped_columns.iter().find(|column| names.contains(column)) {
+            self.header_error = Some(InvalidRecord::LateTimeColumn { column: column.clone() });
+        }
         self.width = names.width();
         self.positions = Some(positions);
     }

@@ -17,6 +17,17 @@ pub(super) enum Source {
 }
 
 impl Source {
+    /// Rejects the records that have one of these columns, because the current time would replace their own.
+    pub(super) fn with_stamped_columns(mut self, columns: Vec<String>) -> Self {
+        match &mut self {
+            Self::Csv(csv) => csv.stamped_columns = columns,
+            Self::Json(json) => json.fields.stamped_columns = columns,
+            Self::Document(document) => document.fields.stamped_columns = columns,
+            Self::Parquet(_) => {}
+        }
+        self
+    }
+
     /// Reads the next record. Returns `None` at the end of the input.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         match self {

@@ -23,6 +23,8 @@ pub(in crate::import) enum InvalidRow {
     InColumn { error: Box<Self>, column: String },
     #[error("field {number} is not UTF-8: set --encoding to the file's encoding, or to binary")]
     NotUtf8 { number: usize },
+    #[error("the line looks like a remark: if it is a row, add the separators of its empty fields")]
+    Remark,
     #[error("a part of the time is missing: '{text}'")]
     IncompleteTime { text: String },
     #[error("the time {text} is before 1970")]

@@ -17,6 +17,25 @@ pub(super) struct Located {
     pub(super) row_time_index: usize,
 }
 
+impl Located {
+    /// Returns the names of the columns for which the current time stands in.
+    pub(super) fn stamped_columns(&self, table: &Table) -> Vec<String> {
+        let is_stamped = |at: usize| self.time_sources[at].is_current_time();
+        let (columns, row_time) = match &self.layout {
+            RowLayout::Plain { .. } => (&[][..], Some(0)),
+            RowLayout::Schema { columns, time } => (columns.as_slice(), *time),
+        };
+        let row_time_name =
+            row_time.is_some_and(is_stamped).then(|| time::column_name(table, false));
+        columns
+            .iter()
+            .filter(|(_, source)| matches!(source, ColumnSource::Time(at) if is_stamped(*at)))
+            .map(|(column, _)| column.name.clone())
+            .chain(row_time_name)
+            .collect()
+    }
+}
+
 fn time_source(fields: Vec<usize>, is_day: bool) -> TimeSource {
     TimeSource { fields, is_day, ..TimeSource::default() }
 }

@@ -50,6 +50,8 @@ pub(super) struct Mapping {
     /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
     /// if the file has none.
     row_time_index: usize,
+    /// The names of the columns for which the current time stands in.
+    pub(super) stamped_columns: Vec<String>,
     numbers: NumberFormat,
     /// For a table without a schema, the first value that is not a number in the `--decimal` format.
     non_numeric_value: Option<String>,
@@ -248,12 +250,19 @@ impl Mapping {
         columns: &Columns,
         options: &MappingOptions,
     ) -> anyhow::Result<Self> {
-        let find::Located { layout: parts, time_sources: moments, row_time_index: own } =
-            if table.has_schema() {
-                find::locate_schema(table, columns, options)?
-            } else {
-                find::locate_plain(table, columns, options)?
-            };
+        let located = if table.has_schema() {
+            find::locate_schema(table, columns, options)?
+        } else {
+            find::locate_plain(table, columns, options)?
+        };
+        let stamped_columns = located.stamped_columns(table);
+        if let Some(name) = stamped_columns.iter().find(|name| columns.contains(name)) {
+            anyhow::bail!(
+                "the file has several columns for the time {name}: rename all but one with --columns"
+            );
+        }
+
+        let find::Located { layout: parts, time_sources: moments, row_time_index: own } = located;
         let (numbers, binary) = (options.numbers.clone(), options.binary);
         let (other, separators, spaces, twice) = (
             None,
@@ -269,6 +278,7 @@ impl Mapping {
             layout: parts,
             time_sources: moments,
             row_time_index: own,
+            stamped_columns,
             numbers,
             non_numeric_value: other,
             binary,
@@ -303,6 +313,16 @@ impl Mapping {
     /// Returns whether rows get the current time in some index.
     pub(super) fn uses_current_time(&self) -> bool {
         self.time_sources.iter().any(TimeSource::is_current_time)
+    }
+
+    /// Returns whether a record is a line of prose that the current time would turn into a row.
+    pub(super) fn is_untimed_remark(&self, record: &Record) -> bool {
+        if !record.is_short() || !self.uses_current_time() {
+            return false;
+        }
+        let mut texts = record.texts();
+        texts.retain(|text| !text.is_empty());
+        matches!(&texts[..], [text] if text.starts_with('#') || text.contains(' '))
     }
 
     /// Returns the file columns that hold the row's timestamp.
@@ -545,6 +565,9 @@ impl Mapping {
     }
 
     fn content(&self, record: &Record, now: u64) -> Result<Content, InvalidRow> {
+        if self.is_untimed_remark(record) {
+            return Err(InvalidRow::Remark);
+        }
         match &self.layout {
             RowLayout::Plain { key, value } => Ok(Content::Plain {
                 key: match key {

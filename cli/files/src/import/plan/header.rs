@@ -47,7 +47,7 @@ pub(super) fn find(
             Ok(found) => return Ok(found),
             // The header cannot come after the first row.
             Err(_) if has_time(&row.1) => break,
-            Err(error) if row.1.texts().iter().any(|name| table.column(name).is_some()) => {
+            Err(error) if row.1.texts().iter().any(|name| is_column(table, name)) => {
                 named_error = named_error.or(Some(error))
             }
             // The last candidate is the most likely to be the header.
@@ -70,6 +70,10 @@ pub(super) fn find(
         }
         named_error.or(last_error).unwrap_or(error)
     })
+}
+
+fn is_column(table: &Table, name: &str) -> bool {
+    if table.has_schema() { table.column(name).is_some() } else { ["key", "value"].contains(&name) }
 }
 
 /// Moves the first row up if the rows before it merely lack trailing fields. Unlike titles, such rows have a time and

@@ -200,7 +200,7 @@ impl Plan {
     }
 
     fn text_source(&self, text: Box<dyn Read + Send>) -> Result<Source> {
-        Ok(match &self.format {
+        let source = match &self.format {
             Format::Csv { end, delimiter, skip, header } => {
                 let mut lines = Lines::new(text, *end);
                 lines.skip_lines(*skip)?;
@@ -224,7 +224,8 @@ impl Plan {
                 Source::Document(Document::new(text, place.clone(), self.columns.names())?)
             }
             Format::Parquet => bail!("{} has changed", self.name),
-        })
+        };
+        Ok(source.with_stamped_columns(self.mapping.stamped_columns.clone()))
     }
 }
 
@@ -267,6 +268,12 @@ fn detect_text_format(
     });
     let Header { line, is_row, columns, mapping, note } = found?;
     let mut notes = Vec::new();
+    let has_header = !is_row || above.iter().any(|(_, comment)| comment.texts() == columns.names());
+    if !has_header && above.iter().any(|(_, comment)| comment.len() == columns.width()) {
+        notes.push(format!(
+            "the # lines above line {first} are skipped: if they are rows, give --skip 0"
+        ));
+    }
     if line != first {
         notes.push(format!(
             "the text above line {line} is skipped: it is neither a header nor a row"

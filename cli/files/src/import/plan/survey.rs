@@ -7,7 +7,7 @@ use chardetng::EncodingDetector;
 use super::super::input::TextEncoding;
 use super::super::record::{Field, FieldKind, Record};
 use super::super::time::{self, TimeParser};
-use super::{Flags, Plan, Totals};
+use super::{Flags, Format, Plan, Totals};
 use stela_terminal::print;
 
 /// The maximum number of trailing records that are treated as totals and remarks.
@@ -29,6 +29,8 @@ const TOTAL_LABELS: [&str; 14] = [
     "somme",
     "count",
 ];
+/// The labels of totals in a file without times. The other labels, such as `max`, are likely to be keys there.
+const UNTIMED_TOTAL_LABELS: [&str; 5] = ["total", "grand total", "subtotal", "gesamt", "summe"];
 /// The amount of non-ASCII text that is collected to guess the encoding.
 const ENCODING_SAMPLE_BYTES: usize = 64 << 10;
 
@@ -137,6 +139,14 @@ impl Plan {
             }
         }
         bytes.check(&self.name, self.text_encoding)?;
+        if let Some((line, _, 1.., _)) = &trailer
+            && !self.input.is_file()
+            && self.mapping.time_fields().is_empty()
+        {
+            self.notes.push(format!(
+                "the text from line {line} on looks like totals, which are skipped only in a file"
+            ));
+        }
         if let Some((line, count, totals, text)) = trailer
             && self.input.is_file()
             && !flags.strict
@@ -166,6 +176,15 @@ impl Plan {
     /// Classifies a record as a remark or a total. A total has a total label in its time field, or has no time and
     /// either a total label or no key. Returns `None` for a row.
     fn trailer_kind(&self, record: &Record, times: Option<&TimeParser>) -> Option<TrailerKind> {
+        if self.mapping.is_untimed_remark(record) {
+            return Some(TrailerKind::Remark);
+        }
+        if self.mapping.time_fields().is_empty() && matches!(self.format, Format::Csv { .. }) {
+            let label = String::from_utf8_lossy(record.get(0)).to_lowercase();
+            let is_total = UNTIMED_TOTAL_LABELS.contains(&label.trim().trim_end_matches(':'));
+            return is_total.then_some(TrailerKind::Total);
+        }
+
         let time = self.mapping.row_time_text(record)?;
         let texts = record.texts();
         let non_empty: Vec<&String> = texts.iter().filter(|text| !text.is_empty()).collect();

@@ -276,3 +276,36 @@ fn a_file_without_times_loses_no_row_and_stores_no_header() {
     assert_eq!(rows("a,x\nb,y\n", &flags), ["1 a|x", "2 b|y"]);
     assert_eq!(rows("Key,Value\nb,y\n", &flags), ["2 b|y"]);
 }
+
+#[test]
+fn the_current_time_never_replaces_a_time_of_the_input() {
+    let mut flags = flags();
+    flags.mapping_options.time_now = true;
+    let error = plan("key,time,time,value\na,1,1,x\n", &flags).err().unwrap();
+    assert!(error.contains("several columns for the time"), "{error}");
+    let records = rows("key,value\na,x\nb,x\nkey,time,value\nc,1,y\n", &flags);
+    assert!(records[2].contains("without --time-now"), "{records:?}");
+
+    let planned =
+        plan("{\"key\":\"a\",\"value\":1}\n{\"key\":\"b\",\"value\":1}\n", &flags).unwrap();
+    let late = "{\"key\":\"c\",\"value\":1,\"Time\":5}\n";
+    let mut source = planned.text_source(Box::new(late.as_bytes())).unwrap();
+    let (_, outcome) = source.next(&mut Record::default()).unwrap().unwrap();
+    assert!(outcome.unwrap_err().to_string().contains("without --time-now"));
+}
+
+#[test]
+fn the_footer_of_a_file_without_times_is_skipped() {
+    let mut flags = flags();
+    flags.mapping_options.time_now = true;
+    let text = "key,value\na,1\nmax,2\nTotal,3\n# exported by x\n";
+    assert_eq!(rows(text, &flags), ["2 a|1", "3 max|2"]);
+}
+
+#[test]
+fn comments_that_resemble_rows_are_reported() {
+    let text = "#rust,1,x\nc,2,y\n";
+    let flags = Flags { no_header: true, mapping_options: wanted("1", "2", "3"), ..flags() };
+    assert!(plan(text, &flags).unwrap().notes[0].contains("--skip 0"));
+    assert_eq!(rows(text, &Flags { skip: Some(0), ..flags }), ["1 #rust|1|x", "2 c|2|y"]);
+}
