@@ -43,7 +43,7 @@ pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &st
     Ok(())
 }
 
-/// Prints how to use a cluster that keeps running.
+/// Prints how to use a cluster that keeps running. Released scripts read the addresses after `--zk_cluster=`.
 pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<()> {
     let program = quoted(&cluster.program().to_string_lossy());
     let nameservers = cluster.nameservers();
@@ -62,10 +62,13 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
     let text = format!(
         "  # see it in a browser\n\
          \x20 http://{console}/console\n\
+         \x20 # check its health\n\
+         \x20 {program} doctor --nameservers {nameservers}\n\
          \x20 # ask the nameservers: showtablet, use {DB}, showtable, scan {TABLE} load.1m metric 0 0, help\n\
-         \x20 {program} --role=ns_client --zk_cluster={nameservers}\n\
+         \x20 {program} ns-client --nameservers {nameservers}\n\
+         \x20 # in OpenMLDB's spelling: --role=ns_client --zk_cluster={nameservers}\n\
          \x20 # ask a tablet: gettablestatus, help\n\
-         \x20 {program} --role=client --endpoint={tablet}\n\
+         \x20 {program} client --endpoint={tablet}\n\
          \x20 # store more rows, from CSV\n\
          \x20 echo my.metric,$(date +%s%3N),42 | {program} import --nameservers {nameservers} \\\n\
          \x20   --db {DB} --table {TABLE} --no-header --columns metric,ts,value\n\
