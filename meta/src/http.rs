@@ -34,7 +34,7 @@ pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
         .route(Route::Root, async || Redirect::temporary("console"))
         .route(Route::ToolShowTable, show_table)
         .route(Route::Metrics, async move |service, request: Request| {
-            metrics(service, &monitor, &request)
+            metrics(service, &monitor, request).await
         })
         .route(Route::Liveness, async || http::readiness(Ok(())))
         .route(Route::Readiness, is_ready)
@@ -44,13 +44,13 @@ pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
 }
 
 /// Serves the metrics. Every nameserver reports them from its local copy of the metadata.
-fn metrics(
+async fn metrics(
     State(service): State<Arc<NameserverService>>,
     monitor: &HealthMonitor,
-    request: &Request,
+    request: Request,
 ) -> Response {
     if request.uri().query() != Some(PASSIVE_SCRAPE_QUERY) {
-        monitor.note_scrape();
+        monitor.note_scrape().await;
     }
 
     let mut text = MetricsText::for_request(request.headers());

@@ -2,7 +2,7 @@
 //!
 //! **Invariants**
 //! * One examination runs at a time, and none unless a console asks or a monitoring system has scraped recently.
-//! * A scrape never waits for an examination.
+//! * Only the first scrape after a pause waits for an examination, and only briefly.
 //! * An outdated diagnosis is never reported as good.
 
 use std::sync::Arc;
@@ -22,6 +22,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const REFRESH_ALLOWANCE_FACTOR: u32 = 10;
 /// How long examinations continue after a scrape, so that the next scrape finds a current diagnosis.
 const SCRAPE_LEASE: Duration = Duration::from_secs(150);
+/// How long the first scrape waits. The doctor of an earlier release takes a delay of 1 s for clock skew.
+const FIRST_SCRAPE_WAIT: Duration = Duration::from_millis(900);
 /// How long a diagnosis stays valid after the next examination was due.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// The grace period of a bad diagnosis. A broken cluster is slow to examine, and its alert must not flap.
@@ -74,12 +76,12 @@ impl HealthMonitor {
         Self { requests, latest, lease_end }
     }
 
-    /// Keeps the diagnosis current for the next scrape.
-    pub(crate) fn note_scrape(&self) {
+    /// Keeps the diagnosis current for this scrape and the next.
+    pub(crate) async fn note_scrape(&self) {
         let now = Instant::now();
         let previous_end = std::mem::replace(&mut *self.lease_end.lock(), now + SCRAPE_LEASE);
         if previous_end <= now {
-            self.request_examination();
+            self.refresh(FIRST_SCRAPE_WAIT).await;
         }
     }
 
@@ -90,13 +92,9 @@ impl HealthMonitor {
             return;
         }
 
-        self.request_examination();
-        let _ = timeout(max_wait, latest.changed()).await;
-    }
-
-    fn request_examination(&self) {
         // A full queue already holds a request.
         let _ = self.requests.try_send(());
+        let _ = timeout(max_wait, latest.changed()).await;
     }
 
     /// Returns the latest diagnosis, unless it is outdated.
@@ -194,8 +192,8 @@ mod tests {
             sleep(SCRAPE_LEASE).await;
             assert_eq!(script.lock().examinations, 0);
 
-            monitor.note_scrape();
-            assert!(monitor.verdict(None).unknown);
+            monitor.note_scrape().await;
+            assert_eq!(monitor.verdict(None).level, HealthState::Good);
             sleep(120 * SECOND).await;
             assert_eq!(monitor.verdict(None).level, HealthState::Good);
 

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use stela_client::secure::Security;
 use tokio::time::{sleep, timeout};
 
+use crate::console::PASSIVE_SCRAPE_QUERY;
 use crate::group::Group;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +41,8 @@ pub(super) async fn run(group: &Group) {
 
 async fn fetch_checksum(endpoint: String) -> Option<u32> {
     let security = Security::process_default();
-    let metrics = timeout(REQUEST_TIMEOUT, security.get(&endpoint, "/metrics")).await.ok()?.ok()?;
+    let path = format!("/metrics?{PASSIVE_SCRAPE_QUERY}");
+    let metrics = timeout(REQUEST_TIMEOUT, security.get(&endpoint, &path)).await.ok()?.ok()?;
     let value =
         metrics.lines().find_map(|line| line.strip_prefix("stela_access_policy_checksum "))?;
     value.parse().ok()
