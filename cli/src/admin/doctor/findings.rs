@@ -93,7 +93,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 59] = [
+const ROWS: [&str; 60] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -145,6 +145,7 @@ const ROWS: [&str; 59] = [
     "standby-has-rows",
     "standby-lag",
     "switchover-running",
+    "tablet-drained",
     "tablet-flapping",
     "tablet-offline",
     "tablet-unreachable",

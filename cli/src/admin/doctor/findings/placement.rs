@@ -50,6 +50,7 @@ pub(super) fn check(facts: &Facts, reply: &ShowPlacementReply, found: &mut Findi
     check_quorum(facts, reply, found);
     check_domain_count(&localities, &tables, found);
     check_write_survival(&tables, found);
+    check_drained(facts, found);
 }
 
 /// Formats how many tables have a problem, followed by the first few. Returns `None` if no table has it.
@@ -210,6 +211,26 @@ fn check_domain_count(localities: &[&Locality], tables: &[PlacedTable<'_>], foun
             "The replicas are spread as evenly as possible, but some of them must share a {domain}."
         ),
         format!("start a tablet in another {domain}; replicas then move there"),
+    );
+}
+
+/// Notes drained tablets that still run, because they look usable but do not count for new tables or repairs.
+fn check_drained(facts: &Facts, found: &mut Findings) {
+    let drained = facts
+        .tablets
+        .iter()
+        .filter(|tablet| tablet.healthy && tablet.leaving && tablet.replicas == 0);
+    let names: Vec<String> = drained.map(|tablet| tablet.endpoint.clone()).collect();
+    if names.is_empty() {
+        return;
+    }
+
+    found.add(
+        "tablet-drained",
+        Level::Note,
+        summarize(&names, "tablet is", "tablets are", "drained but still running"),
+        "A drained tablet gets no replicas, even if a new table or a repair needs it.",
+        "stop it and run stela cluster forget, or use it again with stela ops scaleout",
     );
 }
 

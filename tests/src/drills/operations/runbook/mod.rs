@@ -45,7 +45,7 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 39] = [
+const COVERED_ELSEWHERE: [(&str, &str); 40] = [
     ("buffers-full", "cli, doctor/findings"),
     ("lease-expired", "cli, doctor/findings"),
     ("log-failing", "cli, doctor/findings"),
@@ -71,6 +71,7 @@ const COVERED_ELSEWHERE: [(&str, &str); 39] = [
     ("replica-behind", "cli, doctor/findings"),
     ("backup-here", "cli, doctor/findings"),
     ("few-domains", "cli, doctor/findings"),
+    ("tablet-drained", "cli, doctor/findings"),
     ("few-insync-zones", "cli, doctor/findings"),
     ("leader-zone-missing", "cli, doctor/findings"),
     ("long-move", "cli, doctor/findings"),

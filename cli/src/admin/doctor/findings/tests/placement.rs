@@ -164,6 +164,16 @@ fn writes_that_would_stop_are_a_note_until_they_do() {
 }
 
 #[test]
+fn a_running_drained_tablet_is_a_note() {
+    let mut facts = in_three_zones();
+    facts.tablets[0].leaving = true;
+    facts.tablets[0].replicas = 1;
+    assert_eq!(found(&facts), [""; 0]);
+    facts.tablets[0].replicas = 0;
+    only_finding(&facts, "tablet-drained", Level::Note);
+}
+
+#[test]
 fn a_leader_zone_needs_a_tablet() {
     let mut facts = in_three_zones();
     definition(&mut facts).leader_zone = "c".into();
