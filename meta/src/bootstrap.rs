@@ -257,10 +257,11 @@ fn next_step(
                     theirs.join(",")
                 ));
             }
-            if let Some(mismatch) = access_mismatch(config, answer) {
-                return Some(format!("{endpoint} ({mismatch})"));
+            // A peer with an initial access policy sends its fingerprint in place of the flag.
+            if !answer.bootstrap && answer.initial_access.is_empty() {
+                return Some(format!("{endpoint} (was started without --bootstrap)"));
             }
-            (!answer.bootstrap).then(|| format!("{endpoint} (was started without --bootstrap)"))
+            access_mismatch(config, answer).map(|mismatch| format!("{endpoint} ({mismatch})"))
         })
         .collect();
     if !reasons.is_empty() {
@@ -372,7 +373,11 @@ mod tests {
 
     #[test]
     fn a_nameserver_without_the_initial_policy_neither_bootstraps_nor_joins() {
-        let secured = pb::IntroduceReply { initial_access: (0..32).collect(), ..empty("uc") };
+        let secured = pb::IntroduceReply {
+            initial_access: (0..32).collect(),
+            bootstrap: false,
+            ..empty("uc")
+        };
         let admitting = pb::IntroduceReply { admitted: 1, ..secured.clone() };
         for answer in [secured, admitting] {
             let step = step("a:1", &[("b:1", Some(empty("ub"))), ("c:1", Some(answer))]);

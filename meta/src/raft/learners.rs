@@ -96,9 +96,10 @@ impl RaftNode {
         let state = if self.is_empty() { pb::DirState::Empty } else { pb::DirState::Group };
 
         let is_new = self.store().read(crate::initial_access::is_new_cluster);
-        let fingerprint = if is_new { self.config().initial_fingerprint() } else { &[] };
-        // An older version would ignore the fingerprint, and bootstrap an open cluster.
-        let is_understood = fingerprint.is_empty() || Level::of_message(request.level) >= Level(5);
+        // An older version would ignore the fingerprint, and bootstrap an open cluster. An empty directory therefore
+        // consents to a bootstrap either with the fingerprint or with the flag, but never with both.
+        let is_forming = is_new && (self.config().bootstrap || state == pb::DirState::Group);
+        let fingerprint = if is_forming { self.config().initial_fingerprint() } else { &[] };
 
         pb::IntroduceReply {
             cluster: self.cluster().to_owned(),
@@ -107,7 +108,7 @@ impl RaftNode {
             state: state.into(),
             nameservers: self.config().list().into_iter().collect(),
             leader: self.leadership().borrow().leader.clone().unwrap_or_default(),
-            bootstrap: self.config().bootstrap && is_understood,
+            bootstrap: self.config().bootstrap && fingerprint.is_empty(),
             initial_access: fingerprint.to_vec().into(),
             voter: self.is_voter(),
             admitted,
