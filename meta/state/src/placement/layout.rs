@@ -395,6 +395,21 @@ impl<'a> Layout<'a> {
         self.planned = 0;
     }
 
+    /// Lets a forecast hand over to followers that are still catching up, where the leader has no other successor.
+    pub(crate) fn assume_caught_up(&mut self) {
+        let state = self.conditions.state;
+        for partition in &mut self.partitions {
+            let Some(stored) = state.partitions.get(&partition.key) else { continue };
+            if !state.is_healthy(stored.leader) || partition.successors().next().is_some() {
+                continue;
+            }
+            for replica in &mut partition.replicas {
+                let tablet = &self.tablets[replica.tablet];
+                replica.electable |= tablet.healthy && !stored.is_held(tablet.id);
+            }
+        }
+    }
+
     /// Keeps a forecast from moving these partitions, because a copy needs a leader.
     pub(crate) fn assume_leaderless(&mut self, keys: &BTreeSet<PartitionKey>) {
         for partition in &mut self.partitions {

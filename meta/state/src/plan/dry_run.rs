@@ -69,6 +69,9 @@ pub fn dry_run(
     let max_moves = if kind == JobKind::ScaleIn { usize::MAX } else { MAX_LISTED_MOVES + 1 };
     let pass = Pass::new(&started, &observed);
     let mut layout = pass.layout_without_leaderless(&tablets);
+    if kind == JobKind::ScaleIn {
+        layout.assume_caught_up();
+    }
     let before = layout.survival();
     pass.forecast(&mut layout, kind, &tablets, max_moves);
 
@@ -156,8 +159,8 @@ impl Pass<'_> {
                      recoverdata"
                 ),
                 DrainObstacle::NoSuccessor => format!(
-                    "no in-sync follower can take over the leadership of {replicas}: start the offline tablets, and \
-                     run stela ops recoverdata"
+                    "no in-sync follower can take over the leadership of {replicas}: let the followers catch up, or \
+                     start the offline tablets and run stela ops recoverdata"
                 ),
                 DrainObstacle::TooFewTablets => format!(
                     "no other tablet can take {replicas}: add a tablet, because the others are offline, are drained \

@@ -251,7 +251,8 @@ impl Pass<'_> {
             (left, JobKind::ScaleIn) => {
                 let tablets = job.tablets.iter().copied().collect();
                 let blocked = self.layout_without_leaderless(&tablets).drain_obstacles(&tablets);
-                let mut lines = vec![format!("{left} replicas were not moved")];
+                let subject = if left == 1 { "replica was" } else { "replicas were" };
+                let mut lines = vec![format!("{left} {subject} not moved")];
                 lines.extend(self.describe_drain_obstacles(&blocked));
                 lines.join("; ")
             }

@@ -166,6 +166,22 @@ fn a_dry_run_purges_the_same_dropped_tables_as_the_job() {
 }
 
 #[test]
+fn a_dry_run_expects_only_a_running_follower_to_catch_up() {
+    let (mut w, [a, b, ..]) = zoned(["a", "b", "c", "d"]);
+    let key = create(&mut w, &[a, b]);
+    let blocked = |w: &World| {
+        let forecast = dry_run(&w.state, &reports(w), JobKind::ScaleIn, &[w.state.endpoint(a)]);
+        forecast.unwrap().blocked_replicas
+    };
+
+    w.offline(b);
+    w.shrink(key, &[b]);
+    assert_eq!(blocked(&w), 1);
+    w.online(b);
+    assert_eq!(blocked(&w), 0);
+}
+
+#[test]
 fn a_dry_run_names_a_blocking_table_beyond_its_listed_moves() {
     let (mut w, [a1, _, b]) = zoned(["a", "a", "b"]);
     for name in ["first", "second", "third"] {
