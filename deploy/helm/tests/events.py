@@ -243,6 +243,11 @@ def roll_back_with_peer_secret(load: Load) -> None:
     tablets = release.query("ns-client", "--cmd=showtablet", "--peer_secrets=/etc/stela/peer/secrets")[0]
     assert [tablet["endpoint"] for tablet in tablets] == [release.endpoint("tablet", 0)]
     release.helm("test", NAME)
+
+    # An upgrade adds no administrator to a cluster that requires a login.
+    release.upgrade("auth.adminUser=absent")
+    users = ["user", "list", "--peer_secrets=/etc/stela/peer/secrets"]
+    wait_until("root is the only user", lambda: {row["user"] for row in release.query(*users)[0]} == {"root"})
     release.helm("uninstall", NAME)
 
 

@@ -13,9 +13,26 @@ has_all_tablets() {
 }
 
 add_admin() {
-    local users
+    local users output
     users=$(stela user list --output json) || return
-    [[ $users == *"\"user\":\"$ADMIN_USER\""* ]] || stela user add "$ADMIN_USER" --role admin </etc/stela/admin/password
+    [[ $users != *"\"user\":\"$ADMIN_USER\""* ]] || return 0
+    if ! output=$(stela user add "$ADMIN_USER" --role admin 2>&1 </etc/stela/admin/password); then
+        # A standby may get its users from the primary.
+        [[ $output == *"is a standby"* ]] || { echo "$output" >&2 && return 1; }
+    fi
+    echo "$output"
+}
+
+# Once a login is required, the users are left alone, because the operator may have removed the first administrator.
+secure_cluster() {
+    local access
+    access=$(stela access show --output json) || return
+    if [[ $access != *'"login":"required"'* ]]; then
+        add_admin || return
+    elif [[ -z ${STELA_TLS_CA:-} || $access == *'"tls":"required"'* ]]; then
+        return 0
+    fi
+    stela access on ${STELA_TLS_CA:+--tls}
 }
 
 # The nameservers reject this while a tablet is running or has replicas.
@@ -27,10 +44,7 @@ forget_surplus_tablets() {
 
 # A new cluster requires a login from its start. An existing cluster or an older image is secured here, before any step
 # that a pending tablet could block.
-if [ -n "$ADMIN_USER" ]; then
-    retry "the user $ADMIN_USER to be added" add_admin
-    retry "authentication to be enabled" stela access on ${STELA_TLS_CA:+--tls}
-fi
+[ -z "$ADMIN_USER" ] || retry "authentication to be enabled" secure_cluster
 
 # A table that is created before all tablets have registered would get fewer replicas.
 retry "$TABLET_REPLICAS tablets to register" has_all_tablets

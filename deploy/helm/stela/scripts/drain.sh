@@ -4,12 +4,27 @@
 # shellcheck source=lib.sh
 source "$(dirname "$0")/lib.sh"
 
+# Tablets that were scaled to 0 keep their replicas, and cannot be drained until they run again.
+check_stopped_tablets() {
+    local tablets endpoints endpoint
+    if ! tablets=$(list_tablets) || ! endpoints=$(surplus_tablets); then
+        fail "The stopped tablets cannot be listed. Start them with kubectl scale, and repeat the upgrade."
+    fi
+    for endpoint in $endpoints; do
+        [[ $(grep -F "\"endpoint\":\"$endpoint\"" <<<"$tablets") == *'"replicas":0'[,\}]* ]] ||
+            fail "The stopped tablet $endpoint has replicas. Start all tablets with kubectl scale, then repeat this."
+    done
+}
+
 may_remove_tablets() {
     local size status=0
     size=$(statefulset_size) || status=$?
     case $status in
         # The size comes from Kubernetes, so that an upgrade that removes no tablet also works while Stela is down.
-        0) ((size > TABLET_REPLICAS)) ;;
+        0)
+            if ((size == 0)) && has_ready_nameserver; then check_stopped_tablets; fi
+            ((size > TABLET_REPLICAS))
+            ;;
         # Either nothing is installed yet, or the StatefulSet was deleted with --cascade=orphan and its pods still run.
         "$API_NOT_FOUND") has_ready_nameserver ;;
         *) fail "The number of tablets is unknown. Correct the cause above and repeat the upgrade." ;;

@@ -5,26 +5,37 @@
 # shellcheck source=lib.sh
 source "$(dirname "$0")/lib.sh"
 ORDINAL=${POD_NAME##*-}
-MAX_API_ATTEMPTS=5
+MAX_DENIALS=5
+MIN_API_WAIT_SECONDS=60
 
 # The container's preStop hook creates the file, in case SIGTERM arrives before the trap is set.
 wait_for_deletion() {
-    sleep infinity &
+    sleep infinity 9>&- &
     trap 'kill $! 2>/dev/null || true' TERM
-    [ -e /run/stela/deleted ] || wait || true
+    [ -e /run/stela/deleted ] || wait $! || true
 }
 
-# Sets TABLET_REPLICAS to the size of the StatefulSet. An uninstallation revokes the token, and counts as size 0. After
-# other failures, the last known size remains.
+record_first_api_answer() {
+    until statefulset_size &>/dev/null; do sleep 30; done
+    : >/run/stela/api-answered
+}
+
+# Waiting is futile if a network policy has always blocked the API, or if no nameserver is left to drain this tablet.
+is_api_worth_waiting_for() { [ -e /run/stela/api-answered ] && any_responds "$STELA_NAMESERVERS" /livez; }
+
+# Sets TABLET_REPLICAS to the size of the StatefulSet, and waits while that is unknown. An uninstallation revokes the
+# token, and counts as size 0. Without a StatefulSet, or if waiting is futile, the last known size remains.
 refresh_size() {
-    local attempt size status
-    for ((attempt = 0; attempt < MAX_API_ATTEMPTS; attempt++)); do
+    local size status denials=0 deadline=$((SECONDS + MIN_API_WAIT_SECONDS))
+    while ((SECONDS < deadline)) || is_api_worth_waiting_for; do
         status=0
         size=$(statefulset_size) || status=$?
         case $status in
             0) TABLET_REPLICAS=$size && return ;;
-            "$API_DENIED") TABLET_REPLICAS=0 && return ;;
+            # An API server that is starting may deny a valid token.
+            "$API_DENIED") if ((++denials == MAX_DENIALS)); then TABLET_REPLICAS=0 && return; fi ;;
             "$API_NOT_FOUND") return 0 ;;
+            *) denials=0 ;;
         esac
         sleep 2
     done
@@ -60,7 +71,11 @@ have_lower_tablets_restarted() {
 
 exec 9>/run/stela/drain.lock
 flock 9
+(exec 9>&- && record_first_api_answer) &
 wait_for_deletion
+
+# The first tablet is never surplus.
+((ORDINAL > 0)) || exit 0
 
 TABLET_REPLICAS=0
 refresh_size

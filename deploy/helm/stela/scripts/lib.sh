@@ -48,7 +48,9 @@ kubernetes_api() {
 statefulset_size() {
     local scale
     scale=$(kubernetes_api GET "/apis/apps/v1/namespaces/$NAMESPACE/statefulsets/$RELEASE_NAME-tablet/scale") || return
-    if [[ $scale =~ \"spec\":\{\"replicas\":([0-9]+) ]]; then echo "${BASH_REMATCH[1]}"; else echo 0; fi
+    # Kubernetes omits a size of 0.
+    [[ $scale =~ \"spec\":\{(\"replicas\":([0-9]+))?[,}] ]] || return
+    echo "${BASH_REMATCH[2]:-0}"
 }
 
 # responds HOST:PORT PATH: succeeds if the server answers with status 200.
@@ -60,15 +62,17 @@ responds() {
 
 is_ready() { responds "$1" /readyz; }
 
-# The nameservers are asked concurrently, so that unreachable ones do not add up to the timeout of a probe.
-has_ready_nameserver() {
-    local endpoint ready_endpoints
-    ready_endpoints=$(
-        for endpoint in ${STELA_NAMESERVERS//,/ }; do is_ready "$endpoint" && echo "$endpoint" & done
+# any_responds ENDPOINT,... PATH: asks the servers concurrently, so that their timeouts do not add up in a probe.
+any_responds() {
+    local endpoint responding
+    responding=$(
+        for endpoint in ${1//,/ }; do responds "$endpoint" "$2" && echo "$endpoint" & done
         wait
     )
-    [ -n "$ready_endpoints" ]
+    [ -n "$responding" ]
 }
+
+has_ready_nameserver() { any_responds "$STELA_NAMESERVERS" /readyz; }
 
 # Commands read the certificate's variables, but take the peer secret only as a flag.
 PEER_FLAG=${STELA_PEER_SECRETS:+--peer_secrets=$STELA_PEER_SECRETS}

@@ -26,6 +26,9 @@ data: {time: '$(date -u +%FT%TZ)'}" >/dev/null
 # A rollback may remove these scripts from the ConfigMap while this pod still needs them.
 cp "$(dirname "$0")"/{leave,lib,ready,stop}.sh /run/stela
 
+# The kubelet also runs the preStop hooks before it restarts a pod's sandbox, which keeps this directory.
+rm -f /run/stela/deleted
+
 [ -z "$ZONE_LABEL" ] || retry "the labels of the node $NODE_NAME" save_zone
 
 # No tablet starts before the bootstrap is recorded. A cluster that has ever stored a row is therefore never bootstrapped

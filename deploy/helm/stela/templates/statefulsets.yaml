@@ -94,6 +94,7 @@ spec:
             {{- include "stela.connectionEnv" $ | nindent 12 }}
             {{- include "stela.bootstrappedEnv" $ | nindent 12 }}
             {{- if eq $role "nameserver" }}
+            {{- include "stela.releaseEnv" $ | nindent 12 }}
             {{- /* An older image ignores these variables, but would reject the flags. */}}
             - {name: STELA_DEFAULT_MIN_INSYNC, value: majority}
             - {name: STELA_PRELOAD_TABLES, value: "true"}
