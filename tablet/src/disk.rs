@@ -5,6 +5,7 @@
 //! fences          incarnations tried (R14), highest controller epoch (R20)  replaced, synced before use
 //! tables/<tid>    a table and which of its partitions are here              replaced
 //! scrub           the position of the scrub, from format level 5            replaced
+//! ballast         space for these files on a full disk                      see `ballast`
 //! incoming/       partial snapshots received from other tablets             see `rebuild`
 //! lost+found/     saved rows: see [`lost`](crate::lost)                     deleted by operators only
 //! set-aside/      used instead if `lost+found` belongs to the file system
@@ -30,6 +31,7 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, Ta
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
+use crate::ballast;
 use crate::lost::{Origin, SavedName, TailFile, TailFileName};
 use crate::scrub::ScrubPass;
 
@@ -238,7 +240,8 @@ impl Files {
     /// # Errors
     /// Fails on an I/O error.
     pub(crate) fn set_scrub_pass(&self, pass: &ScrubPass) -> io::Result<()> {
-        self.store(&self.dir.join("scrub"), pass)
+        // This file is dispensable, so it must not use up the ballast.
+        fs::replace(&self.disk, self.dir.join("scrub"), encode(pass)?)
     }
 
     /// Reads the records of all tables that have partitions on this tablet.
@@ -392,14 +395,19 @@ impl Files {
     }
 
     fn store(&self, path: &Path, value: &impl Serialize) -> io::Result<()> {
-        let mut object = serde_json::to_value(value).map_err(io::Error::other)?;
-        let sum = sum(&object).map_err(io::Error::other)?;
-        if let Some(fields) = object.as_object_mut() {
-            fields.insert(CHECKSUM_FIELD.into(), sum.into());
-        }
-        let bytes = serde_json::to_vec_pretty(&object).map_err(io::Error::other)?;
-        fs::replace(&self.disk, path, &bytes)
+        let bytes = encode(value)?;
+        ballast::retry_if_full(&self.dir, bytes.len(), || fs::replace(&self.disk, path, &bytes))
     }
+}
+
+/// Returns the content of a JSON file, with its checksum.
+fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut object = serde_json::to_value(value).map_err(io::Error::other)?;
+    let sum = sum(&object).map_err(io::Error::other)?;
+    if let Some(fields) = object.as_object_mut() {
+        fields.insert(CHECKSUM_FIELD.into(), sum.into());
+    }
+    serde_json::to_vec_pretty(&object).map_err(io::Error::other)
 }
 
 /// The JSON field that holds the checksum of all other fields.

@@ -25,6 +25,7 @@ mod admission;
 pub mod assignments;
 mod backpressure;
 mod backup;
+mod ballast;
 pub mod batch_queue;
 pub mod checksummed_file;
 pub mod config;

@@ -342,6 +342,9 @@ async fn serve(
         tasks.spawn(crate::merge_scheduler::run(node.clone(), lane));
     }
     tasks.spawn(ResourceMonitor::start(node.clone()).run());
+    if node.config.disk_reserve > 0 {
+        tasks.spawn(crate::ballast::maintain(node.files.dir().to_owned(), node.stop.clone()));
+    }
     tasks.spawn(size_sampling::run(node.clone()));
     if !node.config.scrub.is_zero() {
         tasks.spawn(scrub::scrub(node.clone()));
