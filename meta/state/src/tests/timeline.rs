@@ -114,8 +114,48 @@ fn a_replica_that_flaps_all_night_is_two_events_an_hour_and_its_last_state_is_ne
 
     assert_eq!(world.state.timeline.values().map(|event| event.count).sum::<u64>(), 481);
     let lines = take_lines(&mut world);
-    assert_eq!(lines.len(), 16);
-    assert!(lines[15].starts_with("db/t partition 0 | b:1 left"), "{lines:#?}");
+    assert_eq!(lines.len(), 2 * (5 + 8));
+    assert!(lines[25].starts_with("db/t partition 0 | b:1 left"), "{lines:#?}");
+}
+
+#[test]
+fn separate_outages_stay_in_order_and_each_groups_its_partitions() {
+    let (mut world, _, tablets) = recording();
+    world.create("other", &[&tablets[..]]);
+    take_lines(&mut world);
+    let keys: Vec<PartitionKey> = world.state.partitions.keys().copied().collect();
+    let follower = tablets[1];
+
+    for _ in 0..5 {
+        world.offline(follower);
+        for key in &keys {
+            world.now += 1_000;
+            world.shrink(*key, &[follower]);
+        }
+        world.online(follower);
+        for key in &keys {
+            world.now += 1_000;
+            world.done(Command::ChangeInSync(world.change(*key, &[], &[follower])));
+        }
+    }
+
+    let outage = [
+        "tablet went offline",
+        "b:1 left the in-sync set (2 partition changes in 1 s)",
+        "tablet is back online",
+        "b:1 joined the in-sync set (2 partition changes in 1 s)",
+    ];
+    let summaries: Vec<String> = world.state.timeline.values().map(Event::summary).collect();
+    assert_eq!(summaries, outage.repeat(5));
+}
+
+#[test]
+fn setting_changes_are_never_grouped() {
+    let (mut world, ..) = recording();
+    for value in ["false", "true"].repeat(10) {
+        world.done(set("auto_failover", value));
+    }
+    assert_eq!(world.state.timeline.len(), 20);
 }
 
 #[test]
@@ -146,16 +186,18 @@ fn an_overtaken_command_keeps_the_order_of_times_but_a_corrected_clock_applies()
 #[test]
 fn long_and_varying_texts_are_bounded_and_filters_miss_nothing() {
     let mut state = State::default();
+    let (_, key, _) = three();
     let long = "é".repeat(1_000);
     for number in 0..1_000 {
         let event = Event::new(EventKind::Move, &long, format!("{number}{long}"))
             .with_server(&long)
+            .with_partition(key)
             .with_target(number.to_string())
             .with_table("", &number.to_string());
         state.record_event(event, 1, &mut Changed::new());
     }
 
-    assert_eq!(state.timeline.len(), 8);
+    assert_eq!(state.timeline.len(), 5 + 8);
     assert!(
         state
             .timeline

@@ -32,7 +32,7 @@ pub(super) fn config(state: &State, key: &str, value: &str, client: &str) -> Opt
     } else {
         format!("{key} changed")
     };
-    // The client's port differs for every connection, and would prevent grouping.
+    // The client's port differs for every connection, and identifies nobody.
     Some(match client.rsplit_once(':') {
         Some((host, _port)) => {
             Event::new(EventKind::Setting, text, format!("{REQUESTED} at {host}"))

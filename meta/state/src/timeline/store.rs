@@ -1,4 +1,5 @@
-//! Adds events to the timeline, groups similar ones, and evicts the oldest.
+//! Adds events to the timeline, and evicts the oldest. Two things are grouped: the partitions of one incident, and a
+//! change that keeps repeating.
 //!
 //! Invariant: IDs follow the order of the last occurrences. A group that grows therefore gets a new ID, so that the
 //! newest event about a flapping server always shows its current state.
@@ -9,11 +10,15 @@ use crate::state::State;
 
 /// The number of retained events of each kind. A flood of one kind never evicts another.
 pub const MAX_EVENTS_PER_KIND: usize = 500;
-/// A group ends after a pause of this length.
-const MAX_GROUP_PAUSE_MS: u64 = 10 * 60_000;
+/// An incident ends after a pause of this length.
+const MAX_INCIDENT_PAUSE_MS: u64 = 60_000;
+/// A series of similar incidents ends after a pause of this length.
+const MAX_SERIES_PAUSE_MS: u64 = 10 * 60_000;
+/// The number of incidents at the start of a series that remain individual events. Further ones count as flapping.
+const INDIVIDUAL_INCIDENTS: usize = 5;
 /// A group ends at this age.
 const MAX_GROUP_DURATION_MS: u64 = 60 * 60_000;
-/// The number of open groups that differ only in their reason or table. Further ones join the newest.
+/// The number of open groups that differ only in their reason. Further ones join the newest.
 const MAX_SIMILAR_GROUPS: usize = 8;
 /// The longest time by which a command is expected to be overtaken by later ones.
 const MAX_REORDERING_MS: u64 = 10_000;
@@ -28,7 +33,8 @@ impl State {
         }
         let mut id = self.timeline.last_key_value().map_or(1, |(id, _)| id + 1);
 
-        match self.find_group(&event).and_then(|id| self.timeline.remove_entry(&id)) {
+        let group_id = self.find_incident(&event).or_else(|| self.find_flapping_group(&event));
+        match group_id.and_then(|id| self.timeline.remove_entry(&id)) {
             Some((group_id, group)) => {
                 // The partitions of one batch change a single stored object.
                 if group.time == now
@@ -53,29 +59,50 @@ impl State {
         if newest.abs_diff(now) <= MAX_REORDERING_MS { newest.max(now) } else { now }
     }
 
-    /// Returns the ID of the open group to which an event belongs.
-    fn find_group(&self, event: &Event) -> Option<u64> {
+    /// Returns the ID of the event that describes the same incident for other partitions.
+    fn find_incident(&self, event: &Event) -> Option<u64> {
+        let partitions = event.partitions?;
         let newest_first = self.timeline.iter().rev();
-        let recent = newest_first
-            .take_while(|(_, group)| group.time.abs_diff(event.time) <= MAX_GROUP_PAUSE_MS);
-        let similar = recent.filter(|(_, group)| {
-            group.kind == event.kind
-                && group.is_warning == event.is_warning
-                && group.server == event.server
-                && group.text == event.text
-                && group.first_time.abs_diff(event.time) <= MAX_GROUP_DURATION_MS
-        });
+        let (id, group) = newest_first
+            .take_while(|(_, group)| group.time.abs_diff(event.time) <= MAX_INCIDENT_PAUSE_MS)
+            .find(|(_, group)| is_similar(group, event) && group.reason == event.reason)?;
 
-        let mut similar_ids = Vec::new();
-        for (id, group) in similar {
-            if group.reason == event.reason
-                && (event.partitions.is_some() || group.tables == event.tables)
-            {
-                return Some(*id);
-            }
-            similar_ids.push(*id);
+        // The changes of one batch have the same time, and may be interleaved.
+        let has_ended = group.time != event.time
+            && self.timeline.range(id + 1..).any(|(_, later)| ends_incident(later, group));
+        let is_repetition = group.partitions == Some(partitions);
+        (is_open(group, event.time) && !has_ended && !is_repetition).then_some(*id)
+    }
+
+    /// Returns the ID of the open group to which an event belongs because it keeps repeating.
+    fn find_flapping_group(&self, event: &Event) -> Option<u64> {
+        if event.kind == EventKind::Setting {
+            return None;
         }
-        (similar_ids.len() >= MAX_SIMILAR_GROUPS).then(|| similar_ids[0])
+
+        let mut groups = self.series_before(event);
+        groups.truncate(groups.len().saturating_sub(INDIVIDUAL_INCIDENTS));
+        groups.retain(|(_, group)| is_open(group, event.time));
+
+        let same_reason = groups.iter().find(|(_, group)| group.reason == event.reason);
+        let overflow = groups.first().filter(|_| groups.len() >= MAX_SIMILAR_GROUPS);
+        same_reason.or(overflow).map(|(id, _)| *id)
+    }
+
+    /// Returns the similar events that precede an event without a long pause, newest first.
+    fn series_before(&self, event: &Event) -> Vec<(u64, &Event)> {
+        let mut series = Vec::new();
+        let mut started_at = event.time;
+        for (id, earlier) in self.timeline.iter().rev() {
+            if started_at.saturating_sub(earlier.time) > MAX_SERIES_PAUSE_MS {
+                break;
+            }
+            if is_similar(earlier, event) {
+                started_at = started_at.min(earlier.first_time);
+                series.push((*id, earlier));
+            }
+        }
+        series
     }
 
     fn evict_if_full(&mut self, kind: EventKind, changed: &mut Changed) {
@@ -90,6 +117,30 @@ impl State {
     pub fn oldest_event_if_full(&self, kind: EventKind) -> Option<(u64, &Event)> {
         let mut newest_first = self.timeline.iter().rev().filter(|(_, event)| event.kind == kind);
         newest_first.nth(MAX_EVENTS_PER_KIND - 1).map(|(id, event)| (*id, event))
+    }
+}
+
+/// Returns whether two events describe the same change, apart from its reason, partitions and targets.
+fn is_similar(group: &Event, event: &Event) -> bool {
+    group.kind == event.kind
+        && group.is_warning == event.is_warning
+        && group.server == event.server
+        && group.text == event.text
+        && (event.partitions.is_some() || group.tables == event.tables)
+}
+
+fn is_open(group: &Event, now: u64) -> bool {
+    group.first_time.abs_diff(now) <= MAX_GROUP_DURATION_MS
+}
+
+/// Returns whether a later event shows that an incident is over: its server went or returned, or it was reversed.
+fn ends_incident(later: &Event, incident: &Event) -> bool {
+    let is_same_server = later.server == incident.server;
+    match later.kind {
+        EventKind::Server => is_same_server,
+        kind if kind != incident.kind => false,
+        EventKind::Election | EventKind::Move => later.targets.listed.contains(&incident.server),
+        _ => is_same_server && later.text != incident.text,
     }
 }
 
