@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_common::clock::Millis;
+use stela_common::clock::{Millis, wall_ms};
 use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::plan::Phase;
 use stela_meta_state::state::State;
-use stela_meta_state::timeline::{NameserverStatus, Roster, TIMELINE_LEVEL, observed_cause};
+use stela_meta_state::timeline::{
+    EventFilter, NameserverStatus, Roster, TIMELINE_LEVEL, observed_cause,
+};
 use stela_types::ids::{Incarnation, NodeId, TabletId};
 
 use super::Control;
@@ -112,30 +114,56 @@ pub(super) async fn watch_nameservers(control: Arc<Control>) {
 
 /// Records each period in which this nameserver had no quorum, once it has ended. Every nameserver runs this task.
 pub(super) async fn watch_quorum(group: Group) {
-    let mut had_quorum = false;
+    await_first_quorum(&group).await;
+
     let mut lost_at: Option<Instant> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !group.has_majority() {
-            lost_at = lost_at.or_else(|| had_quorum.then(Instant::now));
+            lost_at = lost_at.or_else(|| Some(Instant::now()));
             continue;
         }
 
-        had_quorum = true;
         let duration = lost_at.take().map(|lost_at| lost_at.elapsed()).unwrap_or_default();
-        if duration < MIN_QUORUM_LOSS_DURATION || !has_timeline(&group) {
-            continue;
+        if duration >= MIN_QUORUM_LOSS_DURATION {
+            note_quorum_loss(&group, duration, None).await;
         }
+    }
+}
 
-        // With a request ID, the command is retried across the elections that often follow an outage.
-        let request = RequestId { client: rand::random(), seq: 1 };
-        let command = Command::NoteQuorumLoss {
-            endpoint: group.endpoint().to_owned(),
-            duration_ms: duration.as_millis() as u64,
-        };
-        if let Err(error) = group.propose(command, Some(request)).await {
-            tracing::warn!(%error, ?duration, "cannot record a loss of quorum in the timeline");
-        }
+/// Waits until the cluster has a timeline and a quorum, and records an outage that began before this process.
+///
+/// The leader that ends an outage has either seen it begin, or has had no quorum since it started. This function covers
+/// the second case.
+async fn await_first_quorum(group: &Group) {
+    let started_at = Instant::now();
+    let started_at_ms = wall_ms();
+
+    // A restarted nameserver remembers its last leader, so only a confirmed read proves a quorum.
+    while !(has_timeline(group) && group.has_majority() && group.linearizable().await.is_ok()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    let is_leader = group.leadership().borrow().here;
+    let before_start = EventFilter { until: Some(started_at_ms), ..Default::default() };
+    let has_history = group.store().read(|state| state.events(&before_start).next().is_some());
+    if is_leader && has_history {
+        let cause = "the nameservers were down or had no leader when it started; the duration of the outage is unknown";
+        note_quorum_loss(group, started_at.elapsed(), Some(cause.to_owned())).await;
+    }
+}
+
+async fn note_quorum_loss(group: &Group, duration: Duration, cause: Option<String>) {
+    let command = Command::NoteQuorumLoss {
+        endpoint: group.endpoint().to_owned(),
+        duration_ms: duration.as_millis() as u64,
+    };
+
+    // With a request ID, the command is retried across the elections that often follow an outage.
+    let request = RequestId { client: rand::random(), seq: 1 };
+    if let Err(error) = group.propose(command.explained(cause, TIMELINE_LEVEL), Some(request)).await
+    {
+        tracing::warn!(%error, ?duration, "cannot record a loss of quorum in the timeline");
     }
 }
 

@@ -51,6 +51,7 @@ fn the_timeline_survives_a_failover_a_loss_of_quorum_and_a_restart() {
         cluster.nameservers.push(Nameserver::start(config));
     }
     await_event(&cluster, &[&leader, "nameserver is back online"]);
+    await_event(&cluster, &["has a quorum again", "the duration of the outage is unknown"]);
     await_event(&cluster, &failover);
 
     let transfer = ChangeMembersRequest { change: Change::Lead.into(), ..Default::default() };

@@ -96,7 +96,7 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
             return servers::roster_changes(&state.roster(), roster);
         }
         Command::NoteQuorumLoss { endpoint, duration_ms } => {
-            Some(servers::quorum_loss(endpoint, *duration_ms, now))
+            Some(servers::quorum_loss(endpoint, *duration_ms, cause, now))
         }
 
         Command::SetConfig { key, value, by } => settings::config(state, key, value, by),

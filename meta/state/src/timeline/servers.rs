@@ -105,12 +105,18 @@ pub(super) fn takeover(state: &State, node: NodeId, cause: Option<&str>) -> Even
     Event::new(EventKind::Election, "became the leading nameserver", reason).with_server(endpoint)
 }
 
-pub(super) fn quorum_loss(endpoint: &str, duration_ms: u64, now: u64) -> Event {
+pub(super) fn quorum_loss(
+    endpoint: &str,
+    duration_ms: u64,
+    cause: Option<&str>,
+    now: u64,
+) -> Event {
     let reason = format!(
         "it had no contact with a majority of the nameservers for {}",
         format_duration(duration_ms)
     );
-    let event = server_event(endpoint, "nameserver has a quorum again", &reason).warning();
+    let event =
+        server_event(endpoint, "nameserver has a quorum again", cause.unwrap_or(&reason)).warning();
     Event { first_time: now.saturating_sub(duration_ms), ..event }
 }
 
