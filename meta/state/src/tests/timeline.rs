@@ -159,6 +159,18 @@ fn setting_changes_are_never_grouped() {
 }
 
 #[test]
+fn a_partition_becomes_unserved_with_its_last_in_sync_replica() {
+    let (mut world, _, tablets) = recording();
+    for tablet in tablets {
+        world.offline(tablet);
+    }
+    assert_eq!(
+        take_lines(&mut world)[3..],
+        ["db/t partition 0 | became unserved | the last in-sync replica went offline"]
+    );
+}
+
+#[test]
 fn a_flood_is_bounded_and_evicts_only_its_own_kind() {
     let (mut world, _, [tablet, ..]) = recording();
     world.offline(tablet);

@@ -87,7 +87,11 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
         Command::Elect(elect) => partitions::election(state, elect, cause),
         Command::TakeOver { node } => Some(servers::takeover(state, *node, cause)),
         Command::Register(register) => servers::registration(state, register),
-        Command::Offline { tablet, .. } => Some(servers::offline(state, *tablet, cause)),
+        Command::Offline { tablet, .. } => {
+            let mut events = vec![servers::offline(state, *tablet, cause)];
+            events.extend(partitions::unserved_without(state, *tablet));
+            return events;
+        }
         Command::Online { tablet, .. } => Some(servers::online(state.endpoint(*tablet))),
         Command::SetLocality { tablet, locality, .. } => {
             servers::zone_change(state, *tablet, locality)

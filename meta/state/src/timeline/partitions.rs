@@ -103,6 +103,18 @@ pub(super) fn in_sync_changes(
     events
 }
 
+/// Describes the partitions whose last online in-sync replica is on a tablet that is about to go offline.
+pub(super) fn unserved_without(state: &State, tablet: TabletId) -> Vec<Event> {
+    let unserved = state.partitions.iter().filter(|(_, partition)| {
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        members.filter(|member| state.is_healthy(*member)).eq([tablet])
+    });
+    let event =
+        Event::new(EventKind::InSync, "became unserved", "the last in-sync replica went offline")
+            .warning();
+    unserved.map(|(key, _)| event.clone().with_replica(state, *key, tablet)).collect()
+}
+
 /// Describes why a member is untrusted, if it is.
 pub(super) fn distrust(state: &State, key: PartitionKey, tablet: TabletId) -> Option<Event> {
     let doubt = state.partitions.get(&key)?.doubt(tablet)?;
