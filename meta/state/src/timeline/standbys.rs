@@ -41,11 +41,12 @@ pub(super) fn replication(state: &State, change: &ReplicationChange) -> Option<E
             return new_primary(state, *group, *generation, primary);
         }
 
-        ResetPartition(key, _) => {
-            event("log reset", "it cannot be continued from the primary's log")
-                .with_table_id(state, key.tid)
-                .with_partition(*key)
-        }
+        ResetPartition(key, _) => event(
+            "synchronization with another cluster started",
+            "the partition is new here, or its log cannot be continued",
+        )
+        .with_table_id(state, key.tid)
+        .with_partition(*key),
         BeginRepair { stream, .. } => {
             let event = event("repair from another cluster started", REQUESTED);
             match state.replicated_tables().find(|(id, _)| id == stream) {
