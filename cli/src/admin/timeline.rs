@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
-use chrono::{DateTime, Local};
+use anyhow::{Context, Result, ensure};
+use chrono::{DateTime, Local, NaiveDate};
 use stela_client::Admin;
 use stela_common::clock::wall_ms;
 use stela_proto::nameserver::{ShowTimelineReply, ShowTimelineRequest, TimelineEvent};
@@ -19,7 +19,7 @@ const DETAILS: [&str; 5] = ["id", "first_time", "count", "tables", "servers"];
 /// The arguments of the command.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct TimelineArgs {
-    /// Show events from this time on: an age such as 12h, or a time such as 2026-03-01T22:00:00Z
+    /// Show events from this time on: an age such as 12h, a date, or a time such as 2026-03-01T22:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// Show events up to this time
@@ -31,22 +31,38 @@ pub(crate) struct TimelineArgs {
     /// Show only the events of this table, which may have been dropped
     #[arg(long, value_name = "DB/TABLE")]
     table: Option<String>,
-    /// Show only the events of this tablet or nameserver
-    #[arg(long, value_name = "HOST:PORT")]
+    /// Show only the events of this tablet or nameserver, or of all servers on this host
+    #[arg(long, value_name = "HOST[:PORT]")]
     server: Option<String>,
     /// Show at most this many of the newest events (default: 100, or all with --since)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
     limit: Option<u32>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Parses an age or a point in time into Unix milliseconds.
+/// Parses an age, a date or a point in time into Unix milliseconds. A date stands for its start in local time.
 fn parse_time(text: &str) -> Result<u64> {
+    if NaiveDate::parse_from_str(text, "%Y-%m-%d").is_ok() {
+        return parse_timestamp(&format!("{text} 00:00"));
+    }
     if !text.ends_with(|unit: char| unit.is_ascii_lowercase()) {
         return parse_timestamp(text);
     }
-    Ok(wall_ms().saturating_sub(parse_period(text)?.saturating_mul(1_000)))
+
+    let seconds = match text.strip_suffix('s') {
+        Some(number) => number.parse::<u64>().ok(),
+        None => parse_period(text).ok(),
+    };
+    let seconds = seconds
+        .with_context(|| format!("'{text}' is not a valid age: write it as 15s, 30m, 12h or 7d"))?;
+    Ok(wall_ms().saturating_sub(seconds.saturating_mul(1_000)))
+}
+
+fn parse_limit(text: &str) -> Result<u32> {
+    let limit = text.parse::<u64>().ok().filter(|limit| *limit > 0);
+    let limit = limit.context("the limit must be a positive integer, such as 100")?;
+    Ok(u32::try_from(limit).unwrap_or(u32::MAX))
 }
 
 /// Prints the matching events, oldest first. Notes about missing events go to standard error.

@@ -37,6 +37,10 @@ fn a_failover_is_listed_with_its_reasons() {
     for filter in ["--table=db/other", "--server=other:1", "--until=1h", "--kind=switchover"] {
         assert!(events(&cluster, &[filter]).is_empty(), "{filter}");
     }
+    let (host, _port) = server.rsplit_once(':').unwrap();
+    for filter in [host, "--since=900s", "--since=2020-01-01"] {
+        assert!(!events(&cluster, &[filter]).is_empty(), "{filter}");
+    }
     let newest = events(&cluster, &["--kind=setting", "--limit=1"]);
     assert_eq!(newest.len(), 1);
     assert_eq!(newest[0]["text"], "auto_balance set to false");

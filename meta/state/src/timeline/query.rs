@@ -17,7 +17,7 @@ pub struct EventFilter {
     pub kinds: Vec<EventKind>,
     /// A table, as `db/table`, `db.table` or, outside any database, `table`. It need not exist any longer.
     pub table: String,
-    /// The address of a server.
+    /// The address of a server, or a host for all of its servers.
     pub server: String,
 }
 
@@ -45,9 +45,13 @@ impl EventFilter {
     }
 
     fn matches_server(&self, event: &Event) -> bool {
-        event.server == self.server
+        let is_named = |endpoint: &String| {
+            *endpoint == self.server
+                || endpoint.rsplit_once(':').is_some_and(|(host, _)| host == self.server)
+        };
+        is_named(&event.server)
             || event.targets.is_partial
-            || event.targets.listed.contains(&self.server)
+            || event.targets.listed.iter().any(is_named)
     }
 }
 
