@@ -30,7 +30,7 @@ pub use self::diagnosis::{
 };
 pub(crate) use self::monitor::HealthMonitor;
 pub(crate) use self::partitions::{DegradedWrites, PartitionHealth};
-pub use self::standbys::standby_of;
+pub use self::standbys::{is_backlog_known, standby_of};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! Formats the state of replication between clusters.
 
+use stela_meta::console::is_backlog_known;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::{RepairRow, ShowReplicationReply, SiteRow, SiteTableRow};
 
@@ -82,7 +83,7 @@ fn clusters(reply: &ShowReplicationReply) -> Table {
             Cell::text(if row.is_primary { "primary" } else { "standby" }),
             Cell::text(state),
             lag_cell(row.lag_ms),
-            if has_lag { size::cell(row.lag_bytes) } else { Cell::none() },
+            if has_lag { backlog_cell(reply, row, row.lag_bytes) } else { Cell::none() },
             Cell::text(row.nameservers.join(",")),
             problem_cell(&first_problem(row)),
         ]);
@@ -108,7 +109,7 @@ pub(super) fn tables(reply: &ShowReplicationReply) -> Table {
                 time_cell,
             ),
             lag_cell(complete_until.map(|time| reply.time.saturating_sub(time))),
-            size::cell(row.lag_bytes),
+            backlog_cell(reply, standby, row.lag_bytes),
             problem_cell(&row.problem),
         ]);
     }
@@ -131,6 +132,12 @@ pub(crate) fn first_problem(row: &SiteRow) -> String {
 /// Returns the cell of a lag in milliseconds, which is unknown until the first copy is complete.
 pub(crate) fn lag_cell(lag_ms: Option<u64>) -> Cell {
     lag_ms.map_or_else(Cell::none, Cell::age)
+}
+
+/// Returns the cell of the bytes that a standby lacks. JSON always holds a number, which is the last estimate.
+fn backlog_cell(reply: &ShowReplicationReply, standby: &SiteRow, bytes: u64) -> Cell {
+    let cell = size::cell(bytes);
+    if is_backlog_known(reply, standby) { cell } else { Cell { text: "unknown".into(), ..cell } }
 }
 
 fn problem_cell(problem: &str) -> Cell {

@@ -92,10 +92,11 @@ function zones(tablets) {
 }
 
 // Returns the name, the value and the note of a standby's lag.
-function standbyLag({ alias, is_self: isSelf, lag_ms: lagMs, lag_bytes: lagBytes }) {
+function standbyLag({ alias, is_self: isSelf, lag_ms: lagMs, lag_bytes: lagBytes, lag_bytes_known: isKnown = true }) {
   const name = isSelf ? "Lag of this standby" : `Lag of ${alias}`;
-  if (lagMs === null) return [name, "–", `copying; ${bytes(lagBytes)} left`];
-  return [name, lagMs < 1000 ? `${lagMs} ms` : duration(Math.round(lagMs / 1000)), `${bytes(lagBytes)} to send`];
+  const backlog = isKnown ? bytes(lagBytes) : "unknown amount";
+  if (lagMs === null) return [name, "–", `copying; ${backlog} left`];
+  return [name, lagMs < 1000 ? `${lagMs} ms` : duration(Math.round(lagMs / 1000)), `${backlog} to send`];
 }
 
 function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup, standbys }) {

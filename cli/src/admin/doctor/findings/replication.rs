@@ -1,5 +1,6 @@
 //! Checks of the replication between a primary cluster and its standbys.
 
+use stela_meta::console::is_backlog_known;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::SiteRow;
 
@@ -85,15 +86,18 @@ fn report_unreachable(facts: &Facts, row: &SiteRow, found: &mut Findings) {
 }
 
 fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
-    let bytes = size::format(row.lag_bytes);
+    let is_known = is_backlog_known(&facts.replication, row);
+    let bytes =
+        if is_known { size::format(row.lag_bytes) } else { "an unknown amount of data".into() };
     let title = match row.lag_ms {
         Some(lag_ms) => format!("the standby {} lags by {} and {bytes}", row.alias, age(lag_ms)),
         None => {
+            let about = if is_known { "about " } else { "" };
             let uncopied = row.tables.iter().filter(|table| table.complete_until == 0);
             let names: Vec<String> =
                 uncopied.map(|table| table_name(&table.db, &table.name)).collect();
             format!(
-                "the standby {} lacks about {bytes}, and has no complete copy of {}",
+                "the standby {} lacks {about}{bytes}, and has no complete copy of {}",
                 row.alias,
                 super::list_names(&names)
             )
@@ -105,7 +109,7 @@ fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
         }
         problem if problem.is_empty() => (
             Level::Warning,
-            "wait for the copy; if the lag grows, check the network and --standby_transfer_mb_s"
+            "wait for the copy; if the lag grows, check the network and --standby-transfer-mb-s"
                 .to_owned(),
         ),
         problem => (Level::Warning, format!("remove the cause: {problem}")),
