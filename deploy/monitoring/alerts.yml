@@ -6,9 +6,11 @@
 groups:
   - name: stela
     rules:
-      # Each nameserver examines the cluster itself, so this rule also works without a leader.
+      # An isolated follower reports a working cluster as bad, so the followers count only while there is no leader.
       - alert: StelaClusterUnhealthy
-        expr: max by (cluster) (stela_cluster_health) == 2
+        expr: >-
+          (max by (cluster) (stela_cluster_health and on (instance) stela_raft_is_leader == 1)
+          or max by (cluster) (stela_cluster_health)) == 2
         for: 1m
         labels:
           severity: critical
