@@ -117,7 +117,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         "doctor",
         "diagnose problems of the cluster and suggest remedies",
         admin::doctor::Args::augment_args,
-        |m| Ok(admin::doctor::run(read(m)?)),
+        |m| Ok(admin::doctor::run(&admin::doctor::Args::read(m)?)),
     ),
     clap_command(
         "access",

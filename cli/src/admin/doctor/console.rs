@@ -95,9 +95,11 @@ fn verdict(health: &Health, facts: &Facts) -> Verdict {
     }
 }
 
-/// States a root cause and, if it has one, a consequence that is more severe than the cause itself.
+/// States a root cause and, if it has one, a consequence that is a lost quorum or more severe than the cause itself.
 fn headline(cause: &RootCause) -> String {
-    match cause.consequences.first().filter(|worst| worst.level < cause.finding.level) {
+    let is_notable =
+        |worst: &&Finding| worst.level < cause.finding.level || worst.row == "no-majority";
+    match cause.consequences.first().filter(is_notable) {
         Some(worst) => format!("{} {}", sentence(&cause.finding.title), sentence(&worst.title)),
         None => sentence(&cause.finding.title),
     }

@@ -21,6 +21,8 @@ const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
 const MAX_QUORUM_SILENCE_SECS: f64 = 1.0;
 /// How long requests to the leader may still take once the nameservers' metrics show that there is none.
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The timeout for the metrics of an offline tablet. It is short, because a lost machine never answers.
+const OFFLINE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The metrics of the servers that answered, by address.
 pub(super) type Samples = BTreeMap<String, ServerMetrics>;
@@ -51,6 +53,18 @@ async fn fetch_metrics(
     endpoints.into_iter().zip(metrics).collect()
 }
 
+/// Returns the metrics of the tablets that run although the nameservers consider them offline.
+async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> Samples {
+    let endpoints = tablets
+        .iter()
+        .filter(|tablet| !tablet.healthy && tablet.unreachable.is_empty())
+        .filter(|tablet| !tablet.leaving || tablet.replicas > 0)
+        .map(|tablet| tablet.endpoint.clone())
+        .collect();
+    let replies = fetch_metrics(endpoints, timeout).await;
+    replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
+}
+
 /// A snapshot of the state of a cluster.
 #[derive(Default, Debug)]
 pub(super) struct Facts {
@@ -75,6 +89,8 @@ pub(super) struct Facts {
     pub(super) earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
     pub(super) servers: BTreeMap<String, anyhow::Result<ServerMetrics>>,
+    /// The metrics of the offline tablets that run. They are not in `servers`, because their view is outdated.
+    pub(super) running_offline: Samples,
     /// The requests to the leading nameserver that failed, each with its error.
     pub(super) missing: Vec<String>,
     /// The reason why no leading nameserver has confirmed the list of members.
@@ -156,15 +172,19 @@ impl Facts {
         }
     }
 
-    /// Collects the metadata from the leading nameserver, and the metrics of the tablets that are online.
+    /// Collects the metadata from the leading nameserver, and the metrics of the tablets.
     async fn query_leader(client: &Client, timeout: Duration) -> anyhow::Result<Self> {
         let admin = client.admin();
         let tablets_with_metrics = async {
             let tablets = admin.show_tablet().await?.tablets;
             let online = tablets.iter().filter(|tablet| tablet.healthy);
             let endpoints = online.map(|tablet| tablet.endpoint.clone()).collect();
-            let metrics = fetch_metrics(endpoints, timeout).await;
-            Ok::<_, Refusal>((tablets, metrics))
+            let probe_timeout = client.extend_timeout(OFFLINE_PROBE_TIMEOUT);
+            let (metrics, running_offline) = tokio::join!(
+                fetch_metrics(endpoints, timeout),
+                probe_offline_tablets(&tablets, probe_timeout),
+            );
+            Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
         let (members, tablets, tables, ops, levels, placement, quotas, replication) = tokio::join!(
             admin.members(),
@@ -190,7 +210,8 @@ impl Facts {
         let voters = facts.members.iter().filter(|member| member.voter);
         facts.nameservers = voters.map(|member| member.endpoint.clone()).collect();
 
-        (facts.tablets, facts.servers) = facts.accept("the tablets", tablets).unwrap_or_default();
+        (facts.tablets, facts.servers, facts.running_offline) =
+            facts.accept("the tablets", tablets).unwrap_or_default();
         facts.tables = facts.accept("the tables", tables).unwrap_or_default().tables;
         facts.ops = facts.accept("the operations", ops).unwrap_or_default().ops;
         facts.quotas = facts.accept("the quotas", quotas).unwrap_or_default().quotas;
@@ -276,6 +297,12 @@ impl Facts {
                     .get("stela_raft_quorum_silent_seconds")
                     .is_none_or(|seconds| seconds < MAX_QUORUM_SILENCE_SECS)
         })
+    }
+
+    /// Returns whether a tablet is offline and does not answer the doctor either.
+    pub(super) fn is_tablet_down(&self, endpoint: &str) -> bool {
+        !self.running_offline.contains_key(endpoint)
+            && self.tablets.iter().any(|tablet| tablet.endpoint == endpoint && !tablet.healthy)
     }
 
     /// Returns whether writes are waiting for a follower's disk.

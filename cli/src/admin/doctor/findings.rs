@@ -2,7 +2,8 @@
 //!
 //! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, `placement` checks
 //! failure domains, `capacity` checks space, moves and quotas, `replication` checks the standby clusters, and
-//! `cluster` checks other cluster-wide state. `quorum` explains missing facts, `writes` finds stalled servers, and
+//! `cluster` checks other cluster-wide state. `quorum` explains missing facts, `writes` finds stalled servers,
+//! `network` finds tablets that are cut off, `leaderless` chooses the remedies for partitions that are not served, and
 //! `start` suggests how to start a server.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
@@ -10,6 +11,8 @@
 
 mod capacity;
 mod cluster;
+mod leaderless;
+mod network;
 mod placement;
 mod quorum;
 mod repairs;
@@ -61,12 +64,16 @@ pub(super) struct Finding {
     pub(super) server: String,
     /// The affected server or the alias of the affected cluster, or empty.
     pub(super) subject: String,
+    /// The affected servers, if the finding covers several. It explains only their problems.
+    pub(super) group: Vec<String>,
     /// For each affected item, the subjects whose failure would explain it.
     pub(super) suspects: Suspects,
     pub(super) level: Level,
     pub(super) title: String,
     pub(super) impact: String,
     pub(super) remedy: String,
+    /// The part of the remedy that is still shown if the finding is the consequence of another one, or empty.
+    pub(super) further_remedy: String,
     /// Commands that apply the remedy. Words in capitals are placeholders.
     pub(super) commands: Vec<String>,
 }
@@ -93,7 +100,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 60] = [
+const ROWS: [&str; 62] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -111,6 +118,7 @@ const ROWS: [&str; 60] = [
     "few-insync-zones",
     "few-nameservers",
     "leader-zone-missing",
+    "leaders-unreachable",
     "lease-expired",
     "level-held",
     "log-failing",
@@ -149,6 +157,7 @@ const ROWS: [&str; 60] = [
     "tablet-flapping",
     "tablet-offline",
     "tablet-unreachable",
+    "tablets-cut-off",
     "versions",
     "writes-less-safe",
     "writes-rejected",
@@ -176,11 +185,13 @@ impl Findings {
             row,
             server: String::new(),
             subject: String::new(),
+            group: Vec::new(),
             suspects: Suspects::new(),
             level,
             title,
             impact: impact.to_owned(),
             remedy: remedy.into(),
+            further_remedy: String::new(),
             commands: Vec::new(),
         });
         let last = self.0.len() - 1;
@@ -195,6 +206,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     quorum::check(facts, are_far, &mut found);
     tables::nameservers(facts, &mut found);
     tables::tablets(facts, &mut found);
+    network::check(facts, &mut found);
     tables::partitions(facts, &mut found);
     tables::degraded_writes(facts, &mut found);
     servers::servers(facts, &mut found);

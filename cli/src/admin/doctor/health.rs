@@ -15,6 +15,7 @@ use super::findings::{Finding, Level, findings};
 const TABLET_FAILURES: &[&str] = &[
     "tablet-offline",
     "tablet-unreachable",
+    "leaders-unreachable",
     "disk-full",
     "log-failing",
     "writes-stalled",
@@ -23,8 +24,14 @@ const TABLET_FAILURES: &[&str] = &[
     "copy-damaged",
 ];
 /// The findings that describe a lasting risk. They are listed after the incidents of the same level.
-const LASTING_RISKS: [&str; 5] =
-    ["few-nameservers", "few-files", "disk-nearly-full", "no-backup", "backup-here"];
+const LASTING_RISKS: [&str; 6] = [
+    "nameservers-apart",
+    "few-nameservers",
+    "few-files",
+    "disk-nearly-full",
+    "no-backup",
+    "backup-here",
+];
 
 /// The health of a cluster.
 pub(super) struct Health {
@@ -62,10 +69,7 @@ impl RootCause {
     /// Describes each consequence. One that stops requests names the way out if the cause cannot be removed.
     pub(super) fn describe_consequences(&self) -> Vec<String> {
         let describe = |finding: &Finding| match finding.row {
-            "partition-not-served" => format!(
-                "{}; if the replicas are permanently lost: stela ops elect --help",
-                finding.title
-            ),
+            "partition-not-served" => format!("{}; {}", finding.title, finding.further_remedy),
             "writes-rejected" | "few-insync-zones" => {
                 format!("{}; {}", finding.title, finding.remedy)
             }
@@ -107,7 +111,14 @@ fn possible_causes(row: &str) -> &'static [&'static str] {
     match row {
         "no-majority" => &["not-a-member", "nameservers-apart"],
         "not-examined" => &["not-a-member"],
-        "no-figures" => &["no-majority", "certificate", "nameserver-down", "tablet-unreachable"],
+        "no-figures" => &[
+            "no-majority",
+            "certificate",
+            "nameserver-down",
+            "tablet-unreachable",
+            "leaders-unreachable",
+        ],
+        "tablet-offline" => &["tablets-cut-off", "disk-full", "log-failing"],
         "old-rules" | "lease-expired" => &["no-majority", "nameserver-down"],
         "disk-nearly-full" | "log-failing" => &["disk-full"],
         "slow-disk" | "tablet-flapping" => &["writes-stalled", "log-failing"],
@@ -129,8 +140,10 @@ fn direct_cause(found: &[Finding], effect: &Finding) -> Option<usize> {
     let candidates: Vec<(usize, &Finding)> =
         found.iter().enumerate().filter(|(_, cause)| rows.contains(&cause.row)).collect();
     let explain = |suspects: &[String]| {
-        let applies =
-            |cause: &Finding| cause.subject.is_empty() || suspects.contains(&cause.subject);
+        let applies = |cause: &Finding| match cause.group.as_slice() {
+            [] => cause.subject.is_empty() || suspects.contains(&cause.subject),
+            group => group.iter().any(|server| suspects.contains(server)),
+        };
         candidates.iter().find(|(_, cause)| applies(cause)).map(|(index, _)| *index)
     };
 

@@ -19,6 +19,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, FromArgMatches as _};
 use stela_client::Client;
 use stela_meta::console::HealthState;
 
@@ -29,6 +31,7 @@ use self::health::{Health, RootCause, assess};
 use self::survival::statements;
 use super::placement::survival_cell;
 use super::{Cluster, block_on};
+use crate::local::screen::pluralize;
 use crate::print::{Answer, Cell, Table, escaped};
 
 /// The manual page that contains the table of findings.
@@ -39,7 +42,7 @@ const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
 #[command(after_help = "\
 The report also states which failures the tables and the quorum of the nameservers survive right now. \
 The exit status is 1 if any finding is BAD or a WARNING. Suggested commands can be run as printed, after \
-you replace the words in capitals. Unless you change --timeout, each request waits only 5 s.
+you replace the words in capitals. Unless you give --timeout, each request waits only 5 s.
 
 Examples:
   stela doctor --nameservers 10.0.0.1:6527           list the current problems
@@ -63,16 +66,25 @@ pub(crate) struct Args {
 /// the full default timeout.
 const SHORT_TIMEOUT_SECS: u64 = 5;
 
+impl Args {
+    /// Reads the arguments, and shortens the timeout unless the user has given one.
+    ///
+    /// # Errors
+    /// Fails if a required argument is missing.
+    pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut args = Self::from_arg_matches(matches)?;
+        if matches.value_source("timeout") == Some(ValueSource::DefaultValue) {
+            args.cluster.timeout = SHORT_TIMEOUT_SECS;
+        }
+        Ok(args)
+    }
+}
+
 /// Runs the command. The exit status is 1 if there is a problem.
 ///
 /// # Errors
 /// Fails if no nameserver responds or the archive cannot be written.
-pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
-    let default_timeout = Cluster::with_nameservers(Vec::new()).timeout;
-    if args.cluster.timeout == default_timeout {
-        args.cluster.timeout = SHORT_TIMEOUT_SECS;
-    }
-
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     block_on(async {
         if args.watch || args.wait.is_some() {
             return watch::run(&args.cluster, args.wait).await;
@@ -159,8 +171,8 @@ fn table(health: &Health, facts: &Facts) -> Table {
 fn text(health: &Health, facts: &Facts) -> String {
     let mut text = match health.problems().count() {
         0 => format!("{}\n", healthy_summary(facts)),
-        1 => format!("1 finding at {} servers:\n", facts.servers.len()),
-        more => format!("{more} findings at {} servers:\n", facts.servers.len()),
+        1 => format!("1 finding at {}:\n", server_count(facts)),
+        more => format!("{more} findings at {}:\n", server_count(facts)),
     };
     if let Some(primary) = &facts.standby_of {
         text += &format!("This cluster is a STANDBY of {}.\n", escaped(primary));
@@ -179,16 +191,27 @@ fn format_statements(facts: &Facts) -> String {
 }
 
 fn healthy_summary(facts: &Facts) -> String {
-    format!("All is well: {} servers, {} tables.", facts.servers.len(), facts.tables.len())
+    // Released scripts match the plural for a single table too.
+    format!("All is well: {}, {} tables.", server_count(facts), facts.tables.len())
 }
 
-/// Formats a root cause as text, with its consequences beneath it.
+fn server_count(facts: &Facts) -> String {
+    pluralize((facts.servers.len() + facts.running_offline.len()) as u64, "server", "servers")
+}
+
+/// Formats a root cause as text, with its consequences beneath it. Each level is that of the finding's JSON row, so a
+/// consequence that is more severe than its cause states its own.
 fn format_cause(cause: &RootCause) -> String {
-    let Finding { row, title, impact, remedy, commands, .. } = &cause.finding;
+    let Finding { row, level, title, impact, remedy, commands, .. } = &cause.finding;
     // The escaped strings can contain user-chosen names and server messages.
-    let mut text = format!("{}: {}\n  {impact}\n", cause.level().name(), escaped(title));
-    for consequence in cause.describe_consequences() {
-        text += &format!("  * {}\n", escaped(&consequence));
+    let mut text = format!("{}: {}\n  {impact}\n", level.name(), escaped(title));
+    for (consequence, description) in cause.consequences.iter().zip(cause.describe_consequences()) {
+        let description = escaped(&description);
+        if consequence.level < *level {
+            text += &format!("  It causes:\n{}: {description}\n", consequence.level.name());
+        } else {
+            text += &format!("  * {description}\n");
+        }
     }
 
     text += &format!("  -> {}\n", escaped(remedy));

@@ -122,11 +122,13 @@ mod tests {
                 row: "tablet-offline",
                 server: server.into(),
                 subject: server.into(),
+                group: Vec::new(),
                 suspects: [].into(),
                 level: Level::Warning,
                 title: format!("tablet {server} is offline, with {replicas} replicas"),
                 impact: "It is.".into(),
                 remedy: "start it".into(),
+                further_remedy: String::new(),
                 commands: Vec::new(),
             };
             (("tablet-offline", server.to_owned()), RootCause { finding, consequences: Vec::new() })

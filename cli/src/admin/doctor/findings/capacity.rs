@@ -11,7 +11,7 @@ use crate::admin::size;
 const LOW_MEMORY_FRACTION: f64 = 0.85;
 /// An automatic move is reported once it has run this much longer than its copy takes at [`SLOW_COPY_BYTES_PER_SEC`].
 const MOVE_GRACE_SECS: u64 = 600;
-/// An eighth of the default of `--snapshot_transfer_mb_s`, because concurrent copies share that bandwidth.
+/// An eighth of the default of `--snapshot-transfer-mb-s`, because concurrent copies share that bandwidth.
 const SLOW_COPY_BYTES_PER_SEC: u64 = 8 << 20;
 /// A database that uses this fraction of its storage quota is reported.
 const QUOTA_WARNING_FRACTION: f64 = 0.9;
@@ -54,7 +54,7 @@ fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Finding
         (
             &["memory-full"],
             format!("memory: its indexes use {} of {}", size::format(used), size::format(limit)),
-            "check for paused or failing snapshots, raise --max_memory_mb, add a tablet, or shorten a ttl",
+            "check for paused or failing snapshots, raise --max-memory-mb, add a tablet, or shorten a ttl",
         )
     } else {
         (
@@ -106,7 +106,7 @@ pub(super) fn check_moves(facts: &Facts, moves: &[Move], found: &mut Findings) {
         Level::Warning,
         summarize(&names, "automatic move has", "automatic moves have", "been running for a long time"),
         "Other moves and repairs may be waiting.",
-        "check the target's disk and network and --snapshot_transfer_mb_s, or cancel the move; its partition is then left alone for 10 minutes",
+        "check the target's disk and network and --snapshot-transfer-mb-s, or cancel the move; its partition is then left alone for 10 minutes",
     );
     for step in overdue.iter().take(MAX_LISTED_NAMES) {
         finding.suggest(facts.ns_command(&format!("cancelop {}", step.op)));

@@ -51,6 +51,16 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
         }
     }
     check_versions(&versions, found);
+
+    // The leases and pending writes of an offline tablet no longer matter, but its disk may be why it is offline.
+    for (endpoint, metrics) in &facts.running_offline {
+        let before = found.0.len();
+        check_capacity(endpoint, metrics, found);
+        writes::check_log(endpoint, metrics, Level::Warning, found);
+        for finding in &mut found.0[before..] {
+            finding.for_server(endpoint);
+        }
+    }
 }
 
 /// Reports an expired certificate, which prevents a server from reporting the expiry in its metrics.
@@ -76,7 +86,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
     for (role, impact, remedy) in [
         (
             "tablet",
-            "Puts are rejected below --disk_reserve_mb.",
+            "Puts are rejected below --disk-reserve-mb.",
             "add space or a tablet, which takes its share of the replicas, or shorten the ttl of tables",
         ),
         (
@@ -104,7 +114,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
             "memory-full",
             "stela_tablet_refuses_for_memory",
             "memory",
-            "check for paused or failing snapshots, raise --max_memory_mb, add a tablet, or shorten a ttl",
+            "check for paused or failing snapshots, raise --max-memory-mb, add a tablet, or shorten a ttl",
         ),
     ] {
         if get(name) > 0.0 {
@@ -155,7 +165,7 @@ fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findin
             Level::Warning,
             format!("{endpoint} has not refreshed its access policy for {}", duration(age)),
             "Users who were removed since can still log in there.",
-            "check why it cannot reach the nameservers, or start it with --access_policy_max_age",
+            "check why it cannot reach the nameservers, or start it with --access-policy-max-age",
         );
     }
     if let Some(left) = metrics.get("stela_certificate_left_seconds")

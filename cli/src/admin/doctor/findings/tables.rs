@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use stela_meta::RaftConfig;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 
+use super::leaderless::Obstacle;
 use super::{Facts, Findings, Level, Suspects, list_names, quoted, summarize};
 use crate::admin::placement::table_name;
+use crate::local::screen::pluralize;
 
 /// A replica that lags by more entries than this is reported.
 const MAX_LAG_ENTRIES: u64 = 10_000;
 
-/// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether there are any.
+/// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether that
+/// explains a lost quorum.
 pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
     let far = facts.servers.iter().filter_map(|(endpoint, metrics)| {
         let metrics = metrics.as_ref().ok()?;
@@ -23,32 +26,45 @@ pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
     let (times, endpoints): (Vec<u64>, Vec<String>) = far.unzip();
     let Some(ms) = times.into_iter().max() else { return false };
 
-    // A busy machine also lengthens the round trips. They stop nothing while the leader keeps its quorum.
-    let level = if facts.leader_error.is_some() { Level::Bad } else { Level::Warning };
-    found.add(
+    // A busy machine also lengthens the round trips. They are to blame only if a running majority has no leader.
+    let prevents_quorum =
+        facts.leader_error.is_some() && !facts.has_quorum_witness() && !facts.is_majority_silent();
+    let level = if prevents_quorum { Level::Bad } else { Level::Warning };
+    let setting = RaftConfig::round_trip_remedy(ms).replace('_', "-");
+    let finding = found.add(
         "nameservers-apart",
         level,
         format!("nameservers are {ms} ms away from each other: {}", list_names(&endpoints)),
         "Messages between them may time out, which prevents the leader from committing changes.",
-        format!("check what delays the network, or {}", RaftConfig::round_trip_remedy(ms)),
+        format!("check their CPU load and what delays the network, or {setting}"),
     );
-    true
+    if !prevents_quorum {
+        finding.group = endpoints;
+    }
+    prevents_quorum
 }
 
 pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
     for member in &facts.members {
         let endpoint = &member.endpoint;
         if !member.answers {
+            let is_down = !facts.servers.get(endpoint).is_some_and(Result::is_ok);
+            let remedy = match is_down {
+                true => "start it; if its machine is gone: stela cluster replace OLD NEW",
+                false => {
+                    "it is running, so check its log, and the network and firewall between the nameservers"
+                }
+            };
             found
                 .add(
                     "nameserver-down",
                     Level::Warning,
                     format!("nameserver {endpoint} does not answer"),
                     "If a majority of the nameservers is gone, nothing fails over and no table can be changed.",
-                    "start it; if its machine is gone: stela cluster replace OLD NEW",
+                    remedy,
                 )
                 .for_server(endpoint)
-                .suggest_start(facts, "nameserver", [endpoint]);
+                .suggest_start(facts, "nameserver", is_down.then_some(endpoint));
         } else if !member.voter {
             found
                 .add(
@@ -68,7 +84,10 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
             .add(
                 "few-nameservers",
                 Level::Warning,
-                format!("only {voters} of the nameservers vote"),
+                format!(
+                    "only {}",
+                    pluralize(voters as u64, "nameserver votes", "nameservers vote")
+                ),
                 "With fewer than three, the failure of one stops all changes and failovers.",
                 "start another one with an empty directory, and add it",
             )
@@ -99,16 +118,24 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
             );
             finding.for_server(endpoint);
         } else if !tablet.healthy {
+            let is_down = facts.is_tablet_down(endpoint);
+            let remedy = match is_down {
+                true => {
+                    "start it; if its machine is gone, its replicas are rebuilt on others after --replace-after"
+                }
+                false => "it is running, so check its log, its disk and its network",
+            };
+            let noun = if tablet.replicas == 1 { "replica" } else { "replicas" };
             found
                 .add(
                     "tablet-offline",
                     Level::Warning,
-                    format!("tablet {endpoint} is offline, with {} replicas", tablet.replicas),
+                    format!("tablet {endpoint} is offline, with {} {noun}", tablet.replicas),
                     "Its partitions have one replica less.",
-                    "start it; if its machine is gone, its replicas are rebuilt on others after --replace_after",
+                    remedy,
                 )
                 .for_server(endpoint)
-                .suggest_start(facts, "tablet", [endpoint]);
+                .suggest_start(facts, "tablet", is_down.then_some(endpoint));
         }
     }
 }
@@ -120,8 +147,10 @@ struct PartitionProblems {
     under_replicated: Vec<String>,
     lagging: Vec<String>,
     diverged: Vec<String>,
-    /// The offline tablets that host replicas of the leaderless partitions.
-    offline_tablets: BTreeSet<String>,
+    /// The reasons why the leaderless partitions are not served.
+    obstacles: BTreeSet<Obstacle>,
+    /// The stopped tablets that host replicas of the leaderless partitions.
+    stopped_tablets: BTreeSet<String>,
     /// The unreachable tablets that host replicas of the diverged partitions.
     unreachable_tablets: BTreeSet<String>,
     /// For each diverged partition, the `ops elect` arguments for its best candidate.
@@ -155,7 +184,8 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
         under_replicated: short,
         lagging: behind,
         diverged,
-        offline_tablets: wanted,
+        obstacles,
+        stopped_tablets,
         unreachable_tablets: unreachable,
         elections,
         leaderless_suspects,
@@ -167,12 +197,13 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             Level::Bad,
             summarize(&leaderless, "partition is", "partitions are", "not served"),
             "Their rows can be neither read nor written.",
-            match wanted.is_empty() {
-                true => "a failover takes a few seconds; if this persists, no replica is known to be complete: stela ops elect --help",
-                false => "start their tablets; if they are gone for good: stela ops elect --help",
-            },
+            "",
         );
-        finding.suspecting(leaderless_suspects).suggest_start(facts, "tablet", &wanted);
+        finding.suspecting(leaderless_suspects).suggest_recovery(
+            facts,
+            &obstacles,
+            &stopped_tablets,
+        );
     }
     if !diverged.is_empty() {
         let finding = found.add(
@@ -185,7 +216,9 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
                 false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
             },
         );
-        finding.suggest_start(facts, "tablet", &unreachable);
+        let stopped =
+            unreachable.iter().filter(|tablet| !facts.running_offline.contains_key(*tablet));
+        finding.suggest_start(facts, "tablet", stopped);
         for election in elections {
             finding.suggest(facts.command(&format!("ops elect --unclean {election}")));
         }
@@ -199,6 +232,9 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             .flat_map(|placement| &placement.tablets)
             .any(|tablet| tablet.flapping);
         let remedy = match (is_away, is_slow) {
+            (true, _) if !facts.running_offline.is_empty() => {
+                "bring the offline tablets back: the replicas rejoin automatically"
+            }
             (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
             (_, true) => "see the slow disk: the replicas come back when it is fast",
             _ if is_flapping => {
@@ -307,7 +343,8 @@ fn classify_partition(
     } else if !p.serving || is_leader_offline {
         let replicas = p.replicas.iter().map(|r| r.endpoint.clone());
         problems.leaderless_suspects.insert(replicas.clone().collect());
-        problems.offline_tablets.extend(replicas.filter(is_offline));
+        problems.stopped_tablets.extend(replicas.filter(|tablet| facts.is_tablet_down(tablet)));
+        problems.obstacles.insert(Obstacle::of(facts, p));
         problems.leaderless.push(match p.waits.as_str() {
             "" => name,
             waits => format!("{name} ({waits})"),
@@ -316,6 +353,7 @@ fn classify_partition(
         let reason = "its leader is held back: updatetablealive releases it";
         // An operator has caused this, so no tablet explains it.
         problems.leaderless_suspects.insert(Vec::new());
+        problems.obstacles.insert(Obstacle::ManualControl);
         problems.leaderless.push(format!("{name} ({reason})"));
     } else if p.replicas.iter().filter(|r| r.in_sync).count() < wanted {
         problems.under_replicated_suspects.insert(out_of_sync_tablets(p));

@@ -12,18 +12,9 @@ pub(super) fn check(
     earlier: Option<&ServerMetrics>,
     found: &mut Findings,
 ) {
-    let get = |name: &str| metrics.get(name).unwrap_or(0.0);
-    if get("stela_tablet_log_failing") > 0.0 {
-        found.add(
-            "log-failing",
-            Level::Bad,
-            format!("{endpoint} cannot write its log"),
-            "Writes to the partitions that it leads fail.",
-            "fix the disk error that it has logged, or stop the tablet, so that others take over",
-        );
-    }
+    check_log(endpoint, metrics, Level::Bad, found);
 
-    let without_lease = get("stela_tablet_leaders_without_lease");
+    let without_lease = metrics.get("stela_tablet_leaders_without_lease").unwrap_or(0.0);
     if without_lease > 0.0 {
         found.add(
             "lease-expired",
@@ -53,7 +44,25 @@ pub(super) fn check(
             Level::Warning,
             format!("{endpoint} has run out of memory for requests"),
             "Requests wait, and are rejected after 20 s.",
-            "send fewer large requests concurrently, or raise --max_buffer_mb",
+            "send fewer large requests concurrently, or raise --max-buffer-mb",
+        );
+    }
+}
+
+/// Reports a tablet that cannot write its log.
+pub(super) fn check_log(
+    endpoint: &str,
+    metrics: &ServerMetrics,
+    level: Level,
+    found: &mut Findings,
+) {
+    if metrics.get("stela_tablet_log_failing") > Some(0.0) {
+        found.add(
+            "log-failing",
+            level,
+            format!("{endpoint} cannot write its log"),
+            "Writes to the partitions that it leads fail.",
+            "fix the disk error that it has logged, or stop the tablet, so that others take over",
         );
     }
 }

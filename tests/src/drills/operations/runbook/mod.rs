@@ -45,7 +45,9 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 40] = [
+const COVERED_ELSEWHERE: [(&str, &str); 42] = [
+    ("leaders-unreachable", "cli, doctor/findings"),
+    ("tablets-cut-off", "cli, doctor/findings"),
     ("buffers-full", "cli, doctor/findings"),
     ("lease-expired", "cli, doctor/findings"),
     ("log-failing", "cli, doctor/findings"),

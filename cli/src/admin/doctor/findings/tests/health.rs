@@ -5,7 +5,7 @@ use stela_proto::nameserver::SiteRow;
 
 use super::*;
 use crate::admin::doctor::health::assess;
-use crate::admin::doctor::text;
+use crate::admin::doctor::{Args, text};
 
 /// Returns each root cause, followed by its consequences.
 fn outline(facts: &Facts) -> Vec<Vec<&'static str>> {
@@ -140,7 +140,7 @@ fn a_healthy_standby_says_that_it_is_one() {
     let facts = Facts { standby_of: Some("east".into()), ..healthy() };
     let report = text(&assess(&facts), &facts);
     assert!(
-        report.starts_with("All is well: 1 servers, 1 tables.\nThis cluster is a STANDBY of east."),
+        report.starts_with("All is well: 1 server, 1 tables.\nThis cluster is a STANDBY of east."),
         "{report}"
     );
 }
@@ -162,5 +162,82 @@ fn the_start_command_suits_the_deployment() {
         let mut facts = with_metrics(&format!("stela_supervisor_info{{kind=\"{kind}\"}} 1"));
         add_dead_tablet(&mut facts, endpoint);
         assert_eq!(assess(&facts).causes[0].finding.commands.first().map(String::as_str), expected);
+    }
+}
+
+#[test]
+fn offline_tablets_that_run_have_one_cause_and_are_not_told_to_start() {
+    let mut facts = healthy();
+    for endpoint in ["t2:1", "t3:1"] {
+        add_dead_tablet(&mut facts, endpoint);
+        facts.running_offline.insert(endpoint.into(), ServerMetrics::default());
+    }
+    facts.tables[0].partitions[0].serving = false;
+    assert_eq!(
+        outline(&facts),
+        [["tablets-cut-off", "partition-not-served", "tablet-offline", "tablet-offline"]]
+    );
+    assert!(findings(&facts).iter().all(|finding| !finding.remedy.contains("start ")));
+
+    let report = text(&assess(&facts), &facts);
+    assert!(report.contains("\nWARNING: 2 tablets are running"), "{report}");
+    assert!(report.contains("\nBAD: 1 partition is not served"), "{report}");
+
+    let full = ServerMetrics::parse("stela_tablet_refuses_for_disk 1".into(), 0.0);
+    facts.running_offline.insert("t3:1".into(), full);
+    assert_eq!(outline(&facts)[0], ["disk-full", "partition-not-served", "tablet-offline"]);
+}
+
+#[test]
+fn a_silent_tablet_is_bad_only_if_it_leads() {
+    for (leader, error, state) in [
+        (true, "it does not answer", HealthState::Bad),
+        (false, "it does not answer", HealthState::Warning),
+        (true, "403 Forbidden", HealthState::Warning),
+    ] {
+        let mut facts = healthy();
+        let replica = &mut facts.tables[0].partitions[0].replicas[0];
+        replica.endpoint = "t1:1".into();
+        replica.leader = leader;
+        replica.alive = true;
+        facts.servers.insert("t1:1".into(), Err(anyhow::Error::msg(error)));
+        assert_eq!(assess(&facts).state, state, "{error}");
+        assert_eq!(outline(&facts).len(), 1);
+    }
+}
+
+#[test]
+fn an_unclean_election_is_the_last_resort() {
+    for (reason, advice) in [
+        ("auto_failover is off", "recoverdata"),
+        ("run stela cluster adopt", "adopt"),
+        ("t1:1 is loading its copy", "wait"),
+        ("see stela ops elect --unclean", "elect"),
+    ] {
+        let mut facts = healthy();
+        facts.tables[0].partitions[0].serving = false;
+        facts.tables[0].partitions[0].waits = reason.into();
+        let remedy = &findings(&facts)[0].remedy;
+        assert!(remedy.contains(advice), "{remedy}");
+        assert_eq!(remedy.contains("elect"), advice == "elect", "{remedy}");
+    }
+}
+
+#[test]
+fn long_round_trips_do_not_hide_an_outage() {
+    let mut facts = with_metrics("stela_raft_round_trip_seconds 0.11\nstela_raft_has_leader 1");
+    add_dead_tablet(&mut facts, "t2:1");
+    assert_eq!(outline(&facts)[0][0], "tablet-offline");
+
+    facts.leader_error = Some("timeout".into());
+    assert_eq!(outline(&facts)[0], ["no-majority"]);
+}
+
+#[test]
+fn only_the_default_timeout_is_shortened() {
+    for (flag, seconds) in [("--watch", 5), ("--timeout=30", 30)] {
+        let command = <Args as clap::Args>::augment_args(clap::Command::new("doctor"));
+        let matches = command.try_get_matches_from(["doctor", "--nameservers=n1:1", flag]).unwrap();
+        assert_eq!(Args::read(&matches).unwrap().cluster.timeout, seconds);
     }
 }

@@ -78,14 +78,14 @@ fn a_cluster_on_one_machine_gets_only_the_statements() {
     let facts = placed("/1 /1 /1", SurvivesServer);
     assert_eq!(
         text(&assess(&facts), &facts),
-        "All is well: 1 servers, 1 tables.\n\n1 table survives the loss of any tablet: d/t\n\
+        "All is well: 1 server, 1 tables.\n\n1 table survives the loss of any tablet: d/t\n\
          The nameservers' quorum survives the loss of any nameserver.\n"
     );
 }
 
 #[test]
 fn without_a_placement_nothing_is_claimed() {
-    assert_eq!(text(&assess(&healthy()), &healthy()), "All is well: 1 servers, 1 tables.\n");
+    assert_eq!(text(&assess(&healthy()), &healthy()), "All is well: 1 server, 1 tables.\n");
     let facts = Facts { placement_error: Some("timeout".into()), ..healthy() };
     assert_eq!(format_statements(&facts), "What the tables survive is unknown: timeout\n");
 }
