@@ -4,6 +4,7 @@
 //! protocol upgrade. A server that does not support links handles that like any other request.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tonic::codegen::http::Uri;
@@ -23,8 +24,21 @@ impl Security {
     /// # Errors
     /// Fails if the server is unreachable or rejects the link. The message includes the server's reason.
     pub async fn open_link(&self, endpoint: &str) -> io::Result<Wire> {
+        self.open_timed_link(endpoint, &|_| {}).await
+    }
+
+    /// Opens a link, and passes the duration of the TCP handshake to `on_connected` before the other handshakes start.
+    ///
+    /// # Errors
+    /// Fails like [`Self::open_link`].
+    #[doc(hidden)]
+    pub async fn open_timed_link(
+        &self,
+        endpoint: &str,
+        on_connected: &(dyn Fn(Duration) + Sync),
+    ) -> io::Result<Wire> {
         let to: Uri = format!("http://{endpoint}").parse().map_err(io::Error::other)?;
-        let (mut wire, _) = open(self, None, &to, &|_| {}).await?;
+        let (mut wire, _) = open(self, None, &to, on_connected).await?;
         request_upgrade(&mut wire, endpoint).await?;
         Ok(wire)
     }

@@ -21,11 +21,20 @@ const SMOOTHING_DIVISOR: u32 = 8;
 const EXPIRY_PERIODS: u32 = 2;
 /// A slow follower takes more than this many times as long as the others.
 const SLOWDOWN_FACTOR: u32 = 3;
+/// A follower with a shorter round trip is nearby, and gets no extra time.
+const MIN_DISTANCE: Duration = ms(50);
+/// A longer round trip while connecting indicates a stall or a retransmission.
+const MAX_DISTANCE: Duration = ms(500);
+/// The round trips until a follower's first acknowledgement: one each for TCP, TLS, the link upgrade and opening the
+/// stream, and up to two each for peer authentication and the partition's handshake.
+const JOIN_ROUND_TRIPS: u32 = 8;
 
 /// The write latencies of a tablet's followers.
 #[derive(Clone, Debug, Default)]
 pub struct FollowerLatencies {
     by_tablet: BTreeMap<TabletId, FollowerLatency>,
+    /// The shortest round trip to each follower since connecting to it.
+    distances: BTreeMap<TabletId, Duration>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -43,10 +52,34 @@ struct FollowerLatency {
 }
 
 impl FollowerLatencies {
+    /// Records a round trip that was measured while connecting to a follower, before it can grant permits.
+    pub fn record_distance(&mut self, tablet: TabletId, round_trip: Duration) {
+        if round_trip <= MAX_DISTANCE {
+            self.distances.insert(tablet, round_trip);
+        }
+    }
+
+    /// Returns the round-trip time to a distant follower, or 0 if the follower is nearby or has not responded.
+    pub(crate) fn distance(&self, tablet: TabletId) -> Duration {
+        let distance = self.distances.get(&tablet).copied();
+        distance.filter(|distance| *distance >= MIN_DISTANCE).unwrap_or_default()
+    }
+
+    /// Returns the extra time that a distant follower gets to connect and join (R7d).
+    #[must_use]
+    pub fn join_allowance(&self, tablet: TabletId) -> Duration {
+        JOIN_ROUND_TRIPS * self.distance(tablet)
+    }
+
     /// Records the round-trip time of a message that needs no disk write. The estimate tracks the recent minimum.
     pub fn record_round_trip(&mut self, tablet: TabletId, sample: Duration) {
+        if let Some(distance) = self.distances.get_mut(&tablet) {
+            *distance = sample.min(*distance);
+        }
+
+        // The estimate rises slowly. If it started at 0, the distance would count as disk latency for seconds.
+        let known = self.round_trip(tablet).max(self.distance(tablet));
         let pace = self.by_tablet.entry(tablet).or_default();
-        let known = pace.round_trip;
         pace.round_trip = sample.min(known + known / 16 + ms(1));
     }
 
@@ -120,6 +153,7 @@ impl FollowerLatencies {
     /// Forgets a follower whose connection has closed, because its next incarnation may have another disk.
     pub fn remove_follower(&mut self, tablet: TabletId) {
         self.by_tablet.remove(&tablet);
+        self.distances.remove(&tablet);
     }
 
     /// Returns whether the follower has been slow for long enough to be removed from the in-sync sets.
@@ -235,6 +269,25 @@ mod tests {
         let mut paces = FollowerLatencies::default();
         let now = write(&mut paces, Millis(1000), 9000, 100, false);
         assert!(paces.is_fast(TABLET, now, &TIMING));
+    }
+
+    #[test]
+    fn distance_is_not_disk_latency_on_a_new_connection() {
+        for (delay_ms, is_fast) in [(185, true), (280, false)] {
+            let mut paces = FollowerLatencies::default();
+            paces.record_distance(TABLET, ms(180));
+            paces.record_round_trip(TABLET, ms(181));
+            let now = write(&mut paces, Millis(1000), 9000, delay_ms, true);
+            assert_eq!(paces.is_fast(TABLET, now, &TIMING), is_fast);
+        }
+    }
+
+    #[test]
+    fn a_stall_while_connecting_is_not_distance() {
+        let mut paces = FollowerLatencies::default();
+        paces.record_distance(TABLET, ms(180));
+        paces.record_round_trip(TABLET, ms(1));
+        assert_eq!(paces.join_allowance(TABLET), Duration::ZERO);
     }
 
     #[test]

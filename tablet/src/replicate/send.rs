@@ -109,14 +109,14 @@ impl Drop for ConnectionGuard<'_> {
 /// Opens a stream to a follower and runs it until it breaks.
 async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
     let wire = if node.level() >= LINK_LEVEL {
-        open_link(address).await?
+        open_link(node, peer, address).await?
     } else {
         // The gRPC stream continues until the link is open. A gap of 100 ms would cause a failover (R20b).
         let link_after_raise = async {
             loop {
                 sleep(RECONNECT_DELAY).await;
                 if node.level() >= LINK_LEVEL
-                    && let Ok(wire) = open_link(address).await
+                    && let Ok(wire) = open_link(node, peer, address).await
                 {
                     break wire;
                 }
@@ -130,10 +130,24 @@ async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Resu
     replicate(node, peer, address, Some(wire)).await
 }
 
-async fn open_link(address: &Address) -> Result<Wire, Status> {
+async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wire, Status> {
     let security = Security::process_default();
-    let opening = security.open_link(&address.endpoint);
-    Ok(secure::timeout(&address.endpoint, LINK_HANDSHAKE_TIMEOUT, opening).await??)
+    let on_connected = |round_trip: Duration| record_distance(node, peer, round_trip);
+    let mut opening = Box::pin(security.open_timed_link(&address.endpoint, &on_connected));
+    let timed_out =
+        match secure::timeout(&address.endpoint, LINK_HANDSHAKE_TIMEOUT, &mut opening).await {
+            Ok(opened) => return Ok(opened?),
+            Err(error) => error,
+        };
+
+    // Starting over would cost a distant follower its place in the in-sync sets.
+    let allowance = node.with_section_at(0, |section| section.shard.paces.join_allowance(peer));
+    Ok(timeout(allowance, opening).await.map_err(|_| timed_out)??)
+}
+
+/// Reports a round trip that was measured while connecting to a follower.
+fn record_distance(node: &Node, peer: TabletId, round_trip: Duration) {
+    node.with_each_section(|section| section.shard.paces.record_distance(peer, round_trip));
 }
 
 /// Replicates over a link, or over gRPC if there is none.
@@ -200,6 +214,7 @@ impl LeaderStream<'_> {
         mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
     ) -> Result<(), Status> {
         let Self { node, conn, .. } = *self;
+        let started_at = Instant::now();
         let first = timeout(STREAM_IDLE_TIMEOUT, answers.next()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
         let first = first.ok_or_else(|| {
@@ -209,6 +224,10 @@ impl LeaderStream<'_> {
         if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
             return Err(Status::failed_precondition("a different tablet or incarnation answered"));
         }
+
+        // Unlike the TCP handshake, this exchange also covers the path beyond a proxy.
+        record_distance(node, self.peer, started_at.elapsed());
+
         let throttle = node.transfers.throttle(self.peer);
         throttle.attach(conn, self.queues[0].clone());
         let _open = ConnectionGuard { node, conn, throttle: &throttle };

@@ -357,9 +357,17 @@ impl Leader {
 
     /// Resends `Lead` to followers that have not responded to it, because it was sent on a superseded connection or
     /// their core has been rebuilt.
-    pub(super) fn resend_lead(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
-        let resend_interval = base.me.timing.propose_again;
+    pub(super) fn resend_lead(
+        &mut self,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+        out: &mut Vec<Output>,
+    ) {
+        let now = ctx.now;
         for follower in &mut self.followers {
+            // Resending restarts the handshake, which takes two round trips.
+            let resend_interval =
+                base.me.timing.propose_again + 2 * ctx.env.paces.distance(follower.tablet);
             let silent = follower.link.is_some_and(|l| {
                 !l.left
                     && l.handshake.is_none_or(|j| j.acked.is_none())

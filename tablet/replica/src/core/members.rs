@@ -12,7 +12,8 @@
 //!   group would rather elect that follower while it appears healthy (R20b);
 //! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
-//!   same slow links. In a new partition, a responsive member also gets the time that creating its table may take;
+//!   same slow links. In a new partition, a responsive member also gets the time that creating its table may take.
+//!   A distant member also gets the round trips that connecting takes (R7d);
 //! * as soon as it falls behind another follower, if a majority remains that satisfies `min_insync` and
 //!   `min_insync_zones` ([`stragglers`](crate::stragglers));
 //! * if its disk has delayed every write for some time, on the same condition
@@ -80,7 +81,7 @@ impl Leader {
         }
         self.advance::<V>(base, ctx, out);
         if self.announced && !self.superseded {
-            self.resend_lead(base, now, out);
+            self.resend_lead(base, ctx, out);
             self.resend_proposal(base, base.me.timing.propose_again, now, out);
         }
         self.propose_membership::<V>(base, ctx, out);
@@ -356,8 +357,15 @@ impl Leader {
             follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= broken_for);
         let is_new = base.log.epoch() == Epoch(1) && !self.serving;
         let max_lag = if is_new { lag + base.me.creation_time } else { lag };
-        let behind =
-            follower.behind_since().is_some_and(|since| self.has_elapsed(since, max_lag, ctx.now));
+        let behind = follower.behind_since().is_some_and(|since| {
+            let includes_connecting = follower.link.is_none_or(|link| since <= link.since);
+            let allowance = if includes_connecting {
+                ctx.env.paces.join_allowance(member.tablet)
+            } else {
+                Duration::ZERO
+            };
+            self.has_elapsed(since, max_lag + allowance, ctx.now)
+        });
         member.untrusted
             || follower.untrusted
             || broken

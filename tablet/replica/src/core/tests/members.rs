@@ -46,6 +46,28 @@ fn member_that_never_connects_is_removed_after_the_lag() {
     assert_eq!(proposed(&b.elapse(50)), [vec![1]]);
 }
 
+/// R7d: neither a local round trip nor a retransmission extends the timeout.
+#[test]
+fn only_a_distant_member_gets_more_time_to_join() {
+    for (round_trip_ms, timeout_ms) in [(20, 1000), (200, 2600), (1001, 1000)] {
+        let mut b = Harness::new(stored(1, &[1]));
+        b.decide(view(5, 2, ME, &[1, 2]));
+        b.sync();
+        b.paces.record_distance(TabletId(2), ms(round_trip_ms));
+        assert_eq!(b.elapse(timeout_ms - 50), []);
+        assert_eq!(proposed(&b.elapse(50)), [vec![1]]);
+    }
+}
+
+#[test]
+fn a_distant_member_that_has_joined_gets_no_more_time() {
+    let mut b = leader(&[1, 2]);
+    b.paces.record_distance(TabletId(2), ms(200));
+    b.elapse_with_permits(100, &[2]);
+    b.write();
+    assert_eq!(proposed(&b.elapse_with_permits(1100, &[2])), [vec![1]]);
+}
+
 /// A follower is behind if it lacks an entry for too long, not if it lacks the latest one.
 #[test]
 fn a_member_that_lags_is_removed_after_the_lag() {
