@@ -46,6 +46,10 @@ impl NameserverService {
     ) -> Result<String, Refusal> {
         self.raise_level_of_new_cluster().await?;
         let before = self.read(State::replication).await?;
+        if before.is_some() {
+            self.control().forget_offered_group();
+        }
+
         let change = match request.change.ok_or(Malformed("change"))? {
             Change::Add(add) => self.join_standby(before.as_ref(), add).await?,
             Change::Remove(alias) => ReplicationChange::RemoveStandby(alias),
@@ -122,7 +126,7 @@ impl NameserverService {
         let (group, generation, membership) = match before {
             Some(known) => (known.group, known.role.generation(), known.membership.clone()),
             None => (
-                rand::random(),
+                self.control().offer_group(&add),
                 Generation::first(own),
                 first_membership(own, name, self.control().nameservers(), &add)?,
             ),

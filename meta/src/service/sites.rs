@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use stela_meta_state::command::Command;
 use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::state::State;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_proto::nameserver::{JoinConsent, ShowReplicationRequest};
 use stela_proto::standby as pb;
@@ -53,7 +54,12 @@ impl SitesService {
 
     /// Checks that an admin has agreed to joining this group. Without authentication, every caller is an admin.
     async fn check_consent(&self, group: u64, needed: JoinConsent) -> Result<(), Refusal> {
-        if !self.0.read(|state| state.access().on).await? {
+        let has_joined = move |state: &State| {
+            state
+                .replication()
+                .is_some_and(|r| r.group == group && r.membership.users == needed.users)
+        };
+        if self.0.read(|state| !state.access().on || has_joined(state)).await? {
             return Ok(());
         }
         let status = self.0.show_replication(Request::new(ShowReplicationRequest {})).await;
@@ -64,15 +70,7 @@ impl SitesService {
             .is_some_and(|given| given.primary == needed.primary && (given.users || !needed.users));
 
         // The primary asks all nameservers, and another one may have used up the consent.
-        let has_joined = self
-            .0
-            .read(|state| {
-                state
-                    .replication()
-                    .is_some_and(|r| r.group == group && r.membership.users == needed.users)
-            })
-            .await?;
-        if is_given || has_joined {
+        if is_given || self.0.read(has_joined).await? {
             return Ok(());
         }
         let text = format!(

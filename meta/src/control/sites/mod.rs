@@ -30,7 +30,7 @@ use stela_meta_state::command::Command;
 use stela_meta_state::replication::{Replication, ReplicationChange};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat;
-use stela_proto::nameserver::JoinConsent;
+use stela_proto::nameserver::{AddStandby, JoinConsent};
 use stela_standby::generation::ClusterId;
 use stela_standby::role::Role;
 use stela_standby::wire::level;
@@ -77,11 +77,19 @@ struct SitesState {
     progress: Progress,
     /// An admin's consent to become a standby, and when it expires. Joining a group uses it up.
     consent: Option<(JoinConsent, Millis)>,
+    /// The last request to add a first standby, and the group ID that was offered to that standby.
+    offered_group: Option<(AddStandby, u64)>,
     /// The routes for the tablets, or `None` if they should keep those that they have.
     sources: Option<Arc<heartbeat::Sources>>,
 }
 
 impl Sites {
+    fn offer_group(&self, add: &AddStandby) -> u64 {
+        let mut state = self.state.lock();
+        state.offered_group.take_if(|(earlier, _)| *earlier != *add);
+        state.offered_group.get_or_insert_with(|| (add.clone(), rand::random())).1
+    }
+
     pub(super) fn reset(&self) {
         *self.state.lock() = SitesState::default();
     }
@@ -120,6 +128,19 @@ impl Control {
         // The state of a group that the cluster has just left is cleared first.
         self.with_sites(|_, _, _| ());
         self.sites.state.lock().consent = Some((consent, Millis::now().plus(CONSENT_DURATION)));
+    }
+
+    /// Returns the ID of the group that a first standby joins. An equal request gets the same ID, because an interrupted
+    /// attempt may have used up the standby's consent, after which the standby accepts no other group.
+    pub(crate) fn offer_group(&self, add: &AddStandby) -> u64 {
+        // The state of a group that the cluster has just left is cleared first.
+        self.with_sites(|_, _, _| ());
+        self.sites.offer_group(add)
+    }
+
+    /// Ensures that the ID of a group that exists is never offered for another one.
+    pub(crate) fn forget_offered_group(&self) {
+        self.sites.state.lock().offered_group = None;
     }
 
     fn join_consent(&self) -> Option<JoinConsent> {
@@ -218,5 +239,19 @@ pub(super) async fn run(control: Arc<Control>) {
             () = control.sites.pass_wakeup.notified() => {}
             _ = applied.changed() => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_repeated_request_is_offered_the_same_group() {
+        let sites = Sites::default();
+        let add = AddStandby { alias: "west".into(), ..AddStandby::default() };
+        let group = sites.offer_group(&add);
+        assert_eq!(sites.offer_group(&add), group);
+        assert_ne!(sites.offer_group(&AddStandby { users: true, ..add }), group);
     }
 }
