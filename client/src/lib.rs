@@ -190,6 +190,9 @@ impl From<String> for Options {
     }
 }
 
+/// Longer timeouts are reduced to this one, so that computing a deadline cannot overflow.
+#[doc(hidden)]
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// How often the client refreshes the list of nameservers and their leader, both of which can change while it runs.
 const NAMESERVER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before the first refresh, which short-lived applications do not need.
@@ -264,17 +267,18 @@ impl Client {
             last: format!("cannot start the client's thread: {e}"),
         };
         let driver = Arc::new(Driver::start(options.source, security).map_err(no_thread)?);
+        let timeout = options.timeout.min(MAX_TIMEOUT);
         let nameservers = Nameservers::connect(
             driver.clone(),
             &options.nameservers,
             options.cluster.as_deref(),
-            options.timeout,
+            timeout,
         )
         .await?;
         let shared = Shared {
             driver,
             nameservers,
-            timeout: options.timeout,
+            timeout,
             request_ids: RequestIds::default(),
             zone: Mutex::default(),
             affinity_seed: rand::random(),

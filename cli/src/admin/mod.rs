@@ -33,8 +33,10 @@ mod timeline;
 pub(crate) mod user;
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::num::ParseIntError;
 use std::pin::Pin;
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -45,6 +47,14 @@ use stela_types::code::Refusal;
 
 use self::doctor::quoting::quoted;
 use crate::print::{Answer, Style, write};
+
+/// The `--timeout` of this process's command, once it has connected to its cluster.
+static COMMAND_TIMEOUT: OnceLock<Duration> = OnceLock::new();
+
+/// Parses seconds, and limits them so that computing a deadline cannot overflow.
+fn parse_timeout(text: &str) -> Result<u64, ParseIntError> {
+    Ok(text.parse::<u64>()?.min(stela_client::MAX_TIMEOUT.as_secs()))
+}
 
 /// The common arguments that select the cluster and the output format.
 #[derive(clap::Args, Clone, Debug)]
@@ -63,7 +73,7 @@ pub(crate) struct Cluster {
     #[arg(long, alias = "zk_root_path", value_name = "NAME")]
     cluster: Option<String>,
     /// Request timeout in seconds
-    #[arg(long, value_name = "S", default_value_t = 30)]
+    #[arg(long, value_name = "S", default_value_t = 30, value_parser = parse_timeout)]
     timeout: u64,
     /// Output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
@@ -79,6 +89,7 @@ impl Cluster {
     async fn connect(&self) -> Result<Client> {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
         let timeout = Duration::from_secs(self.timeout.max(1));
+        COMMAND_TIMEOUT.get_or_init(|| timeout);
         let nameservers = self.nameservers.clone();
         Ok(Client::connect(Options { cluster, timeout, ..Options::new(nameservers) }).await?)
     }

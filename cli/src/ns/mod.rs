@@ -219,14 +219,15 @@ async fn connect_to_leader(
     if !discovers_leader {
         return Ok((client, first));
     }
-    let cause = match tokio::time::timeout(leader_timeout, client.leader()).await {
-        Ok(Ok(leader)) => return Ok((client, leader)),
-        Ok(Err(refusal)) => refusal.text,
-        Err(_) => format!(
-            "no nameserver leads within {} ms: a majority of them must be up",
-            leader_timeout.as_millis()
-        ),
-    };
+    let cause =
+        match tokio::time::timeout(client.extend_timeout(leader_timeout), client.leader()).await {
+            Ok(Ok(leader)) => return Ok((client, leader)),
+            Ok(Err(refusal)) => refusal.text,
+            Err(_) => format!(
+                "no nameserver leads within {} ms: a majority of them must be up",
+                leader_timeout.as_millis()
+            ),
+        };
     Err(StartFailure { summary: "get leader failed", cause })
 }
 

@@ -22,8 +22,22 @@ impl Security {
     /// # Errors
     /// Fails if the server does not respond, or responds with an unsuccessful status.
     pub async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
+        self.get_within(endpoint, path, REQUEST_TIMEOUT).await
+    }
+
+    /// Like [`get`](Self::get), with the caller's timeout.
+    ///
+    /// # Errors
+    /// Fails like [`get`](Self::get).
+    #[doc(hidden)]
+    pub async fn get_within(
+        &self,
+        endpoint: &str,
+        path: &str,
+        timeout: Duration,
+    ) -> Result<String, String> {
         let server = NetworkPath { security: self, source: None, endpoint };
-        let response = server.timeout(|| REQUEST_TIMEOUT, self.fetch_boxed(endpoint, path)).await;
+        let response = server.timeout(|| timeout, self.fetch_boxed(endpoint, path)).await;
         response.unwrap_or_else(|timeout| Err(format!("it does not answer: {timeout}")))
     }
 

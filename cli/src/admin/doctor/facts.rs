@@ -36,7 +36,8 @@ async fn fetch_metrics(
     let path = format!("/metrics?{PASSIVE_SCRAPE_QUERY}");
     let metrics = join_all(endpoints.iter().map(|endpoint| async {
         let started_secs = wall_ms() as f64 / 1000.0;
-        let response = tokio::time::timeout(timeout, security.get(endpoint, &path)).await;
+        let response =
+            tokio::time::timeout(timeout, security.get_within(endpoint, &path, timeout)).await;
         let text = response
             .unwrap_or_else(|_| Err("it does not answer".into()))
             .map_err(anyhow::Error::msg)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use futures::future::join_all;
 use stela_client::Client;
 use stela_proto::tablet::{LostFile, LostListRequest};
 use stela_types::ids::{PartitionKey, StreamId};
@@ -49,8 +50,11 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
         "endpoint", "name", "table", "pid", "epoch", "first", "last", "rows", "deletes", "bytes",
         "saved", "damage",
     ]);
-    for tablet in tablets {
-        match files(&tablet.endpoint, None).await {
+
+    // The requests run concurrently, so that unreachable tablets cost the timeout only once.
+    let listings = join_all(tablets.iter().map(|tablet| files(&tablet.endpoint, None))).await;
+    for (tablet, listing) in tablets.iter().zip(listings) {
+        match listing {
             Ok(files) => {
                 files.into_iter().for_each(|f| output.push(row(&tablet.endpoint, &tables, f)));
             }

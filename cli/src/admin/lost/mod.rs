@@ -15,6 +15,7 @@ mod show;
 mod window;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::Client;
@@ -143,11 +144,20 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// Returns a client of a tablet, which connects on its first request.
+/// The connect timeout for callers that retry, and the minimum for the others.
+pub(super) const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns a client of a tablet, which connects on its first request, within the command's timeout.
 pub(super) fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
+    let timeout = super::COMMAND_TIMEOUT.get().copied().unwrap_or_default();
+    connect_within(endpoint, timeout.max(MIN_CONNECT_TIMEOUT))
+}
+
+/// Like [`connect`], with another connect timeout.
+pub(super) fn connect_within(endpoint: &str, timeout: Duration) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .with_context(|| format!("'{endpoint}' is not host:port"))?;
-    let address = address.connect_timeout(std::time::Duration::from_secs(2));
+    let address = address.connect_timeout(timeout);
     Ok(TabletClient::new(secure::connect_lazy(&address))
         .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
