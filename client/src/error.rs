@@ -34,6 +34,8 @@ pub(super) const TIMED_OUT_PREFIX: &str = "timed out after ";
 /// [`ConnectError`], so it cannot gain one.
 pub(super) const UNRELATED_CLUSTERS_PREFIX: &str =
     "the listed nameservers belong to unrelated clusters: ";
+/// The text with which rustls reports that the other side has aborted the handshake.
+pub(super) const TLS_ALERT: &str = "received fatal alert";
 
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -50,8 +52,12 @@ impl fmt::Display for ConnectError {
             }
             Self::NoAnswer { tried, last } => {
                 let list = tried.join(",");
-                let remedy = if last.contains("certificate") || last.contains("TLS") {
+                let remedy = if last.contains(TLS_ALERT) {
+                    "it rejects this client's TLS handshake, so check that --tls_cert is a current certificate from the cluster's CA"
+                } else if last.contains("certificate") || last.contains("TLS") {
                     "check --tls_ca and the certificates"
+                } else if last.contains("broken pipe") {
+                    "it closes the connection, so check its log, and the certificate in --tls_cert if one is given"
                 } else {
                     "start one of them, or correct the list"
                 };

@@ -16,6 +16,8 @@ use crate::guard::Guard;
 const PROBLEM_TTL: Duration = Duration::from_secs(30);
 const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_CERTIFICATE: &str = "the cluster requires TLS, and this server has no certificate: start it with --tls_cert, --tls_key and --tls_ca";
+/// A server without `--tls_ca` connects in plaintext, whether or not it has a certificate.
+const MISSING_CA: &str = "the cluster requires TLS, and this server connects without it: start it with --tls_ca, and with a certificate in --tls_cert and --tls_key";
 /// The text with which rustls reports that it has rejected the other side's certificate.
 const INVALID_CERTIFICATE: &str = "invalid peer certificate";
 
@@ -115,6 +117,24 @@ fn log_if_new(problem: &str, previous: Option<&str>) {
     }
 }
 
+/// Returns the problem and the remedy if `cause` shows that TLS prevents connections to another server.
+#[must_use]
+pub fn explain_tls_failure(cause: &str) -> Option<String> {
+    Some(if cause.contains(INVALID_CERTIFICATE) {
+        format!(
+            "its TLS certificate is not accepted ({cause}): give its --tls_cert a current certificate for that host from the cluster's CA"
+        )
+    } else if cause.contains("received fatal alert") {
+        format!(
+            "it rejects the TLS certificates of other servers ({cause}): its --tls_ca must contain the cluster's CA"
+        )
+    } else if cause.contains("speak TLS") || cause.contains("spoke TLS") {
+        "its port does not speak TLS: start it with a certificate in --tls_cert and --tls_key, or correct its --endpoint".into()
+    } else {
+        return None;
+    })
+}
+
 /// Returns the message of the root cause of a failed call.
 #[must_use]
 pub fn root_cause(status: &Status) -> String {
@@ -140,7 +160,7 @@ fn explain(status: &Status, handshake_failure: Option<&str>) -> Option<String> {
     } else if cause.contains("speak TLS") || cause.contains("spoke TLS") {
         cause
     } else if is_denied && cause.contains("encrypted") {
-        MISSING_CERTIFICATE.into()
+        MISSING_CA.into()
     } else if let Some(reason) = rejected_secret {
         format!("it did not accept the secret in --peer_secrets: {reason}")
     } else if is_denied {
@@ -148,7 +168,7 @@ fn explain(status: &Status, handshake_failure: Option<&str>) -> Option<String> {
         let detail =
             if cause.starts_with("log in") { "authentication is required" } else { &cause };
         format!(
-            "it does not know this server: --peer_secrets or the certificate is missing or wrong ({detail}); start this server with the cluster's --peer_secrets, or with --tls_cert, --tls_key and --tls_ca"
+            "it does not know this server: --peer_secrets or the certificate is missing or wrong ({detail}); start this server with the cluster's --peer_secrets, or with --tls_cert, --tls_key and --tls_ca, which it needs in any case if the cluster requires TLS"
         )
     } else {
         return None;

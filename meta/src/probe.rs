@@ -1,6 +1,7 @@
 //! Probes tablet ports for fast failure detection (R18), also on behalf of other nameservers (R19).
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -8,6 +9,7 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use stela_client::secure;
 use stela_common::clock::Millis;
+use stela_common::credential_problems::explain_tls_failure;
 use stela_proto::tablet::IdentityRequest;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_types::ids::Incarnation;
@@ -33,18 +35,24 @@ pub enum ProbeResult {
 
 /// Checks whether the given incarnation of a tablet responds at `endpoint`.
 pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
+    diagnose(endpoint, incarnation).await.0
+}
+
+/// Like [`probe`], but also describes the problem with TLS if that has made the probe fail.
+pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult, Option<String>) {
     let connect = async { TcpStream::connect(&secure::resolve(endpoint).await?[..]).await };
     match secure::timeout(endpoint, CONNECT_TIMEOUT, connect).await {
         Ok(Ok(_)) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
-            return ProbeResult::Gone;
+            return (ProbeResult::Gone, None);
         }
-        Ok(Err(_)) | Err(_) => return ProbeResult::Inconclusive,
+        Ok(Err(_)) | Err(_) => return (ProbeResult::Inconclusive, None),
     }
     match secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await {
-        Ok(Some(answers)) if answers == incarnation => ProbeResult::Alive,
-        Ok(Some(_)) => ProbeResult::Gone,
-        Ok(None) | Err(_) => ProbeResult::Inconclusive,
+        Ok(Ok(answers)) if answers == incarnation => (ProbeResult::Alive, None),
+        Ok(Ok(_)) => (ProbeResult::Gone, None),
+        Ok(Err(problem)) => (ProbeResult::Inconclusive, problem),
+        Err(_) => (ProbeResult::Inconclusive, None),
     }
 }
 
@@ -69,9 +77,19 @@ impl ProbeCache {
     }
 }
 
-async fn fetch_incarnation(endpoint: &str) -> Option<Incarnation> {
-    let address = Endpoint::from_shared(format!("http://{endpoint}")).ok()?;
-    let channel = secure::connect(&address).await.ok()?;
-    let reply = TabletClient::new(channel).identity(IdentityRequest {}).await.ok()?;
-    Some(Incarnation(reply.into_inner().incarnation))
+/// Asks a tablet for its incarnation. The error describes the problem with TLS, if that is the cause.
+async fn fetch_incarnation(endpoint: &str) -> Result<Incarnation, Option<String>> {
+    let address =
+        Endpoint::from_shared(format!("http://{endpoint}")).map_err(|_| None::<String>)?;
+    let channel = secure::connect(&address).await.map_err(|error| tls_problem(&error))?;
+    let reply = TabletClient::new(channel)
+        .identity(IdentityRequest {})
+        .await
+        .map_err(|error| tls_problem(&error))?;
+    Ok(Incarnation(reply.into_inner().incarnation))
+}
+
+fn tls_problem(error: &(dyn Error + 'static)) -> Option<String> {
+    let root_cause = std::iter::successors(Some(error), |&cause| cause.source()).last()?;
+    explain_tls_failure(&root_cause.to_string())
 }

@@ -57,14 +57,20 @@ fn a_server_with_a_missing_or_invalid_certificate_says_so() {
     wait_until("TLS is required", || run(&require_tls).status == 0);
     member.stop();
 
+    let foreign_flags = tls_flags(foreign, &ip, root);
+    let list_tables = ["table", "list", &list, "--timeout=18446744073709551615"];
+    let rejected = run(&[list_tables.to_vec(), as_strs(&foreign_flags)].concat());
+    assert!(rejected.status == 1 && rejected.err.contains("--tls_cert"), "{rejected:?}");
+
     let endpoint = format!("{ip}:9527");
     for (dir, flags, expected) in [
-        (root, Vec::new(), "this server has no certificate"),
+        (root, Vec::new(), "the cluster requires TLS, and"),
         (root, tls_flags(foreign, &ip, foreign), "--tls_ca must contain the cluster's CA"),
         (root, tls_flags(foreign, &ip, root), "give --tls_cert a current certificate"),
         (root, tls_flags(root, "other.example", root), "not valid for name"),
+        (root, valid[..2].to_vec(), "start it with --tls_ca"),
         // A tablet with an empty directory takes another path.
-        (foreign, Vec::new(), "this server has no certificate"),
+        (foreign, Vec::new(), "the cluster requires TLS, and"),
     ] {
         expect_problem(start(&tablet(&ip, dir), &flags), &endpoint, expected);
     }
@@ -76,5 +82,5 @@ fn a_server_with_a_missing_or_invalid_certificate_says_so() {
         format!("{list},{endpoint}"),
         format!("--db_root_path={}/joining", root.display()),
     ];
-    expect_problem(start(&joining, &[]), &endpoint, "this server has no certificate");
+    expect_problem(start(&joining, &[]), &endpoint, "the cluster requires TLS, and");
 }

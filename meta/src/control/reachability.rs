@@ -47,6 +47,8 @@ struct PortStatus {
     failing: Option<(Millis, bool)>,
     /// Whether another nameserver has confirmed that the port is unreachable.
     confirmed: bool,
+    /// The last problem with TLS since the last conclusive probe, with its remedy.
+    tls_problem: Option<String>,
 }
 
 impl PortStatus {
@@ -83,12 +85,21 @@ impl Reachability {
         found: ProbeResult,
         now: Millis,
     ) {
-        let new = || PortStatus { run, last_probed: now, failing: None, confirmed: false };
+        let new = || PortStatus {
+            run,
+            last_probed: now,
+            failing: None,
+            confirmed: false,
+            tls_problem: None,
+        };
         let port = self.0.entry(tablet).or_insert_with(new);
         if port.run != run {
             *port = new();
         }
         port.last_probed = now;
+        if found != ProbeResult::Inconclusive {
+            port.tls_problem = None;
+        }
         if found == ProbeResult::Alive {
             (port.failing, port.confirmed) = (None, false);
             return;
@@ -96,6 +107,13 @@ impl Reachability {
         let refuses = found == ProbeResult::Gone;
         let since = port.failing.filter(|(_, before)| *before == refuses).map_or(now, |(at, _)| at);
         port.failing = Some((since, refuses));
+    }
+
+    /// Records that the tablet's last probe has failed because of TLS.
+    fn record_tls_problem(&mut self, tablet: TabletId, problem: String) {
+        if let Some(port) = self.0.get_mut(&tablet) {
+            port.tls_problem = Some(problem);
+        }
     }
 
     /// Discards the results of all tablets that are not in `tablets`.
@@ -138,6 +156,10 @@ impl Reachability {
         if !port.confirmed && !port.is_suspect(port.last_probed) {
             return None;
         }
+        if let Some(problem) = &port.tls_problem {
+            return Some(problem.clone());
+        }
+
         let what = match port.failing {
             Some((_, true)) => "the port refuses connections, or another server answers there",
             _ => "the port does not answer",
@@ -168,11 +190,15 @@ pub(super) async fn probe_loop(control: &Arc<Control>) {
             due
         });
         let handshakes = due.into_iter().map(|(_, tablet, endpoint, run)| async move {
-            (tablet, run, probe::probe(&endpoint, run).await)
+            (tablet, run, probe::diagnose(&endpoint, run).await)
         });
         let mut handshakes = stream::iter(handshakes).buffer_unordered(MAX_PROBES_PER_ROUND);
-        while let Some((tablet, run, found)) = handshakes.next().await {
-            control.volatile.lock().reachability.record_probe(tablet, run, found, Millis::now());
+        while let Some((tablet, run, (found, tls_problem))) = handshakes.next().await {
+            let mut volatile = control.volatile.lock();
+            volatile.reachability.record_probe(tablet, run, found, Millis::now());
+            if let Some(problem) = tls_problem {
+                volatile.reachability.record_tls_problem(tablet, problem);
+            }
         }
         let suspects = control.volatile.lock().reachability.tablets_to_cross_check(Millis::now());
         for tablet in suspects {
@@ -240,6 +266,18 @@ mod tests {
             it.failure_reason(B, RUN).is_some() && seen(&it, B).alive,
             "it is shown all the same"
         );
+    }
+
+    #[test]
+    fn a_tls_problem_is_the_reason_until_a_probe_is_conclusive() {
+        let mut it = Reachability::default();
+        it.record_probe(A, RUN, ProbeResult::Inconclusive, Millis(0));
+        it.record_tls_problem(A, "expired".into());
+        it.record_probe(A, RUN, ProbeResult::Inconclusive, Millis(1));
+        it.confirm(A);
+        assert_eq!(it.failure_reason(A, RUN).unwrap(), "expired");
+        it.record_probe(A, RUN, ProbeResult::Gone, Millis(2));
+        assert!(it.failure_reason(A, RUN).unwrap().contains("firewall"));
     }
 
     #[test]

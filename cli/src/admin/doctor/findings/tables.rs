@@ -114,7 +114,10 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
                 Level::Bad,
                 format!("nobody can connect to tablet {endpoint}: {}", tablet.unreachable),
                 "It sends heartbeats, but neither clients nor other tablets reach it.",
-                "correct its --endpoint or --listen, or the firewall",
+                match tablet.unreachable.contains("TLS") {
+                    true => "correct its --tls-cert, --tls-key or --tls-ca",
+                    false => "correct its --endpoint or --listen, or the firewall",
+                },
             );
             finding.for_server(endpoint);
         } else if !tablet.healthy {
