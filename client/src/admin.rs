@@ -207,10 +207,15 @@ impl Admin {
         &self,
         change: pb::change_replication_request::Change,
     ) -> Result<pb::ChangeReplicationReply, Refusal> {
+        use pb::change_replication_request::Change;
+
         type Answer = Result<pb::ChangeReplicationReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeReplicationRequest) -> Sending<'_, Answer> {
             let call =
                 call!(change_replication(ChangeReplicationRequest) -> ChangeReplicationReply);
+            if matches!(request.change, Some(Change::Add(_) | Change::Remove(_))) {
+                return this.0.nameservers.send_slow_write(this.deadline(), call, &request);
+            }
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
         let id = self.0.request_ids.next();

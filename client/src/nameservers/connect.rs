@@ -90,9 +90,11 @@ impl Nameservers {
 
             // An access denial is more informative than any other error, so keep it. A silent nameserver may still
             // respond, so it outweighs those that have refused the connection.
-            let denial = last.filter(ContactError::is_denial);
+            // A TLS alert is kept too, because some attempts see only that the connection was closed.
+            let denial = last.filter(|error| error.is_denial() || error.is_tls_alert());
             let errors = denial.into_iter().chain(errors.into_iter().map(|(_, error)| error));
-            last = errors.max_by_key(|error| (error.is_denial(), error.is_timeout()));
+            last = errors
+                .max_by_key(|error| (error.is_denial(), error.is_timeout(), error.is_tls_alert()));
 
             let is_silent = last.as_ref().is_some_and(ContactError::is_timeout);
             let until = if is_silent { deadline } else { started_at + SURVEY_PERIOD };

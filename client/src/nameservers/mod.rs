@@ -26,7 +26,7 @@ use tonic::transport::Endpoint;
 
 use super::attempts::{DENIAL_RETRY_PERIOD, backoff};
 use super::driver::Driver;
-use super::error::ACCESS_DENIED_PREFIX;
+use super::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
 use super::level::unsupported_method_error;
 use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
 use super::primary_finder::PrimaryFinder;
@@ -200,7 +200,27 @@ impl Nameservers {
         call: &'static str,
         request: &impl Message,
     ) -> Sending<'a, Result<R, Refusal>> {
-        let answer = self.send_boxed(write, deadline, unary_request::<R>(call, request));
+        let answer = self.send_boxed(
+            write,
+            deadline,
+            INITIAL_ATTEMPT_TIMEOUT,
+            unary_request::<R>(call, request),
+        );
+        Box::pin(async move { downcast_reply(answer.await?) })
+    }
+
+    /// Like [`send_request`](Self::send_request), for a write that also changes another cluster. The first attempt is
+    /// long, because abandoning it interrupts the nameserver between the two changes.
+    pub(super) fn send_slow_write<'a, R: Reply + Message + Default>(
+        &'a self,
+        deadline: Instant,
+        call: &'static str,
+        request: &impl Message,
+    ) -> Sending<'a, Result<R, Refusal>> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let attempt_timeout = (remaining / 2).clamp(INITIAL_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
+        let answer =
+            self.send_boxed(true, deadline, attempt_timeout, unary_request::<R>(call, request));
         Box::pin(async move { downcast_reply(answer.await?) })
     }
 
@@ -236,28 +256,29 @@ impl Nameservers {
             let answer = request(client(channel));
             Box::pin(async move { Ok(Box::new(answer.await?) as Box<dyn Reply>) })
         });
-        downcast_reply(self.send_boxed(false, deadline, request).await?)
+        downcast_reply(self.send_boxed(false, deadline, INITIAL_ATTEMPT_TIMEOUT, request).await?)
     }
 
     fn send_boxed<'a>(
         &'a self,
         write: bool,
         deadline: Instant,
+        attempt_timeout: Duration,
         request: Box<Request<'a>>,
     ) -> Sending<'a, Result<Box<dyn Reply>, Refusal>> {
-        Box::pin(self.send_with_retries(write, deadline, request))
+        Box::pin(self.send_with_retries(write, deadline, attempt_timeout, request))
     }
 
     async fn send_with_retries(
         &self,
         write: bool,
         deadline: Instant,
+        mut attempt_timeout: Duration,
         request: Box<Request<'_>>,
     ) -> Result<Box<dyn Reply>, Refusal> {
         let mut last = Refusal::new(Code::RpcFailed, "no nameserver was asked");
         let mut maybe_applied = false;
         let mut leaderless = false;
-        let mut attempt_timeout = INITIAL_ATTEMPT_TIMEOUT;
         let mut denied_since: Option<Instant> = None;
         let mut foreign = 0;
         for tries in 0.. {
@@ -590,6 +611,10 @@ enum ContactError {
 impl ContactError {
     fn is_denial(&self) -> bool {
         matches!(self, Self::Denied { .. })
+    }
+
+    fn is_tls_alert(&self) -> bool {
+        matches!(self, Self::Failed { status, .. } if status_message(status).contains(TLS_ALERT))
     }
 
     fn is_timeout(&self) -> bool {
