@@ -144,7 +144,9 @@ impl RaftConfig {
         if set <= LONGEST_ROUND_TRIP_MS {
             format!("start every nameserver with --nameserver_round_trip_ms={set}")
         } else {
-            format!("at most {LONGEST_ROUND_TRIP_MS} ms can work, with --nameserver_round_trip_ms")
+            format!(
+                "move the nameservers closer together, because --nameserver_round_trip_ms allows at most {LONGEST_ROUND_TRIP_MS} ms"
+            )
         }
     }
 }

@@ -51,8 +51,11 @@ impl Session {
     async fn connect(&self) -> Result<TabletClient<Channel>> {
         let failed = |e: tonic::transport::Error| {
             // The error itself only says "transport error", so only its causes are reported.
-            let causes = anyhow::Chain::new(&e).skip(1).map(|cause| format!(": {cause}"));
-            anyhow!("Fail to connect {}{}", self.endpoint, causes.collect::<String>())
+            let mut causes: Vec<String> =
+                anyhow::Chain::new(&e).skip(1).map(|cause| format!(": {cause}")).collect();
+            // A wrapper repeats the message of its cause.
+            causes.dedup();
+            anyhow!("Fail to connect {}{}", self.endpoint, causes.concat())
         };
         let endpoint =
             Endpoint::from_shared(format!("http://{}", self.endpoint)).map_err(failed)?;
