@@ -11,6 +11,7 @@ from pathlib import Path
 from events import EVENTS, PauseError, install
 from installations import INSTALLATIONS
 from node import RETAINED_LOGS, Node
+from scripts import check_scripts
 from templates import check_rendering, check_scheduling
 
 
@@ -42,6 +43,9 @@ def main() -> None:
         parser.error(f"unknown event {min(unknown)!r}; the events are {', '.join(names)}")
     if arguments.check_arguments:
         return
+
+    with step("scripts"):
+        check_scripts()
 
     work = Path(os.environ["WORK"])
     selected = arguments.events or names
