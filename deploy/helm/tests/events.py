@@ -98,14 +98,14 @@ def delete_one_pod(load: Load) -> None:
     release = load.release
     with load.running():
         busiest = max(release.query("cluster", "placement")[1], key=lambda tablet: tablet["leaders"])
-        release.kubectl("delete", "pod", busiest["endpoint"].partition(".")[0], "--now")
+        release.delete_pods(busiest["endpoint"].partition(".")[0], "--now")
         release.wait_until_healthy()
 
 
 def delete_all_pods(load: Load) -> None:
     """All servers return at new addresses, while DNS still has the old ones."""
     with load.running():
-        load.release.kubectl("delete", "pods", SERVER_PODS, "--now")
+        load.release.delete_pods(SERVER_PODS, "--now")
         load.release.wait_until_healthy()
 
 
@@ -116,7 +116,7 @@ def lose_quorum(load: Load) -> None:
     release.stela("ns-client", "--strict_exit", "--cmd=create unused 0 3 3")
     with closing(Connection(release, release.pods()[survivor]["status"]["podIP"])) as connection, load.running():
         run("kubectl", "cordon", NODE_NAME)
-        release.kubectl("delete", "pods", *NAMESERVERS[1:])
+        release.delete_pods(*NAMESERVERS[1:])
         wait_until("the quorum is lost", lambda: not connection.call("/health")["majority"])
 
     deadline = time.monotonic() + QUORUM_OUTAGE_SECONDS
@@ -185,13 +185,13 @@ def unreadable_volume(load: Load) -> None:
         # The directory can still be listed, but its files cannot be opened.
         os.chown(directory, 0, 0)
         directory.chmod(0o744)
-        release.kubectl("delete", "pod", pod)
+        release.delete_pods(pod)
         release.wait_for_log(pod, "chown")
         assert "This volume is empty" not in release.kubectl("logs", pod)
 
         os.chown(directory, before.st_uid, before.st_gid)
         directory.chmod(before.st_mode)
-        release.kubectl("delete", "pod", pod)
+        release.delete_pods(pod)
         release.wait_until_healthy()
 
 
@@ -271,7 +271,7 @@ def lose_all_nameservers(load: Load) -> None:
 
     first = release.endpoint("nameserver", 0)
     release.stela("cluster", "restore", "/backups/metadata", "--to=/var/lib/stela/restored", f"--endpoint={first}")
-    release.kubectl("delete", "pod", NAMESERVERS[0])
+    release.delete_pods(NAMESERVERS[0])
     wait_until("the tablets are back", lambda: {t["state"] for t in release.show("showtablet")} == {"kHealthy"})
     release.stela("cluster", "adopt", "--yes")
     for ordinal in [1, 2]:

@@ -102,6 +102,13 @@ class Release:
         """Returns IDs that change when a server's pod is replaced."""
         return {pod["metadata"]["uid"] for pod in self.pods().values()}
 
+    def delete_pods(self, *arguments: str) -> None:
+        """Deletes pods and waits until they are gone. kubectl itself can mistake a replacement for them."""
+        pods = self.pods()
+        names = self.kubectl("delete", "pods", *arguments, "--wait=false", "--output=name").split()
+        deleted = {pods[name.removeprefix("pod/")]["metadata"]["uid"] for name in names}
+        wait_until("the deleted pods are gone", lambda: deleted.isdisjoint(self.pod_ids()))
+
     def ready_pods(self) -> set[str]:
         """Returns the names of the servers that are ready and not terminating."""
         return {
@@ -132,4 +139,4 @@ class Release:
     def delete_volumes(self, *pods: str) -> None:
         """Deletes pods together with their claims, so that they return with empty volumes."""
         self.kubectl("delete", "pvc", "--wait=false", *[f"data-{pod}" for pod in pods])
-        self.kubectl("delete", "pod", *pods)
+        self.delete_pods(*pods)
