@@ -132,7 +132,7 @@ pub(crate) struct DropArgs {
     cluster: Cluster,
 }
 
-fn parse_count(text: &str) -> Result<u32> {
+pub(super) fn parse_count(text: &str) -> Result<u32> {
     text.parse::<u32>()
         .ok()
         .filter(|count| *count > 0)

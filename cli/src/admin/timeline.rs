@@ -9,6 +9,7 @@ use stela_common::clock::wall_ms;
 use stela_proto::nameserver::{ShowTimelineReply, ShowTimelineRequest, TimelineEvent};
 
 use super::backup::{parse_period, parse_timestamp};
+use super::catalog::parse_count;
 use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
@@ -35,7 +36,7 @@ pub(crate) struct TimelineArgs {
     #[arg(long, value_name = "HOST[:PORT]")]
     server: Option<String>,
     /// Show at most this many of the newest events (default: 100, or all with --since)
-    #[arg(long, value_name = "N", value_parser = parse_limit)]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     limit: Option<u32>,
     #[command(flatten)]
     cluster: Cluster,
@@ -57,12 +58,6 @@ fn parse_time(text: &str) -> Result<u64> {
     let seconds = seconds
         .with_context(|| format!("'{text}' is not a valid age: write it as 15s, 30m, 12h or 7d"))?;
     Ok(wall_ms().saturating_sub(seconds.saturating_mul(1_000)))
-}
-
-fn parse_limit(text: &str) -> Result<u32> {
-    let limit = text.parse::<u64>().ok().filter(|limit| *limit > 0);
-    let limit = limit.context("the limit must be a positive integer, such as 100")?;
-    Ok(u32::try_from(limit).unwrap_or(u32::MAX))
 }
 
 /// Prints the matching events, oldest first. Notes about missing events go to standard error.
