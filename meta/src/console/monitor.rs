@@ -23,7 +23,7 @@ const REFRESH_ALLOWANCE_FACTOR: u32 = 10;
 /// How long examinations continue after a scrape, so that the next scrape finds a current diagnosis.
 const SCRAPE_LEASE: Duration = Duration::from_secs(150);
 /// How long the first scrape waits. The doctor of an earlier release takes a delay of 1 s for clock skew.
-const FIRST_SCRAPE_WAIT: Duration = Duration::from_millis(900);
+const FIRST_SCRAPE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a diagnosis stays valid after the next examination was due.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// The grace period of a bad diagnosis. A broken cluster is slow to examine, and its alert must not flap.
@@ -81,7 +81,7 @@ impl HealthMonitor {
         let now = Instant::now();
         let previous_end = std::mem::replace(&mut *self.lease_end.lock(), now + SCRAPE_LEASE);
         if previous_end <= now {
-            self.refresh(FIRST_SCRAPE_WAIT).await;
+            self.refresh(FIRST_SCRAPE_TIMEOUT).await;
         }
     }
 
