@@ -1,6 +1,7 @@
 //! Decodes OpenMLDB's binary row format without copying strings.
 
 use bytes::Bytes;
+use chrono::NaiveDate;
 
 use crate::schema::{Column, DataType};
 
@@ -186,24 +187,12 @@ impl StringOffsets<'_> {
     }
 }
 
-/// Converts a stored date to days since 1970, using Howard Hinnant's `days_from_civil`.
+/// Converts a stored date to days since 1970.
 fn days(date: u32) -> Option<i32> {
-    let (year, month, day) =
-        ((date >> 16) as i32 + 1900, (date >> 8 & 0xff) as i32 + 1, date & 0xff);
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let longest = match month {
-        2 => 28 + u32::from(leap),
-        4 | 6 | 9 | 11 => 30,
-        1..=12 => 31,
-        _ => return None,
-    };
-    if !(1..=longest).contains(&day) {
-        return None;
-    }
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (year / 400, year % 400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day as i32 - 1;
-    Some(era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468)
+    let year = (date >> 16) as i32 + 1900;
+    let month = (date >> 8 & 0xff) + 1;
+    let day = date & 0xff;
+    Some(NaiveDate::from_ymd_opt(year, month, day)?.to_epoch_days())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 pub mod access;
 pub mod clock;
 pub mod code;
+mod date;
 pub mod defaults;
 pub mod eligibility;
 pub mod endpoint;

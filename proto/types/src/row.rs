@@ -13,6 +13,7 @@
 //!
 //! Decoding never panics, whatever the input.
 
+use crate::date;
 use crate::schema::{Column, ColumnType};
 
 const FORMAT: u8 = 2;
@@ -543,53 +544,6 @@ fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], RowError> {
 #[inline]
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RowError> {
     take(rest, N)?.try_into().map_err(|_| RowError::Bytes)
-}
-
-/// Converts between days since 1970-01-01 and date strings, using Howard Hinnant's `days_from_civil` algorithm.
-mod date {
-    pub(super) fn parse(text: &str) -> Option<i32> {
-        let mut parts = text.split('-');
-        let (y, m, d) = (parts.next()?, parts.next()?, parts.next()?);
-        if parts.next().is_some() {
-            return None;
-        }
-        let (y, m, d): (i32, i32, i32) = (y.parse().ok()?, m.parse().ok()?, d.parse().ok()?);
-        let days = from_civil(y, m, d);
-        ((1..=9999).contains(&y) && to_civil(days) == (y, m, d)).then_some(days)
-    }
-
-    pub(super) fn format(days: i32) -> String {
-        let (y, m, d) = to_civil(days);
-        format!("{y:04}-{m:02}-{d:02}")
-    }
-
-    fn from_civil(y: i32, m: i32, d: i32) -> i32 {
-        if !(1..=9999).contains(&y) || !(1..=12).contains(&m) || !(1..=31).contains(&d) {
-            return 0;
-        }
-        let y = if m <= 2 { y - 1 } else { y };
-        let era = y.div_euclid(400);
-        let yoe = y.rem_euclid(400);
-        let doy = (153 * ((m + 9) % 12) + 2) / 5 + d - 1;
-        era * 146_097 + yoe * 365 + yoe / 4 - yoe / 100 + doy - 719_468
-    }
-
-    fn to_civil(days: i32) -> (i32, i32, i32) {
-        let z = i64::from(days) + 719_468;
-        let era = z.div_euclid(146_097);
-        let doe = z.rem_euclid(146_097);
-        let yoe = (doe - doe / 1460 + doe / 36_524 - doe / 146_096) / 365;
-        let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-        let mp = (5 * doy + 2) / 153;
-        let d = doy - (153 * mp + 2) / 5 + 1;
-        let m = if mp < 10 { mp + 3 } else { mp - 9 };
-        let y = yoe + era * 400 + i64::from(m <= 2);
-        (
-            i32::try_from(y).unwrap_or(0),
-            i32::try_from(m).unwrap_or(0),
-            i32::try_from(d).unwrap_or(0),
-        )
-    }
 }
 
 #[cfg(test)]
