@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_proto::nameserver::ClusterReply;
-use stela_standby::generation::{ClusterId, Generation};
-use stela_standby::role::{Mode, Role};
 use stela_types::code::{Code, Refusal};
+use stela_types::standby::generation::{ClusterId, Generation};
+use stela_types::standby::role::{Mode, Role};
 use tokio::sync::Notify;
 
 use super::Shared;

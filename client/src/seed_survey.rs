@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use stela_proto::nameserver::ClusterReply;
-use stela_standby::role::Mode;
+use stela_types::standby::role::Mode;
 
 use super::error::UNRELATED_CLUSTERS_PREFIX;
 use super::primary_finder::role_of;
@@ -113,7 +113,7 @@ fn are_different_clusters(one: &ClusterReply, other: &ClusterReply) -> bool {
 #[cfg(test)]
 mod tests {
     use stela_proto::nameserver::NameserverRow;
-    use stela_standby::generation::{ClusterId, Generation};
+    use stela_types::standby::generation::{ClusterId, Generation};
 
     use super::*;
     use crate::primary_finder::tests::reply;

@@ -11,14 +11,14 @@
 //! * [`wire`] converts these types to and from messages.
 
 pub mod clock;
-pub mod generation;
 pub mod history;
 pub mod leader;
 pub mod revisions;
-pub mod role;
 pub mod surplus;
 pub mod watermark;
 pub mod wire;
+
+pub use stela_types::standby::{generation, role};
 
 /// The format level from which histories are unique, and a diverged table is kept until it is repaired.
 pub const REPAIR_LEVEL: stela_types::level::Level = stela_types::level::Level(5);

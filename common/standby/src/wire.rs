@@ -1,55 +1,20 @@
-//! Converts generations, roles and histories to and from messages, which are untrusted input.
+//! Converts histories and format levels to and from messages, which are untrusted input.
 
 use std::num::NonZeroU64;
 
-use stela_proto::{common, standby as pb};
+use stela_proto::standby as pb;
 use stela_types::ids::{Epoch, Offset};
 use stela_types::level::Level;
 use stela_types::wire::Malformed;
 
-use crate::generation::{ClusterId, Generation, Lineage};
 use crate::history::{History, Marker};
-use crate::role::Role;
 
-impl From<Generation> for common::Generation {
-    fn from(Generation { lineage, switchovers, primary }: Generation) -> Self {
-        let Lineage { failovers, first_primary } = lineage;
-        Self { failovers, first_primary: first_primary.0, switchovers, primary: primary.0 }
-    }
-}
-
-impl From<common::Generation> for Generation {
-    fn from(message: common::Generation) -> Self {
-        let common::Generation { failovers, first_primary, switchovers, primary } = message;
-        let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
-        Self { lineage, switchovers, primary: ClusterId(primary) }
-    }
-}
+pub use stela_types::standby::wire::generation;
 
 /// Decodes the format level that another cluster reports. Version 0.4 reports none, and replicates only at level 4.
 #[must_use]
 pub fn level(reported: u32) -> Level {
     Level(reported.max(4))
-}
-
-/// Decodes the generation field of a message.
-///
-/// # Errors
-/// Fails if the field is absent.
-pub fn generation(field: Option<common::Generation>) -> Result<Generation, Malformed> {
-    field.map(Into::into).ok_or(Malformed("generation"))
-}
-
-impl TryFrom<&common::ReplicationRole> for Role {
-    type Error = Malformed;
-
-    fn try_from(message: &common::ReplicationRole) -> Result<Self, Malformed> {
-        let mut role = Self::new(ClusterId(message.cluster), generation(message.generation)?);
-        if let Some(successor) = message.successor {
-            role.begin_switchover(ClusterId(successor)).map_err(|_| Malformed("role.successor"))?;
-        }
-        Ok(role)
-    }
 }
 
 impl From<&History> for pb::History {
@@ -91,6 +56,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::generation::{ClusterId, Generation};
     use crate::history::tests::history as build;
 
     proptest! {

@@ -21,6 +21,7 @@ pub mod quota;
 pub mod route;
 pub mod row;
 pub mod schema;
+pub mod standby;
 pub mod survival;
 pub mod table;
 pub mod time_unit;

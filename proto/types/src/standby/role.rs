@@ -2,9 +2,9 @@
 //! interrupted switchover.
 
 use serde::{Deserialize, Serialize};
-use stela_types::code::{Code, Refusal};
 
-use crate::generation::{ClusterId, Generation};
+use super::generation::{ClusterId, Generation};
+use crate::code::{Code, Refusal};
 
 /// The replication mode of a cluster, which its [`Role`] determines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

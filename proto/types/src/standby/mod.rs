@@ -1,0 +1,11 @@
+//! The part of replication between clusters that clients need too, to find the primary.
+//!
+//! `docs/internals/cluster-replication.md` states the rules, which the code cites as X1 to X17.
+//!
+//! * [`generation`] orders the periods in which a cluster is the primary.
+//! * [`role`] is the part of a cluster's metadata that switchovers and failovers change.
+//! * [`wire`] converts both to and from messages.
+
+pub mod generation;
+pub mod role;
+pub mod wire;
