@@ -2,6 +2,7 @@
 //! errors, and their protobuf conversions.
 
 pub mod access;
+pub mod backoff;
 pub mod clock;
 pub mod code;
 mod date;
@@ -15,6 +16,7 @@ pub mod key;
 pub mod level;
 pub mod locality;
 pub mod options;
+pub mod plural;
 pub mod point;
 pub mod position;
 pub mod quota;
@@ -26,4 +28,5 @@ pub mod survival;
 pub mod table;
 pub mod time_unit;
 mod ttl;
+pub mod varint;
 pub mod wire;
