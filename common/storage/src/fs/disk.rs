@@ -66,12 +66,16 @@ impl Disk {
         let Some(hook) = &self.hook else {
             return Ok(File { file: open()?, hook: None });
         };
+
+        // The hook takes an `FnMut` that returns no value, so the closure and the file pass through options.
         let handle = hook.handle();
-        let (mut open, mut file) = (Some(open), None);
+        let mut open = Some(open);
+        let mut file = None;
         hook.run(op(handle), &mut || {
             file = open.take().map(|open| open()).transpose()?;
             Ok(())
         })?;
+
         let file = file.ok_or_else(|| io::Error::other("the hook did not open the file"))?;
         Ok(File { file, hook: Some((hook.clone(), handle)) })
     }
@@ -125,24 +129,25 @@ pub struct File {
 }
 
 impl File {
-    /// Writes all of `bytes` at `at`. After an error, any part of them may have been written.
-    pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write(bytes, at, false)
+    /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write(bytes, offset, false)
     }
 
     /// Rewrites bytes that the file should already contain. This dirties the pages, so that the next sync writes them
     /// even if an earlier sync failed (H7).
-    pub fn write_again_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write(bytes, at, true)
+    pub fn write_again_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write(bytes, offset, true)
     }
 
-    fn write(&self, bytes: &[u8], at: u64, again: bool) -> io::Result<()> {
-        let mut run = || self.file.write_all_at(bytes, at);
+    fn write(&self, bytes: &[u8], offset: u64, again: bool) -> io::Result<()> {
+        let mut run = || self.file.write_all_at(bytes, offset);
         match &self.hook {
             None => run(),
-            Some((hook, handle)) => {
-                hook.run(Op::Write { handle: *handle, at, bytes: bytes.into(), again }, &mut run)
-            }
+            Some((hook, handle)) => hook.run(
+                Op::Write { handle: *handle, at: offset, bytes: bytes.into(), again },
+                &mut run,
+            ),
         }
     }
 
@@ -157,9 +162,9 @@ impl File {
         }
     }
 
-    /// Fills `bytes` from `at`. Fails if the file is too short.
-    pub fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(bytes, at)
+    /// Fills `bytes` from `offset`. Fails if the file is too short.
+    pub fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(bytes, offset)
     }
 
     /// Returns the length in bytes.
@@ -169,8 +174,8 @@ impl File {
 
     /// Returns the modification time in ms since 1970.
     pub fn modified_ms(&self) -> io::Result<u64> {
-        let since = self.file.metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH);
-        Ok(since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)))
+        let since_epoch = self.file.metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH);
+        Ok(since_epoch.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
     }
 
     /// Returns whether the file is empty.

@@ -32,7 +32,7 @@ pub trait Hook: Send + Sync {
     /// The error of the sync, or an injected one.
     fn sync(
         &self,
-        of: Synced,
+        target: Synced,
         reason: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()>;

@@ -58,10 +58,11 @@ pub fn check_accessible(dir: &Path) -> Result<(), LockError> {
     if !is_denied(dir) {
         return Ok(());
     }
+
     // The permission that is missing may be that of a parent directory.
-    let closed =
+    let nearest_visible =
         dir.ancestors().find_map(|path| Some((path.display(), path.metadata().ok()?.uid())));
-    let (path, owner) = closed.unwrap_or((dir.display(), 0));
+    let (path, owner) = nearest_visible.unwrap_or((dir.display(), 0));
     let user = rustix::process::geteuid().as_raw();
     let text = if owner == user {
         format!("permission denied: run chmod u+rwx {path}")
@@ -70,6 +71,7 @@ pub fn check_accessible(dir: &Path) -> Result<(), LockError> {
             "permission denied: {path} belongs to user {owner} and this process runs as user {user}, so run it as user {owner} or chown -R the data directory to user {user}"
         )
     };
+
     let source = io::Error::new(io::ErrorKind::PermissionDenied, text);
     Err(LockError::Unwritable { dir: dir.to_owned(), source })
 }
@@ -77,15 +79,17 @@ pub fn check_accessible(dir: &Path) -> Result<(), LockError> {
 /// Checks that [`lock_dir`] will be able to create `dir` and write to it. Leaves nothing behind.
 pub fn check_writable(dir: &Path) -> Result<(), LockError> {
     let unwritable = |source| LockError::Unwritable { dir: dir.to_owned(), source };
-    let absent: Vec<&Path> =
-        dir.ancestors().take_while(|d| !d.as_os_str().is_empty() && !d.exists()).collect();
+    let missing_dirs: Vec<&Path> =
+        dir.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).collect();
+
     let probe = dir.join(format!(".probe-{}", std::process::id()));
     let result = std::fs::create_dir_all(dir)
         .and_then(|()| std::fs::write(&probe, []))
         .and_then(|()| std::fs::remove_file(&probe));
-    for made in absent {
+
+    for created_dir in missing_dirs {
         // Remove only directories that were created here. Any that have since come into use are not empty and stay.
-        let _ = std::fs::remove_dir(made);
+        let _ = std::fs::remove_dir(created_dir);
     }
     result.map_err(unwritable)
 }
@@ -94,6 +98,7 @@ pub fn check_writable(dir: &Path) -> Result<(), LockError> {
 pub fn lock_dir(dir: &Path) -> Result<DirLock, LockError> {
     let unwritable = |source| LockError::Unwritable { dir: dir.to_owned(), source };
     super::create_dir_all(&super::Disk::real(), dir).map_err(unwritable)?;
+
     let path = dir.join("LOCK");
     let mut file = std::fs::OpenOptions::new()
         .read(true)
@@ -102,15 +107,19 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock, LockError> {
         .truncate(false)
         .open(path)
         .map_err(unwritable)?;
+
     if let Err(error) = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         let error = io::Error::from(error);
         if error.kind() != io::ErrorKind::WouldBlock {
             return Err(unwritable(error));
         }
+
         let mut text = String::new();
         let pid = file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok());
         return Err(LockError::Held { dir: dir.to_owned(), pid });
     }
+
+    // The process id lets a second process name the holder in its error.
     let pid_written = file
         .set_len(0)
         .and_then(|()| file.rewind())

@@ -20,25 +20,27 @@ impl File {
     ///
     /// # Errors
     /// An I/O error. The contents of the file are then undefined, and it must not be synced again.
-    pub fn write_paced(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        for (chunk, at) in bytes.chunks(CHUNK_BYTES).zip((at..).step_by(CHUNK_BYTES)) {
-            self.write_at(chunk, at)?;
-            write_back(self.inner(), at, chunk.len())?;
+    pub fn write_paced(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        for (chunk, offset) in bytes.chunks(CHUNK_BYTES).zip((offset..).step_by(CHUNK_BYTES)) {
+            self.write_at(chunk, offset)?;
+            write_back(self.inner(), offset, chunk.len())?;
         }
         Ok(())
     }
 }
 
-fn write_back(file: &std::fs::File, at: u64, len: usize) -> io::Result<()> {
-    let (at, len) =
-        (at.try_into().map_err(io::Error::other)?, len.try_into().map_err(io::Error::other)?);
+fn write_back(file: &std::fs::File, offset: u64, len: usize) -> io::Result<()> {
+    let offset = offset.try_into().map_err(io::Error::other)?;
+    let len = len.try_into().map_err(io::Error::other)?;
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+
     // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
-    if unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, flags) } == 0 {
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
         return Ok(());
     }
+
     let error = io::Error::last_os_error();
     let unsupported = [Errno::NOSYS, Errno::INVAL, Errno::SPIPE].map(Errno::raw_os_error);
     // A file system without `sync_file_range` writes the chunk on its own schedule, at the latest when the file is

@@ -25,12 +25,16 @@ pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> 
 /// Replaces the file at `path` atomically: after a crash it has the old or the new content. The new content is on disk
 /// when this returns. It is written to another file, synced and renamed; then the directory is synced.
 pub fn replace(disk: &Disk, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
-    let (path, bytes) = (path.as_ref(), bytes.as_ref());
-    let (dir, temp) = (parent(path), temp_path(path)?);
+    let path = path.as_ref();
+    let bytes = bytes.as_ref();
+    let dir = parent(path);
+    let temp = temp_path(path)?;
+
     match disk.remove_file(&temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {} // removed a leftover from a crash, or there was none
     }
+
     let file = disk.create_new(&temp)?;
     let written = file
         .write_at(bytes, 0)
@@ -93,17 +97,19 @@ pub fn exists(path: impl AsRef<Path>) -> bool {
 /// Directories are not recorded: a crash test creates its own before it starts.
 pub fn create_dir_all(disk: &Disk, path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
-    let mut absent = Vec::new();
-    let mut at = path;
-    while !at.as_os_str().is_empty() && !at.exists() {
-        absent.push(at);
-        match at.parent() {
-            Some(up) => at = up,
+    let mut missing_dirs = Vec::new();
+    let mut ancestor = path;
+    while !ancestor.as_os_str().is_empty() && !ancestor.exists() {
+        missing_dirs.push(ancestor);
+        match ancestor.parent() {
+            Some(parent_dir) => ancestor = parent_dir,
             None => break,
         }
     }
+
+    // A new directory is durable only once its parent is synced.
     std::fs::create_dir_all(path)?;
-    for dir in absent.into_iter().rev() {
+    for dir in missing_dirs.into_iter().rev() {
         disk.sync_dir(&parent(dir), SyncReason::Replace)?;
     }
     Ok(())
@@ -121,12 +127,16 @@ pub fn set_mode(path: impl AsRef<Path>, mode: u32) {
 /// also changes the owner.
 pub fn share_owner(path: impl AsRef<Path>, reference: impl AsRef<Path>) {
     use std::os::unix::fs::MetadataExt as _;
-    let owners = |path: &Path| std::fs::metadata(path).map(|found| (found.uid(), found.gid()));
-    let (path, reference) = (path.as_ref(), reference.as_ref());
+
+    let owners =
+        |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
+    let path = path.as_ref();
+    let reference = reference.as_ref();
+
     let changed = match (owners(path), owners(reference)) {
-        (Ok(own), Ok(wanted)) if own != wanted => {
-            let owner = rustix::process::geteuid().is_root().then_some(wanted.0);
-            std::os::unix::fs::chown(path, owner, Some(wanted.1))
+        (Ok(current), Ok((uid, gid))) if current != (uid, gid) => {
+            let owner = rustix::process::geteuid().is_root().then_some(uid);
+            std::os::unix::fs::chown(path, owner, Some(gid))
         }
         _ => Ok(()),
     };
@@ -139,7 +149,7 @@ pub fn share_owner(path: impl AsRef<Path>, reference: impl AsRef<Path>) {
 #[must_use]
 pub fn mode(path: impl AsRef<Path>) -> Option<u32> {
     use std::os::unix::fs::PermissionsExt as _;
-    std::fs::metadata(path).ok().map(|found| found.permissions().mode())
+    std::fs::metadata(path).ok().map(|metadata| metadata.permissions().mode())
 }
 
 /// Removes all group and other permissions from a directory.

@@ -31,14 +31,14 @@ pub enum Skip {
 }
 
 impl Skip {
-    fn skips_sync(self, reason: SyncReason, dir: bool) -> bool {
+    fn skips_sync(self, reason: SyncReason, is_dir: bool) -> bool {
         match self {
             Self::Commit => reason == SyncReason::Commit,
-            Self::Roll => reason == SyncReason::Roll && !dir,
-            Self::RollDir => reason == SyncReason::Roll && dir,
+            Self::Roll => reason == SyncReason::Roll && !is_dir,
+            Self::RollDir => reason == SyncReason::Roll && is_dir,
             Self::WriteAgain => false,
             Self::Recover => reason == SyncReason::Recover,
-            Self::Replace => reason == SyncReason::Replace && !dir,
+            Self::Replace => reason == SyncReason::Replace && !is_dir,
         }
     }
 }
@@ -143,6 +143,7 @@ impl Hook for Recorder {
         let mut recording = self.recording.lock();
         recording.inject_fault(&op)?;
         run()?;
+
         let skipped =
             self.skip == Some(Skip::WriteAgain) && matches!(op, Op::Write { again: true, .. });
         if !skipped {
@@ -153,31 +154,35 @@ impl Hook for Recorder {
 
     fn sync(
         &self,
-        of: Synced,
+        target: Synced,
         reason: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        let dir = matches!(of, Synced::Dir(_));
+        let is_dir = matches!(target, Synced::Dir(_));
         let sync = {
             let mut recording = self.recording.lock();
             let sync = recording.next_id();
-            let op = match of {
+            let op = match target {
                 Synced::File(handle) => Op::SyncStart { sync, handle, why: reason },
                 Synced::Dir(dir) => Op::SyncDirStart { sync, dir, why: reason },
             };
+
             recording.inject_fault(&op)?;
-            if self.skip.is_some_and(|skip| skip.skips_sync(reason, dir)) {
+            if self.skip.is_some_and(|skip| skip.skips_sync(reason, is_dir)) {
                 return Ok(());
             }
             recording.ops.push(op);
             sync
         };
+
+        // The recording is unlocked here, so that other operations can overlap with the sync.
         if matches!(reason, SyncReason::Commit | SyncReason::Roll) {
             self.resumed.wait_while(&mut self.slow.lock(), |slow| *slow);
         }
         if self.physical_sync {
             run()?;
         }
+
         self.recording.lock().ops.push(Op::SyncDone { sync });
         Ok(())
     }

@@ -25,13 +25,19 @@ impl File {
     /// data is corrupt.
     pub fn read_from_disk(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let block = BLOCK_BYTES as u64;
-        let (start, end) = (range.start / block * block, range.end.next_multiple_of(block));
+        let start = range.start / block * block;
+        let end = range.end.next_multiple_of(block);
         let len = |from: u64, to: u64| usize::try_from(to - from).map_err(io::Error::other);
-        let (skip, wanted) = (len(start, range.start)?, len(range.start, range.end)?);
-        let blocks = len(start, end)?;
-        let mut buffer = vec![0; blocks + BLOCK_BYTES];
-        let first = buffer.as_ptr().align_offset(BLOCK_BYTES).min(BLOCK_BYTES);
-        let bytes = &mut buffer[first..first + blocks];
+        let leading_bytes = len(start, range.start)?;
+        let range_bytes = len(range.start, range.end)?;
+        let aligned_bytes = len(start, end)?;
+
+        // One extra block leaves space to start at an aligned address.
+        let mut buffer = vec![0; aligned_bytes + BLOCK_BYTES];
+        let buffer_start = buffer.as_ptr().align_offset(BLOCK_BYTES).min(BLOCK_BYTES);
+        let bytes = &mut buffer[buffer_start..buffer_start + aligned_bytes];
+
+        // Without direct I/O, evicting the pages makes an ordinary read go to the disk.
         let read = match self.reopen_direct().and_then(|file| fill(&file, bytes, start)) {
             Err(error) if !is_unreadable(&error) => {
                 self.evict_range(start, end - start)?;
@@ -39,11 +45,12 @@ impl File {
             }
             read => read,
         };
+
         let invalid_data = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         match read {
-            Ok(read) if read >= skip + wanted => {
-                buffer.truncate(first + skip + wanted);
-                buffer.drain(..first + skip);
+            Ok(read) if read >= leading_bytes + range_bytes => {
+                buffer.truncate(buffer_start + leading_bytes + range_bytes);
+                buffer.drain(..buffer_start + leading_bytes);
                 Ok(buffer)
             }
             Ok(_) => Err(invalid_data("the file is shorter than it was".into())),
@@ -60,10 +67,10 @@ impl File {
         self.evict_range(0, 0)
     }
 
-    /// Evicts the file's pages before `at` from the page cache. An incomplete last block stays cached, because the next
-    /// write needs it.
-    pub fn drop_from_cache_before(&self, at: u64) -> io::Result<()> {
-        match at / BLOCK_BYTES as u64 * BLOCK_BYTES as u64 {
+    /// Evicts the file's pages before `offset` from the page cache. An incomplete last block stays cached, because the
+    /// next write needs it.
+    pub fn drop_from_cache_before(&self, offset: u64) -> io::Result<()> {
+        match offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64 {
             0 => Ok(()),
             aligned => self.evict_range(0, aligned),
         }
@@ -88,15 +95,16 @@ fn is_unreadable(error: &io::Error) -> bool {
 }
 
 /// Reads until `bytes` is full or the file ends, and returns the number of bytes read.
-fn fill(file: &std::fs::File, bytes: &mut [u8], at: u64) -> io::Result<usize> {
+fn fill(file: &std::fs::File, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < bytes.len() {
-        match file.read_at(&mut bytes[read..], at + read as u64) {
+        match file.read_at(&mut bytes[read..], offset + read as u64) {
             Ok(0) => break,
-            Ok(more) => read += more,
+            Ok(count) => read += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
+
         // A partial block means the end of the file, and a further read would be unaligned.
         if !read.is_multiple_of(BLOCK_BYTES) {
             break;
