@@ -55,31 +55,33 @@ impl BatchBuilder {
     }
 
     fn empty() -> Self {
-        let mut draft = Self::default();
-        draft.clear();
-        draft
+        let mut builder = Self::default();
+        builder.clear();
+        builder
     }
 
-    fn piece(&mut self, piece: &BatchRecord<'_>) -> Result<(), Malformed> {
+    fn push_record(&mut self, batch_record: &BatchRecord<'_>) -> Result<(), Malformed> {
         let start = self.bytes.len();
-        let crc = match piece {
+        let crc = match batch_record {
             BatchRecord::New(NewRecord { kind: Kind::Ends, .. }) => {
                 return Err(Malformed("a kind that only the log writes"));
             }
             BatchRecord::New(new) => record::encode(&mut self.bytes, new, 0)?,
             BatchRecord::Raw(raw) => {
-                let one = record::decode(raw)
+                let decoded = record::decode(raw)
                     .map_err(|_| Malformed("raw bytes are not a valid record"))?;
-                if one.raw.len() != raw.len() {
+                if decoded.raw.len() != raw.len() {
                     return Err(Malformed("raw bytes contain more than one record"));
                 }
-                if one.kind == Kind::Ends {
+                if decoded.kind == Kind::Ends {
                     return Err(Malformed("a kind that only the log writes"));
                 }
+
                 self.bytes.extend_from_slice(raw);
                 record::stored_crc(raw)
             }
         };
+
         self.register_record(start, crc);
         Ok(())
     }
@@ -99,6 +101,7 @@ impl BatchBuilder {
             commit_lag: 0,
             body: &[body],
         };
+
         let crc = record::encode(&mut self.bytes, &record, flags)?;
         self.register_record(start, crc);
         Ok(())
@@ -109,9 +112,9 @@ impl BatchBuilder {
         self.crc = batch::add_record_crc(self.crc, crc);
     }
 
-    fn seal(&mut self, seed: Seed, at: Position, mark: Position) {
+    fn seal(&mut self, seed: Seed, position: Position, mark: Position) {
         // A batch is shorter than 4 GiB, so the number of its records fits.
-        batch::seal(&mut self.bytes, self.starts.len() as u32, self.crc, seed, at, mark);
+        batch::seal(&mut self.bytes, self.starts.len() as u32, self.crc, seed, position, mark);
     }
 
     fn len(&self) -> u64 {
@@ -126,12 +129,12 @@ fn opening_batch(
     ends: &Ends,
     checkpoint: Option<&[u8]>,
 ) -> Result<BatchBuilder, Malformed> {
-    let mut draft = BatchBuilder::empty();
-    draft.push_internal_record(0, Offset(previous.0), &ends.encode())?;
+    let mut builder = BatchBuilder::empty();
+    builder.push_internal_record(0, Offset(previous.0), &ends.encode())?;
     if let Some(blob) = checkpoint {
-        draft.push_internal_record(CHECKPOINT, Offset(0), blob)?;
+        builder.push_internal_record(CHECKPOINT, Offset(0), blob)?;
     }
-    Ok(draft)
+    Ok(builder)
 }
 
 /// Returns the bytes of a segment that has only its header and opening batch.
@@ -142,10 +145,11 @@ pub(super) fn initial_segment_bytes(
     ends: &Ends,
     checkpoint: Option<&[u8]>,
 ) -> Result<Vec<u8>, Malformed> {
-    let mut draft = opening_batch(Position(0), ends, checkpoint)?;
-    draft.seal(Seed::new(id, number), Position(number * length + HEADER), Position(0));
+    let mut builder = opening_batch(Position(0), ends, checkpoint)?;
+    builder.seal(Seed::new(id, number), Position(number * length + HEADER), Position(0));
+
     let mut bytes = Header { id, number, length }.encode();
-    bytes.extend_from_slice(&draft.bytes);
+    bytes.extend_from_slice(&builder.bytes);
     Ok(bytes)
 }
 
@@ -153,7 +157,7 @@ pub(super) fn initial_segment_bytes(
 pub(super) struct Appender {
     pub(super) segment: Arc<Segment>,
     /// The next free byte of the segment.
-    pub(super) at: u64,
+    pub(super) next_byte: u64,
     pub(super) seed: Seed,
     pub(super) ends: Ends,
     pub(super) closed: bool,
@@ -178,6 +182,7 @@ impl Shared {
         let mut builder = BATCH_BUFFER.take();
         builder.clear();
         let appended = self.build_and_append(&mut builder, records, max_sync_delay);
+
         if builder.bytes.capacity() <= MAX_REUSED_BUFFER_BYTES {
             BATCH_BUFFER.set(builder);
         }
@@ -190,24 +195,28 @@ impl Shared {
         records: &[BatchRecord<'_>],
         max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
+        // Records are encoded before the lock is taken, so that appends contend only for the write.
         for record in records {
-            builder.piece(record)?;
+            builder.push_record(record)?;
         }
         if records.is_empty() {
             return Ok(Appended { positions: Vec::new(), end: self.end() });
         }
+
         let mut appender = self.append.lock();
         if appender.closed {
             return Err(AppendError::Closed);
         }
         let started = Instant::now();
-        let at = self.write_batch(&mut appender, builder)?;
-        let held = u64::try_from(started.elapsed().as_nanos()).unwrap_or_default();
-        self.append_lock_nanos.fetch_add(held, Ordering::Relaxed);
+        let position = self.write_batch(&mut appender, builder)?;
+        let lock_nanos = u64::try_from(started.elapsed().as_nanos()).unwrap_or_default();
+        self.append_lock_nanos.fetch_add(lock_nanos, Ordering::Relaxed);
         drop(appender);
+
         self.syncing.wake(max_sync_delay);
-        let positions = builder.starts.iter().map(|start| Position(at.0 + *start as u64)).collect();
-        Ok(Appended { positions, end: Position(at.0 + builder.len()) })
+        let positions =
+            builder.starts.iter().map(|start| Position(position.0 + *start as u64)).collect();
+        Ok(Appended { positions, end: Position(position.0 + builder.len()) })
     }
 
     /// Writes the batch and returns its start position.
@@ -223,18 +232,21 @@ impl Shared {
         if builder.len() > capacity {
             return Err(AppendError::TooLarge { bytes: builder.len(), max: capacity });
         }
-        let at = if appender.at + builder.len() + RESERVED_BYTES > self.length {
+
+        let position = if appender.next_byte + builder.len() + RESERVED_BYTES > self.length {
             self.roll(appender, builder)?
         } else {
             self.write_in_current_segment(appender, builder)?
         };
+
+        // The write has succeeded, so the batch can become visible.
         for start in &builder.starts {
             if let Ok(record) = record::decode(&builder.bytes[*start..]) {
                 appender.ends.apply(&record);
             }
         }
-        self.end.store(appender.segment.base + appender.at, Ordering::Release);
-        Ok(at)
+        self.end.store(appender.segment.base + appender.next_byte, Ordering::Release);
+        Ok(position)
     }
 
     fn write_in_current_segment(
@@ -242,15 +254,16 @@ impl Shared {
         appender: &mut Appender,
         builder: &mut BatchBuilder,
     ) -> Result<Position, AppendError> {
-        let at = appender.segment.position(appender.at);
-        builder.seal(appender.seed, at, self.syncing.synced());
-        if let Err(error) = appender.segment.file.write_at(&builder.bytes, appender.at) {
+        let position = appender.segment.position(appender.next_byte);
+        builder.seal(appender.seed, position, self.syncing.synced());
+        if let Err(error) = appender.segment.file.write_at(&builder.bytes, appender.next_byte) {
             // Best effort: without its header the batch is invalid, even after a crash before the next batch.
-            let _ = appender.segment.file.write_at(&[0; BATCH_HEADER], appender.at);
+            let _ = appender.segment.file.write_at(&[0; BATCH_HEADER], appender.next_byte);
             return Err(error.into());
         }
-        appender.at += builder.len();
-        Ok(at)
+
+        appender.next_byte += builder.len();
+        Ok(position)
     }
 
     /// Starts a new segment and writes this batch after its opening batch.
@@ -264,24 +277,28 @@ impl Shared {
         let seed = Seed::new(self.id, number);
         let mark = self.syncing.synced();
         let checkpoint = self.checkpoint.lock().clone();
-        let mut first = opening_batch(
-            appender.segment.position(appender.at),
+        let mut opening = opening_batch(
+            appender.segment.position(appender.next_byte),
             &appender.ends,
             checkpoint.as_deref(),
         )?;
-        let at = HEADER + first.len();
-        let end = at + builder.len();
+
+        let batch_start = HEADER + opening.len();
+        let end = batch_start + builder.len();
         if end + RESERVED_BYTES > self.length {
-            let max = (self.length - RESERVED_BYTES).saturating_sub(at);
+            let max = (self.length - RESERVED_BYTES).saturating_sub(batch_start);
             return Err(AppendError::TooLarge { bytes: builder.len(), max });
         }
-        first.seal(seed, Position(base + HEADER), mark);
-        builder.seal(seed, Position(base + at), mark);
+
+        // The header and both batches go into one write.
+        opening.seal(seed, Position(base + HEADER), mark);
+        builder.seal(seed, Position(base + batch_start), mark);
         let mut bytes = Header { id: self.id, number, length: self.length }.encode();
-        bytes.reserve(first.bytes.len() + builder.bytes.len());
-        bytes.extend_from_slice(&first.bytes);
+        bytes.reserve(opening.bytes.len() + builder.bytes.len());
+        bytes.extend_from_slice(&opening.bytes);
         bytes.extend_from_slice(&builder.bytes);
 
+        // The spare gets the segment's name last, so that a failure leaves no partial segment.
         let spare = self.spares.take()?;
         let map =
             spare.file.write_at(&bytes, 0).and_then(|()| Map::new(&spare.file)).and_then(|map| {
@@ -298,33 +315,36 @@ impl Shared {
         if !spare.filled {
             self.spares.request_fill(number);
         }
+
         let segment = Arc::new(Segment::new(number, self.length, spare.file, map));
         // Queue the roll before the end advances, so that a sync up to the new end covers the old segment and the
         // directory first.
         self.syncing.rolled(appender.segment.clone(), segment.clone());
-        appender.segment.seal(appender.at);
+
+        appender.segment.seal(appender.next_byte);
         self.segments.insert(segment.clone());
         appender.segment = segment;
         appender.seed = seed;
-        appender.at = end;
-        Ok(Position(base + at))
+        appender.next_byte = end;
+        Ok(Position(base + batch_start))
     }
 
     /// Appends an empty batch that records how far the log is synced (R24). Does nothing during another append, which
     /// records the same.
     pub(super) fn mark_idle(&self) -> Option<Position> {
         let mut appender = self.append.try_lock()?;
-        let here = appender.segment.position(appender.at);
+        let log_end = appender.segment.position(appender.next_byte);
         if appender.closed
-            || self.syncing.synced() != here
-            || appender.at + RESERVED_BYTES > self.length
+            || self.syncing.synced() != log_end
+            || appender.next_byte + RESERVED_BYTES > self.length
         {
             return None;
         }
+
         let mut mark = BatchBuilder::empty();
         match self.write_in_current_segment(&mut appender, &mut mark) {
             Ok(_) => {
-                let end = appender.segment.position(appender.at);
+                let end = appender.segment.position(appender.next_byte);
                 self.end.store(end.0, Ordering::Release);
                 Some(end)
             }

@@ -52,18 +52,20 @@ pub(super) fn seal(
     count: u32,
     records_crc: u32,
     seed: Seed,
-    at: Position,
+    position: Position,
     mark: Position,
 ) {
     let len = u32::try_from(batch.len()).unwrap_or(u32::MAX); // a batch fits into a segment, at most 1 GiB
     let Some(header) = batch.first_chunk_mut::<BATCH_HEADER>() else { return };
+
     header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
     header[8..12].copy_from_slice(&len.to_le_bytes());
     header[12..16].copy_from_slice(&count.to_le_bytes());
     header[16..20].copy_from_slice(&records_crc.to_le_bytes());
     header[20..24].copy_from_slice(&[VERSION, 0, 0, 0]);
     header[24..32].copy_from_slice(&mark.0.to_le_bytes());
-    header[32..40].copy_from_slice(&at.0.to_le_bytes());
+    header[32..40].copy_from_slice(&position.0.to_le_bytes());
+
     let crc = crc32c::crc32c_append(seed.0, &header[8..]);
     header[4..8].copy_from_slice(&crc.to_le_bytes());
 }
@@ -74,11 +76,11 @@ pub(super) fn starts_with_header(bytes: &[u8]) -> bool {
     bytes.first_chunk() == Some(&MAGIC.to_le_bytes())
 }
 
-/// Parses the header at the start of `bytes`, which are at position `at`.
+/// Parses the header at the start of `bytes`, which are at position `position`.
 pub(super) fn parse_header(
     bytes: &[u8],
     seed: Seed,
-    at: Position,
+    position: Position,
 ) -> Result<BatchHeader, BatchError> {
     let Some(header) = bytes.first_chunk::<BATCH_HEADER>() else {
         return Err(BatchError::NoHeader);
@@ -86,52 +88,56 @@ pub(super) fn parse_header(
     let u32_at =
         |i: usize| u32::from_le_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
     let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
+
     // Check the position first, because it rules out stale contents without computing a checksum.
     if u32_at(0) != MAGIC
-        || u64_at(32) != at.0
+        || u64_at(32) != position.0
         || crc32c::crc32c_append(seed.0, &header[8..]) != u32_at(4)
     {
         return Err(BatchError::NoHeader);
     }
+
     if header[20] != VERSION || header[21..24] != [0; 3] {
         return Err(BatchError::Newer {
             what: "a batch of a newer format",
             version: header[20].into(),
         });
     }
+
     let parsed = BatchHeader {
         len: u32_at(8) as usize,
         count: u32_at(12),
         mark: Position(u64_at(24)),
         records_crc: u32_at(16),
     };
-    if parsed.len < BATCH_HEADER || parsed.mark > at {
+    if parsed.len < BATCH_HEADER || parsed.mark > position {
         return Err(BatchError::NoHeader);
     }
     Ok(parsed)
 }
 
-/// Verifies the batch at the start of `bytes`, which are at position `at`, and passes each record to `visit`.
+/// Verifies the batch at the start of `bytes`, which are at position `position`, and passes each record to `visit`.
 pub(super) fn check<'a>(
     bytes: &'a [u8],
     seed: Seed,
-    at: Position,
+    position: Position,
     mut visit: impl FnMut(&Record<'a>),
 ) -> Result<BatchHeader, BatchError> {
-    let head = parse_header(bytes, seed, at)?;
-    let bad = |reason| Err(BatchError::Records(head, reason));
-    let Some(mut rest) = bytes.get(BATCH_HEADER..head.len) else {
-        return bad("the batch is longer than the file");
+    let header = parse_header(bytes, seed, position)?;
+    let invalid = |reason| Err(BatchError::Records(header, reason));
+    let Some(mut rest) = bytes.get(BATCH_HEADER..header.len) else {
+        return invalid("the batch is longer than the file");
     };
+
     let mut crc = 0;
-    for _ in 0..head.count {
+    for _ in 0..header.count {
         match record::check(rest) {
             Ok(record) => {
                 crc = add_record_crc(crc, record::stored_crc(record.raw));
                 visit(&record);
                 rest = rest.get(record.raw.len()..).unwrap_or_default();
             }
-            Err(DecodeError::Malformed(malformed)) => return bad(malformed.0),
+            Err(DecodeError::Malformed(malformed)) => return invalid(malformed.0),
             Err(DecodeError::Newer(kind)) => {
                 return Err(BatchError::Newer {
                     what: "a record of an unknown kind",
@@ -140,10 +146,12 @@ pub(super) fn check<'a>(
             }
         }
     }
-    if rest.is_empty() && crc == head.records_crc {
-        Ok(head)
+
+    // Record checksums are not seeded, so only this comparison shows that the records belong to this header.
+    if rest.is_empty() && crc == header.records_crc {
+        Ok(header)
     } else {
-        bad("records do not fit their batch")
+        invalid("records do not fit their batch")
     }
 }
 

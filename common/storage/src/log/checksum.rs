@@ -11,34 +11,38 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     append(0, bytes)
 }
 
-/// Extends the checksum `before` with `bytes`.
+/// Extends the checksum `previous_crc` with `bytes`.
 #[inline]
-pub(super) fn append(before: u32, bytes: &[u8]) -> u32 {
+pub(super) fn append(previous_crc: u32, bytes: &[u8]) -> u32 {
     // The `crc32c` crate is faster for long inputs, which it processes in three parallel lanes.
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < 768 && std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: the CPU supports SSE 4.2, as checked above.
-        return unsafe { append_short(before, bytes) };
+        return unsafe { append_short(previous_crc, bytes) };
     }
-    crc32c::crc32c_append(before, bytes)
+    crc32c::crc32c_append(previous_crc, bytes)
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
-fn append_short(before: u32, bytes: &[u8]) -> u32 {
+fn append_short(previous_crc: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64};
 
     let (words, mut rest) = bytes.as_chunks();
-    let mut wide = u64::from(!before);
+    let mut wide = u64::from(!previous_crc);
     for word in words {
         wide = _mm_crc32_u64(wide, u64::from_le_bytes(*word));
     }
+
+    // At most seven bytes remain.
     let mut crc = wide as u32;
     if let Some((four, tail)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u32(crc, u32::from_le_bytes(*four)), tail);
+        crc = _mm_crc32_u32(crc, u32::from_le_bytes(*four));
+        rest = tail;
     }
     if let Some((two, tail)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u16(crc, u16::from_le_bytes(*two)), tail);
+        crc = _mm_crc32_u16(crc, u16::from_le_bytes(*two));
+        rest = tail;
     }
     !rest.first().map_or(crc, |byte| _mm_crc32_u8(crc, *byte))
 }

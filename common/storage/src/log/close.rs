@@ -14,6 +14,8 @@ impl Shared {
     pub(super) fn close(&self) -> io::Result<()> {
         let _no_purge = self.purge.lock();
         self.syncing.wait(self.end())?;
+
+        // A start after a clean shutdown reuses spares, so each discarded one must be durably gone.
         if let Some(leftover) = self.spares.leftover() {
             let text = format!(
                 "{} could not be removed: the log is not marked as cleanly stopped",
@@ -26,6 +28,7 @@ impl Shared {
             self.syncing.fail(error);
             return Err(reported);
         }
+
         self.write_clean_shutdown_record().map_err(io::Error::other)?;
         Ok(self.syncing.wait(self.end())?)
     }

@@ -37,10 +37,10 @@ pub(super) struct CorruptionScope {
 impl CorruptionScope {
     /// Notes that the next bytes of the log are corrupt.
     pub(super) fn note_corruption(&mut self) {
-        let damage = self.suspects.len();
+        let corruption_index = self.suspects.len();
         self.suspects.push(BTreeSet::new());
         self.open.push(OpenAssessment {
-            corruption_index: damage,
+            corruption_index,
             unproven: self.ends.partitions().collect(),
             lost: BTreeSet::new(),
         });
@@ -54,15 +54,17 @@ impl CorruptionScope {
             }
             return;
         }
+
         if !self.open.is_empty() {
             self.check_after_corruption(record);
         }
         self.ends.apply(record);
     }
 
+    /// Updates the open assessments with the evidence of a record that follows their corrupt ranges.
     fn check_after_corruption(&mut self, record: &Record<'_>) {
-        let known = self.ends.get(record.partition);
-        let end = known.unwrap_or_default();
+        let end = self.ends.get(record.partition).unwrap_or_default();
+
         for assessment in &mut self.open {
             let unproven = assessment.unproven.contains(&record.partition);
             match record.kind {
@@ -70,9 +72,9 @@ impl CorruptionScope {
                     let follows = record.offset == Offset(end.offset.0.saturating_add(1));
                     // If the epoch differs, the preceding entries may have been truncated and replaced within the
                     // corrupt range.
-                    let same = !unproven || record.epoch == end.epoch;
+                    let epoch_matches = !unproven || record.epoch == end.epoch;
                     assessment.unproven.remove(&record.partition);
-                    if !(follows && same) {
+                    if !(follows && epoch_matches) {
                         assessment.lost.insert(record.partition);
                     }
                 }

@@ -87,18 +87,17 @@ impl Ends {
             let u64_at = |i: usize| {
                 (0..8).fold(0, |sum, byte| sum | u64::from(item[i + byte]) << (8 * byte))
             };
+
             let halves = u64_at(0);
             // Both casts are lossless, because each takes one half of a u64.
             let key =
                 PartitionKey::new((halves & u64::from(u32::MAX)) as u32, (halves >> 32) as u32);
-            (
-                key,
-                End {
-                    offset: Offset(u64_at(8)),
-                    epoch: Epoch(u64_at(16)),
-                    acted: Epoch(u64_at(24)),
-                },
-            )
+            let end = End {
+                offset: Offset(u64_at(8)),
+                epoch: Epoch(u64_at(16)),
+                acted: Epoch(u64_at(24)),
+            };
+            (key, end)
         });
         Self(decoded.collect())
     }

@@ -17,8 +17,8 @@ pub(super) fn segment(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016}.{SEGMENT_EXTENSION}"))
 }
 
-pub(super) fn spare(dir: &Path, n: u64) -> PathBuf {
-    dir.join(format!("{n:016}.{SPARE_EXTENSION}"))
+pub(super) fn spare(dir: &Path, spare_id: u64) -> PathBuf {
+    dir.join(format!("{spare_id:016}.{SPARE_EXTENSION}"))
 }
 
 /// The files in a log's directory.
@@ -31,12 +31,7 @@ pub(super) struct Files {
 pub(super) fn list(dir: &Path) -> io::Result<Files> {
     let mut files = Files::default();
     for path in fs::read_dir(dir)? {
-        let number =
-            path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| stem.len() == 16);
-        let number = number
-            .and_then(|stem| stem.parse::<u64>().ok())
-            .filter(|number| *number <= MAX_SEGMENT_NUMBER);
-        let Some(number) = number else { continue };
+        let Some(number) = parse_number(&path) else { continue };
         match path.extension().and_then(|extension| extension.to_str()) {
             Some(SEGMENT_EXTENSION) => files.segments.insert(number, path),
             Some(SPARE_EXTENSION) => files.spares.insert(number, path),
@@ -44,4 +39,11 @@ pub(super) fn list(dir: &Path) -> io::Result<Files> {
         };
     }
     Ok(files)
+}
+
+/// Returns the number in a file name, or `None` if the log would not have chosen that name.
+fn parse_number(path: &Path) -> Option<u64> {
+    let stem = path.file_stem()?.to_str()?;
+    let number = stem.parse().ok()?;
+    (stem.len() == 16 && number <= MAX_SEGMENT_NUMBER).then_some(number)
 }

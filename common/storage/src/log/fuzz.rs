@@ -23,21 +23,24 @@ const ID: LogId = LogId([7; 16]);
 /// If a record does not round-trip, or the records extend beyond the input.
 pub fn records(input: &[u8]) {
     let _ = parse(input).count();
+
+    // Valid checksums let the parser get past its first check.
     let mut bytes = input.to_vec();
-    let mut at = 0;
-    while let Some(len) = bytes.get(at..at + 4) {
+    let mut start = 0;
+    while let Some(len) = bytes.get(start..start + 4) {
         let len = u32::from_le_bytes([len[0], len[1], len[2], len[3]]) as usize;
-        let Some(one) = bytes.get_mut(at..at.saturating_add(len)) else { break };
+        let Some(raw) = bytes.get_mut(start..start.saturating_add(len)) else { break };
         if len < RECORD_HEADER {
             break;
         }
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&one[..4]), &one[8..]);
-        one[4..8].copy_from_slice(&crc.to_le_bytes());
-        at += len;
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&raw[..4]), &raw[8..]);
+        raw[4..8].copy_from_slice(&crc.to_le_bytes());
+        start += len;
     }
-    let mut read = 0;
+
+    let mut parsed_bytes = 0;
     for record in parse(&bytes).map_while(Result::ok) {
-        let mut again = Vec::new();
+        let mut encoded = Vec::new();
         let new = NewRecord {
             kind: record.kind,
             partition: record.partition,
@@ -46,15 +49,16 @@ pub fn records(input: &[u8]) {
             commit_lag: record.commit_lag,
             body: &[record.body],
         };
-        record::encode(&mut again, &new, record.flags).expect("it was a record");
-        assert_eq!(again, record.raw, "a record is written as it was read");
+        record::encode(&mut encoded, &new, record.flags).expect("it was a record");
+        assert_eq!(encoded, record.raw, "a record is written as it was read");
+
         if record.kind == Kind::Ends {
             let ends = Ends::decode(record.body);
             assert_eq!(Ends::decode(&ends.encode()), ends, "ends are read as they were written");
         }
-        read += record.raw.len();
+        parsed_bytes += record.raw.len();
     }
-    assert!(read <= bytes.len(), "records are within the bytes");
+    assert!(parsed_bytes <= bytes.len(), "records are within the bytes");
 }
 
 /// Builds the log that `input` describes in the empty directory `dir`, and recovers it.
@@ -65,35 +69,40 @@ pub fn records(input: &[u8]) {
 /// * If a log with a truncated tail loses more than its last records.
 pub fn recovery(input: &[u8], dir: &Path) {
     let mut input = Input(input);
-    let cut = u64::from(input.number());
+    let kept_bytes = u64::from(input.number());
     let mut image = LogImage::new();
     while !input.0.is_empty() && image.files.len() < 4 {
         image.step(&mut input);
     }
+
     // Without any files, opening would just create a new log.
     if image.files.is_empty() {
         return;
     }
-    let intact = image.damage == 0;
+
+    let intact = image.corruptions == 0;
     let written = std::mem::take(&mut image.written);
     image.write(dir);
-    let Some((found, recovery)) = open_twice(dir) else {
+    let Some((recovered, recovery)) = open_twice(dir) else {
         assert!(!intact, "a whole log can be opened");
         return;
     };
     if intact {
-        assert_eq!(found, written, "everything that was written is there");
+        assert_eq!(recovered, written, "everything that was written is there");
         assert_eq!((recovery.corruption, recovery.torn), (Vec::new(), None), "nothing is damaged");
-        let (mark, end) = (image.mark, image.at());
-        image.truncate_last_segment(HEADER + cut);
-        let cut = image.at();
+
+        // Losing the end of the last segment simulates a torn write.
+        let mark = image.mark;
+        let end = image.end();
+        image.truncate_last_segment(HEADER + kept_bytes);
+        let truncated_end = image.end();
         image.write(dir);
-        let Some((found, recovery)) = open_twice(dir) else {
-            assert!(cut <= mark, "the beginning of a log is there");
+        let Some((recovered, recovery)) = open_twice(dir) else {
+            assert!(truncated_end <= mark, "the beginning of a log is there");
             return;
         };
-        assert!(written.starts_with(&found), "only the last records are gone");
-        if cut >= mark && cut < end {
+        assert!(written.starts_with(&recovered), "only the last records are gone");
+        if truncated_end >= mark && truncated_end < end {
             assert_eq!(recovery.corruption, [], "what was never synced is no damage");
         }
     }
@@ -108,20 +117,23 @@ fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
     let (records, first) = match (open(dir), &inspected) {
         (Ok(opened), Ok(_)) => opened,
         (Err(_), Err(_)) => return None,
-        (Ok(_), Err(e)) => panic!("a log can be opened, but not inspected: {e}"),
-        (Err(e), Ok(_)) => panic!("a log can be inspected, but not opened: {e}"),
+        (Ok(_), Err(error)) => panic!("a log can be opened, but not inspected: {error}"),
+        (Err(error), Ok(_)) => panic!("a log can be inspected, but not opened: {error}"),
     };
+
     let inspected = inspected.ok()?;
     assert_eq!((&inspected.corruption, inspected.torn), (&first.corruption, first.torn));
     assert_eq!((&inspected.ends, inspected.clean), (&first.ends, first.clean));
-    let (again, second) = open(dir).expect("a log that was opened can be opened again");
-    assert_eq!(records, again, "the same records are found again");
+
+    let (reopened_records, second) = open(dir).expect("a log that was opened can be opened again");
+    assert_eq!(records, reopened_records, "the same records are found again");
     assert_eq!((second.torn, &second.ends), (None, &first.ends), "recovery is complete");
+
     // Ignore corrupt headers, which hold no records and may have been repaired.
     let lost = |recovery: &Recovery| {
         let records =
-            recovery.corruption.iter().filter(|damage| damage.at.0 % SEGMENT_BYTES >= HEADER);
-        records.map(|damage| damage.at).collect::<Vec<_>>()
+            recovery.corruption.iter().filter(|range| range.at.0 % SEGMENT_BYTES >= HEADER);
+        records.map(|range| range.at).collect::<Vec<_>>()
     };
     assert_eq!(lost(&first), lost(&second), "damage stays known");
     Some((records, first))
@@ -130,14 +142,16 @@ fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
 fn open(dir: &Path) -> Result<(Records, Recovery), OpenError> {
     let options = Options { segment_bytes: SEGMENT_BYTES, spares: 0, mark_idle: false };
     let (log, recovery) = Log::open(Disk::real(), dir, options, |_| {})?;
+
     let mut records = Vec::new();
     let mut walk = log.walk(Position(0));
-    while let Some((at, record)) = walk.next_at() {
-        assert!(record.verify(), "the record at {at} is undamaged");
-        let read = log.read(at).expect("a record that a walk finds can be read");
+    while let Some((position, record)) = walk.next_at() {
+        assert!(record.verify(), "the record at {position} is undamaged");
+        let read = log.read(position).expect("a record that a walk finds can be read");
         assert_eq!(read.raw(), record.raw);
-        records.push((at, record.raw.to_vec()));
+        records.push((position, record.raw.to_vec()));
     }
+
     assert!(records.is_sorted_by(|a, b| a.0 < b.0), "positions grow");
     Ok((records, recovery))
 }
@@ -163,8 +177,23 @@ impl<'a> Input<'a> {
     }
 }
 
-/// A record of a batch: its kind, flags, partition, offset, epoch and body.
-type New<'a> = (Kind, u8, PartitionKey, u64, u64, &'a [u8]);
+/// A record of a modeled batch.
+struct ModelRecord<'a> {
+    kind: Kind,
+    flags: u8,
+    partition: PartitionKey,
+    offset: Offset,
+    epoch: Epoch,
+    body: &'a [u8],
+}
+
+impl<'a> ModelRecord<'a> {
+    /// Returns a record that belongs to no partition.
+    fn global(kind: Kind, flags: u8, offset: u64, body: &'a [u8]) -> Self {
+        let partition = PartitionKey::default();
+        Self { kind, flags, partition, offset: Offset(offset), epoch: Epoch(0), body }
+    }
+}
 
 /// An in-memory model of a log's files.
 struct LogImage {
@@ -178,7 +207,7 @@ struct LogImage {
     /// The records, excluding the log's internal ones.
     written: Records,
     /// The number of corruptions applied.
-    damage: usize,
+    corruptions: usize,
 }
 
 impl LogImage {
@@ -189,15 +218,15 @@ impl LogImage {
             ends: Ends::default(),
             mark: Position(0),
             written: Vec::new(),
-            damage: 0,
+            corruptions: 0,
         };
         image.roll(Position(0));
-        image.mark = image.at();
+        image.mark = image.end();
         image
     }
 
     /// Returns the end of the log.
-    fn at(&self) -> Position {
+    fn end(&self) -> Position {
         let used = self.files.get(&self.number).map_or(0, Vec::len);
         Position(self.number * SEGMENT_BYTES + used as u64)
     }
@@ -208,47 +237,52 @@ impl LogImage {
         let header = Header { id: ID, number: self.number, length: SEGMENT_BYTES };
         self.files.insert(self.number, header.encode());
         let body = self.ends.encode();
-        self.append(&[(Kind::Ends, 0, PartitionKey::default(), previous.0, 0, &body)]);
+        self.append(&[ModelRecord::global(Kind::Ends, 0, previous.0, &body)]);
     }
 
     /// Appends a batch if it fits.
-    fn append(&mut self, records: &[New<'_>]) {
-        let (start, mark) = (self.at(), self.mark);
-        let (mut batch, mut starts, mut sum) = (vec![0; BATCH_HEADER], Vec::new(), 0);
-        for (kind, flags, partition, offset, epoch, body) in records {
-            let (kind, partition) = (*kind, *partition);
-            let (offset, epoch) = (Offset(*offset), Epoch(*epoch));
+    fn append(&mut self, records: &[ModelRecord<'_>]) {
+        let start = self.end();
+        let mark = self.mark;
+
+        let mut batch = vec![0; BATCH_HEADER];
+        let mut starts = Vec::new();
+        let mut records_crc = 0;
+        for &ModelRecord { kind, flags, partition, offset, epoch, body } in records {
             let new = NewRecord { kind, partition, offset, epoch, commit_lag: 3, body: &[body] };
             starts.push(batch.len());
-            let crc = record::encode(&mut batch, &new, *flags).expect("it is short");
-            sum = batch::add_record_crc(sum, crc);
+            let crc = record::encode(&mut batch, &new, flags).expect("it is short");
+            records_crc = batch::add_record_crc(records_crc, crc);
         }
+
         let Some(file) = self.files.get_mut(&self.number) else { return };
         if file.len() + batch.len() + BATCH_HEADER > SEGMENT_BYTES as usize {
             return;
         }
         let count = u32::try_from(records.len()).unwrap_or(0);
-        batch::seal(&mut batch, count, sum, Seed::new(ID, self.number), start, mark);
+        batch::seal(&mut batch, count, records_crc, Seed::new(ID, self.number), start, mark);
         file.extend_from_slice(&batch);
-        for at in starts {
-            let Ok(record) = record::decode(&batch[at..]) else { continue };
+
+        for byte in starts {
+            let Ok(record) = record::decode(&batch[byte..]) else { continue };
             if record.kind != Kind::Ends {
                 self.ends.apply(&record);
-                self.written.push((Position(start.0 + at as u64), record.raw.to_vec()));
+                self.written.push((Position(start.0 + byte as u64), record.raw.to_vec()));
             }
         }
     }
 
     /// Applies the step that the next input bytes encode.
     fn step(&mut self, input: &mut Input<'_>) {
-        let what = input.byte();
-        match what % 16 {
+        let opcode = input.byte();
+        match opcode % 16 {
             0..8 => {
-                if what & 0x80 != 0 {
-                    self.mark = self.at();
+                if opcode & 0x80 != 0 {
+                    self.mark = self.end();
                 }
+
                 let mut records = Vec::new();
-                for _ in 0..=(what >> 4) % 4 {
+                for _ in 0..=(opcode >> 4) % 4 {
                     let [kind, offset, epoch, len] = [(); 4].map(|()| input.byte());
                     // Mostly small numbers, plus a few close to `u64::MAX`.
                     let number =
@@ -257,53 +291,60 @@ impl LogImage {
                     let body = input.take(len.into());
                     let kind = Kind::from_number(kind % 9).filter(|kind| *kind != Kind::Ends);
                     let kind = kind.unwrap_or(Kind::Entry);
-                    records.push((kind, 0, partition, number(offset), number(epoch), body));
+                    let offset = Offset(number(offset));
+                    let epoch = Epoch(number(epoch));
+                    records.push(ModelRecord { kind, flags: 0, partition, offset, epoch, body });
                 }
                 self.append(&records);
             }
             8 => {
                 let zeros = vec![0; input.number().into()];
-                self.append(&[(Kind::Note, 0, PartitionKey::default(), 0, 0, &zeros)]);
+                self.append(&[ModelRecord::global(Kind::Note, 0, 0, &zeros)]);
             }
-            9 => self.roll(self.at()),
+            9 => self.roll(self.end()),
             10 => {
                 let body = self.ends.encode();
-                self.append(&[(Kind::Ends, CLEAN, PartitionKey::default(), 0, 0, &body)]);
+                self.append(&[ModelRecord::global(Kind::Ends, CLEAN, 0, &body)]);
             }
             // The remaining steps corrupt the log, or write records that a real log never would.
             11 => {
-                self.damage += 1;
-                let flags = [0, CLEAN, CHECKPOINT, CLEAN | CHECKPOINT][usize::from(what >> 6)];
-                let (offset, len) = (input.number().into(), input.byte().into());
+                self.corruptions += 1;
+                let flags = [0, CLEAN, CHECKPOINT, CLEAN | CHECKPOINT][usize::from(opcode >> 6)];
+                let offset = input.number().into();
+                let len = input.byte().into();
                 let body = input.take(len);
-                self.append(&[(Kind::Ends, flags, PartitionKey::default(), offset, 0, body)]);
+                self.append(&[ModelRecord::global(Kind::Ends, flags, offset, body)]);
             }
             12 => {
-                self.damage += 1;
-                self.roll(Position(u64::from(input.number()) << (what >> 4)));
+                self.corruptions += 1;
+                self.roll(Position(u64::from(input.number()) << (opcode >> 4)));
             }
             13 => {
-                self.damage += 1;
-                self.number += u64::from(what >> 4);
-                self.roll(self.at());
+                self.corruptions += 1;
+                self.number += u64::from(opcode >> 4);
+                self.roll(self.end());
             }
+            _ => self.corrupt_file(opcode, input),
+        }
+    }
+
+    /// Removes or truncates one segment, or flips bits in it.
+    fn corrupt_file(&mut self, opcode: u8, input: &mut Input<'_>) {
+        self.corruptions += 1;
+        let number = 1 + u64::from(opcode >> 4) % self.number;
+        let start = usize::from(input.number());
+        let len = usize::from(input.byte());
+
+        let Some(file) = self.files.get_mut(&number) else { return };
+        match (opcode % 16, len) {
+            (14, 0) => _ = self.files.remove(&number),
+            // This may leave the file shorter than any real segment; see `write`.
+            (14, _) => file.truncate(start % (file.len() + 1)),
             _ => {
-                self.damage += 1;
-                let number = 1 + u64::from(what >> 4) % self.number;
-                let (at, len) = (usize::from(input.number()), usize::from(input.byte()));
-                let Some(file) = self.files.get_mut(&number) else { return };
-                match (what % 16, len) {
-                    (14, 0) => _ = self.files.remove(&number),
-                    // This may leave the file shorter than any real segment; see `write`.
-                    (14, _) => file.truncate(at % (file.len() + 1)),
-                    _ => {
-                        let change = input.byte();
-                        let end = file.len().min(at + len);
-                        file.get_mut(at..end)
-                            .unwrap_or_default()
-                            .iter_mut()
-                            .for_each(|b| *b ^= change);
-                    }
+                let change = input.byte();
+                let end = file.len().min(start + len);
+                for byte in file.get_mut(start..end).unwrap_or_default() {
+                    *byte ^= change;
                 }
             }
         }
@@ -321,6 +362,7 @@ impl LogImage {
         for old in fs::read_dir(dir).expect("the directory is readable") {
             fs::remove_file(old).expect("files can be removed");
         }
+
         for (number, used) in &self.files {
             let mut bytes = used.clone();
             // A file that was truncated within its header is not padded.
@@ -336,6 +378,17 @@ impl LogImage {
 mod tests {
     use super::*;
 
+    fn first_entry() -> ModelRecord<'static> {
+        ModelRecord {
+            kind: Kind::Entry,
+            flags: 0,
+            partition: PartitionKey::new(1, 1),
+            offset: Offset(1),
+            epoch: Epoch(1),
+            body: b"row",
+        }
+    }
+
     /// Regression test from the fuzz target `storage`. The first segment has lost its end, and the following data was
     /// never marked as synced. Recovery removes that data, and must leave a log that can be opened again.
     #[test]
@@ -350,11 +403,11 @@ mod tests {
     fn a_log_with_one_readable_header_keeps_one() {
         let dir = tempfile::tempdir().unwrap();
         let mut image = LogImage::new();
-        image.append(&[(Kind::Entry, 0, PartitionKey::new(1, 1), 1, 1, b"row")]);
-        let end = image.at();
+        image.append(&[first_entry()]);
+        let end = image.end();
         // Skip a segment number, so that the next segment does not continue this one.
         image.number += 1;
-        image.roll(image.at());
+        image.roll(image.end());
         image.files.get_mut(&1).unwrap()[..HEADER as usize].fill(1);
         image.write(dir.path());
         let (records, found) = open_twice(dir.path()).unwrap();
@@ -367,8 +420,8 @@ mod tests {
     fn corruption_at_end_of_last_segment_is_reported_after_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let mut image = LogImage::new();
-        image.append(&[(Kind::Entry, 0, PartitionKey::new(1, 1), 1, 1, b"row")]);
-        let behind = image.at();
+        image.append(&[first_entry()]);
+        let behind = image.end();
         let end = Position(2 * SEGMENT_BYTES);
         image.mark = end;
         image.number += 1;

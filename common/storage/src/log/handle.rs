@@ -47,6 +47,7 @@ impl Running {
         self.shared.reject_appends();
         self.shared.syncing.stop();
         self.shared.spares.stop();
+
         for thread in self.threads.lock().drain(..) {
             // The last handle may be dropped on the sync thread itself, in the owner's callback for a failed sync.
             if thread.thread().id() != std::thread::current().id() && thread.join().is_err() {
@@ -135,22 +136,22 @@ impl Log {
         self.shared().syncing.running_since()
     }
 
-    /// Reads the record at `at`, a position that an append or a walk has returned.
+    /// Reads the record at `position`, a position that an append or a walk has returned.
     ///
     /// # Errors
     /// The record was purged, is corrupt, or does not exist.
     #[inline]
-    pub fn read(&self, at: Position) -> Result<RecordRef, ReadError> {
-        self.shared().read(at)
+    pub fn read(&self, position: Position) -> Result<RecordRef, ReadError> {
+        self.shared().read(position)
     }
 
-    /// Returns the segment that contains `at`, for reading from it directly.
+    /// Returns the segment that contains `position`, for reading from it directly.
     ///
     /// # Errors
     /// The record was purged, is corrupt, or does not exist.
     #[inline]
-    pub fn hold(&self, at: Position) -> Result<SegmentRef, ReadError> {
-        self.shared().hold(at)
+    pub fn hold(&self, position: Position) -> Result<SegmentRef, ReadError> {
+        self.shared().hold(position)
     }
 
     /// Iterates over the records from `from`, or from the start of the log if that is later.
@@ -216,7 +217,8 @@ impl Log {
     #[must_use]
     pub fn size(&self) -> LogSize {
         let shared = self.shared();
-        let (segments, spares) = (shared.segments.len(), shared.spares.count());
+        let segments = shared.segments.len();
+        let spares = shared.spares.count();
         LogSize { bytes: (segments + spares) as u64 * shared.length, segments, spares }
     }
 
@@ -231,6 +233,7 @@ impl Log {
         if !shared.reject_appends() {
             return Ok(());
         }
+
         let closed = shared.close();
         self.running.stop();
         closed

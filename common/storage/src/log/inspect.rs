@@ -37,30 +37,43 @@ pub struct Inspection {
 /// # Errors
 /// Fails like [`Log::open`](super::Log::open) if the log is completely unreadable, and also if there is no log.
 pub fn inspect(disk: &Disk, dir: &Path) -> Result<Inspection, OpenError> {
-    let found = files::list(dir).map_err(OpenError::io(dir))?;
-    let mut scan = scan::scan(disk, dir, &found.segments)?;
+    let files = files::list(dir).map_err(OpenError::io(dir))?;
+    let mut scan = scan::scan(disk, dir, &files.segments)?;
     let plan = RecoveryPlan::new(dir, &mut scan)?;
-    let mut used = Vec::new();
+
+    let mut used_bytes = Vec::new();
     let mut segments = Vec::new();
     let mut end = scan.end;
-    for found in plan.kept {
-        used.push((found.path.clone(), found.end));
-        let holes = recovery_plan::holes(&plan.corruption, found.number, scan.length);
+    for scanned in plan.kept {
+        used_bytes.push((scanned.path.clone(), scanned.end));
+        let holes = recovery_plan::holes(&plan.corruption, scanned.number, scan.length);
         let segment =
-            Segment::new(found.number, scan.length, found.file, found.map).with_holes(holes);
-        segment.seal(found.end);
-        end = Position(found.number * scan.length + found.end);
+            Segment::new(scanned.number, scan.length, scanned.file, scanned.map).with_holes(holes);
+        segment.seal(scanned.end);
+        end = Position(scanned.number * scan.length + scanned.end);
         segments.push(segment);
     }
+
     let start = segments.first().map_or(end, |first| first.position(0));
-    let list: Vec<&Segment> = segments.iter().collect();
-    let (ends, damage) = recovery_plan::assess(dir, scan.length, &list, end, plan.corruption);
-    let (clean, torn, ends) = (plan.clean, plan.torn, ends.sorted());
-    let begins = first_offsets(&segments, end);
-    Ok(Inspection { segments: used, start, end, clean, torn, corruption: damage, ends, begins })
+    let segment_refs: Vec<&Segment> = segments.iter().collect();
+    let (ends, corruption) =
+        recovery_plan::assess(dir, scan.length, &segment_refs, end, plan.corruption);
+
+    Ok(Inspection {
+        segments: used_bytes,
+        start,
+        end,
+        clean: plan.clean,
+        torn: plan.torn,
+        corruption,
+        ends: ends.sorted(),
+        begins: first_offsets(&segments, end),
+    })
 }
 
+/// Computes [`Inspection::begins`].
 fn first_offsets(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionKey, Offset> {
+    // `None` marks a partition whose first record is not an entry, so that later entries do not count.
     let mut begins: BTreeMap<PartitionKey, Option<Offset>> = BTreeMap::new();
     for segment in segments {
         let (limit, _) = segment.end(log_end);
@@ -77,5 +90,6 @@ fn first_offsets(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionK
             byte = start + record.raw.len() as u64;
         }
     }
+
     begins.into_iter().filter_map(|(key, first)| Some((key, first?))).collect()
 }

@@ -38,6 +38,7 @@ impl Map {
         if file.is_empty()? {
             return Ok(Self::of_bytes(&[]));
         }
+
         // SAFETY: the directory lock keeps other processes away from the file. This process never shortens a mapped
         // file or changes bytes that have been handed out as a slice (see above; slices are taken only below the
         // published end).
@@ -59,6 +60,7 @@ impl Map {
         if !map_limit::must_copy(map.len()) {
             return Ok(map);
         }
+
         map.read_ahead(0..map.len());
         Ok(Self::of_bytes(map.all()))
     }
@@ -92,10 +94,10 @@ impl Map {
         self.all().get(range)
     }
 
-    /// [Prefetches](prefetch) up to 128 bytes starting at `at`.
+    /// [Prefetches](prefetch) up to 128 bytes starting at `offset`.
     #[inline]
-    pub fn fetch(&self, at: usize) {
-        prefetch(self.get(at..(at + 128).min(self.len())).unwrap_or_default());
+    pub fn fetch(&self, offset: usize) {
+        prefetch(self.get(offset..(offset + 128).min(self.len())).unwrap_or_default());
     }
 
     /// Returns all bytes. The caller must drop the slice before the file is written to again.
@@ -154,10 +156,12 @@ impl Map {
         if self.map.is_none() {
             return true;
         }
+
         let page = rustix::param::page_size();
         let Some(bytes) = self.get(range.start / page * page..range.end.min(self.len())) else {
             return true;
         };
+
         bytes.chunks(PAGES_PER_CALL * page).all(|chunk| {
             let mut states = [0u8; PAGES_PER_CALL];
             // SAFETY: the chunk is mapped and starts at a page boundary, and `states` has a byte for each of its pages.

@@ -17,8 +17,8 @@
 //!   (R26).
 //! * Recovery distinguishes a torn, unacknowledged tail, which it truncates, from corruption, which it reports (R24,
 //!   R30).
-//! * Files are mapped read-only and are never shortened while mapped. The only `unsafe` code is in `map.rs`,
-//!   `unreadable.rs` and `checksum.rs`.
+//! * Files are mapped read-only and are never shortened while mapped. The only `unsafe` code is in [`map`],
+//!   [`unreadable`] and [`mod@checksum`].
 //! * A page that the disk cannot read is treated as corruption, and does not crash the process.
 //!
 //! The Raft storage and the tablet's node use this module. It knows nothing about roles, commit offsets or indexes.

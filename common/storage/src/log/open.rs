@@ -13,7 +13,7 @@ use std::thread::{Builder, JoinHandle};
 use parking_lot::Mutex;
 
 use super::append::{self, Appender};
-use super::ends::End;
+use super::ends::{End, Ends};
 use super::files::{self, Files};
 use super::recovery_plan::{self, CorruptRange, RecoveryPlan, TornTail};
 use super::scan::{self, Scan};
@@ -57,78 +57,35 @@ impl Log {
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
     ) -> Result<(Self, Recovery), OpenError> {
         options.check()?;
-        let io_error = || OpenError::io(dir);
-        fs::create_dir_all(&disk, dir).map_err(io_error())?;
-        let mut files = files::list(dir).map_err(io_error())?;
-        let new = files.segments.is_empty();
-        if new {
-            create(&disk, dir, &mut files, options.segment_bytes)?;
-        }
-        let mut scan = scan::scan(&disk, dir, &files.segments)?;
-        let mut plan = RecoveryPlan::new(dir, &mut scan)?;
-        if new {
-            // A new log has just been synced, so it needs no repair.
-            (plan.clean, plan.tail) = (true, scan.end);
-        }
-        super::repair::repair(&disk, dir, &scan, &mut plan)?;
-        if let Some(torn) = plan.torn {
-            tracing::warn!(dir = %dir.display(), at = %torn.at, bytes = torn.bytes, "truncated a log tail that was never synced");
-        }
-        let next = plan.kept.last().map_or(0, |last| last.number + 1);
-        let ready = recover_spares(&disk, &files, &scan, next, plan.clean && plan.torn.is_none())?;
-        let last_spare_id = files.spares.last_key_value().map_or(0, |(name, _)| *name);
+        fs::create_dir_all(&disk, dir).map_err(OpenError::io(dir))?;
+        let mut files = files::list(dir).map_err(OpenError::io(dir))?;
+        let (scan, plan) = scan_and_repair(&disk, dir, &mut files, options.segment_bytes)?;
 
-        let mut openings = plan.kept.iter().filter_map(|found| scan.opening(found));
-        let checkpoint = openings.next().and_then(|opening| opening.checkpoint);
-        let latest = openings
-            .next_back()
-            .and_then(|opening| opening.checkpoint)
-            .or_else(|| checkpoint.clone());
-        drop(openings);
-        let RecoveryPlan { kept, clean, torn, corruption: damage, end: found, .. } = plan;
-        let mut segments = BTreeMap::new();
-        let mut active = None;
-        for found in kept {
-            let holes = recovery_plan::holes(&damage, found.number, scan.length);
-            let segment =
-                Segment::new(found.number, scan.length, found.file, found.map).with_holes(holes);
-            segment.seal(found.end);
-            active = Some((found.number, found.end));
-            segments.insert(found.number, Arc::new(segment));
-        }
-        let unreadable = || OpenError::Unreadable { dir: dir.to_owned() };
-        let (number, at) = active.ok_or_else(unreadable)?;
-        let end = Position(number * scan.length + at);
-        let list: Vec<&Segment> = segments.values().map(Arc::as_ref).collect();
-        let (mut ends, damage) = recovery_plan::assess(dir, scan.length, &list, end, damage);
-        let known = ends.sorted();
-        // Later segments must not record the ends of suspect partitions, because the next recovery would take that as
-        // proof that they are intact (R30).
-        damage.iter().for_each(|damage| ends.forget(&damage.suspects));
-        let segment = segments.get(&number).cloned().ok_or_else(unreadable)?;
-        segment.unseal();
+        let next_number = plan.kept.last().map_or(0, |last| last.number + 1);
+        let is_intact = plan.clean && plan.torn.is_none();
+        let ready = recover_spares(&disk, &files, &scan, next_number, is_intact)?;
+        let last_spare_id = files.spares.last_key_value().map_or(0, |(id, _)| *id);
+        let spares =
+            Spares::new(disk.clone(), dir, scan.length, options.spares, ready, last_spare_id);
 
-        let recovery =
-            Recovery { clean, end: found, corruption: damage, torn, checkpoint, ends: known };
-        let sparse = segment.file.is_sparse().map_err(io_error())?;
+        let LoadedLog { segments, appender, latest_checkpoint, recovery } = load(dir, &scan, plan)?;
+        let active = appender.segment.clone();
+        if active.file.is_sparse().map_err(OpenError::io(dir))? {
+            spares.request_fill(active.number);
+        }
+
+        // The repair has made everything durable, so the log starts fully synced.
+        let end = active.position(appender.next_byte);
         let (syncing, report) = Syncer::new(
             disk.clone(),
             dir.to_owned(),
             options.mark_idle,
             Box::new(on_fatal),
-            segment.clone(),
+            active,
             end,
         );
-        let appender = Appender { seed: scan.seed(number), segment, at, ends, closed: false };
         let shared = Arc::new(Shared {
-            spares: Spares::new(
-                disk.clone(),
-                dir,
-                scan.length,
-                options.spares,
-                ready,
-                last_spare_id,
-            ),
+            spares,
             disk,
             dir: dir.to_owned(),
             id: scan.id,
@@ -138,25 +95,105 @@ impl Log {
             append: Mutex::new(appender),
             append_lock_nanos: AtomicU64::new(0),
             syncing,
-            checkpoint: Mutex::new(latest),
+            checkpoint: Mutex::new(latest_checkpoint),
             purge: Mutex::default(),
         });
+
+        let log = Self::new(shared.clone());
+        let sync_shared = shared.clone();
+        let sync = move || sync_shared.syncing.run(&sync_shared, &report);
+        let fill = move || shared.spares.run(|number| shared.preallocate(number));
+
+        // The log adopts the first thread even if the second fails to start, so that dropping the log joins it.
         let mut threads = Vec::new();
-        if sparse {
-            shared.spares.request_fill(number);
-        }
-        let (syncer, sparer) = (shared.clone(), shared.clone());
-        let log = Self::new(shared);
-        let started =
-            spawn_thread("log-sync", &mut threads, move || syncer.syncing.run(&syncer, &report))
-                .and_then(|()| {
-                    let fill = move || sparer.spares.run(|number| sparer.preallocate(number));
-                    spawn_thread("log-spares", &mut threads, fill)
-                });
+        let started = spawn_thread("log-sync", &mut threads, sync)
+            .and_then(|()| spawn_thread("log-spares", &mut threads, fill));
         log.adopt_threads(threads);
-        started.map_err(io_error())?;
+        started.map_err(OpenError::io(dir))?;
         Ok((log, recovery))
     }
+}
+
+/// Scans the log and makes the outcome of its recovery durable. Creates the log first if it has no segments.
+fn scan_and_repair(
+    disk: &Disk,
+    dir: &Path,
+    files: &mut Files,
+    segment_bytes: u64,
+) -> Result<(Scan, RecoveryPlan), OpenError> {
+    let is_new = files.segments.is_empty();
+    if is_new {
+        create(disk, dir, files, segment_bytes)?;
+    }
+
+    let mut scan = scan::scan(disk, dir, &files.segments)?;
+    let mut plan = RecoveryPlan::new(dir, &mut scan)?;
+    if is_new {
+        // A new log has just been synced, so it needs no repair.
+        plan.clean = true;
+        plan.tail = scan.end;
+    }
+
+    super::repair::repair(disk, dir, &scan, &mut plan)?;
+    if let Some(torn) = plan.torn {
+        tracing::warn!(dir = %dir.display(), at = %torn.at, bytes = torn.bytes, "truncated a log tail that was never synced");
+    }
+    Ok((scan, plan))
+}
+
+/// The in-memory state of a repaired log.
+struct LoadedLog {
+    segments: BTreeMap<u64, Arc<Segment>>,
+    appender: Appender,
+    /// The checkpoint for new segments, until the owner sets another.
+    latest_checkpoint: Option<Vec<u8>>,
+    recovery: Recovery,
+}
+
+/// Loads the retained segments, and reopens the last one for appends.
+fn load(dir: &Path, scan: &Scan, plan: RecoveryPlan) -> Result<LoadedLog, OpenError> {
+    // The owner replays from the oldest checkpoint, whereas new segments carry the latest one forward.
+    let mut openings = plan.kept.iter().filter_map(|scanned| scan.opening(scanned));
+    let checkpoint = openings.next().and_then(|opening| opening.checkpoint);
+    let latest_checkpoint =
+        openings.next_back().and_then(|opening| opening.checkpoint).or_else(|| checkpoint.clone());
+
+    let mut segments = BTreeMap::new();
+    let mut active = None;
+    for scanned in plan.kept {
+        let holes = recovery_plan::holes(&plan.corruption, scanned.number, scan.length);
+        let segment = Segment::new(scanned.number, scan.length, scanned.file, scanned.map);
+        let segment = Arc::new(segment.with_holes(holes));
+        segment.seal(scanned.end);
+        active = Some((segment.clone(), scanned.end));
+        segments.insert(scanned.number, segment);
+    }
+    let (segment, next_byte) =
+        active.ok_or_else(|| OpenError::Unreadable { dir: dir.to_owned() })?;
+
+    let end = segment.position(next_byte);
+    let segment_refs: Vec<&Segment> = segments.values().map(Arc::as_ref).collect();
+    let (mut ends, corruption) =
+        recovery_plan::assess(dir, scan.length, &segment_refs, end, plan.corruption);
+    let recovery = Recovery {
+        clean: plan.clean,
+        end: plan.end,
+        corruption,
+        torn: plan.torn,
+        checkpoint,
+        ends: ends.sorted(),
+    };
+
+    // Later segments must not record the ends of suspect partitions, because the next recovery would take that as
+    // proof that they are intact (R30).
+    for range in &recovery.corruption {
+        ends.forget(&range.suspects);
+    }
+
+    segment.unseal();
+    let appender =
+        Appender { seed: scan.seed(segment.number), segment, next_byte, ends, closed: false };
+    Ok(LoadedLog { segments, appender, latest_checkpoint, recovery })
 }
 
 fn spawn_thread(
@@ -173,16 +210,17 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
     for path in files.spares.values() {
         disk.remove_file(path).map_err(OpenError::io(path))?;
     }
+
     let id = LogId(rand::random());
     let number = 1; // position 0 is before everything
     let path = files::segment(dir, number);
     let temp_path =
         files::spare(dir, files.spares.last_key_value().map_or(0, |(name, _)| *name) + 1);
     files.spares.clear();
+
     let write = || {
-        let bytes =
-            append::initial_segment_bytes(id, length, number, &super::ends::Ends::default(), None)
-                .map_err(io::Error::other)?;
+        let bytes = append::initial_segment_bytes(id, length, number, &Ends::default(), None)
+            .map_err(io::Error::other)?;
         let file = disk.create_new(&temp_path)?;
         file.write_at(&bytes, 0)?;
         file.set_len(length)?;
@@ -191,6 +229,7 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
         disk.sync_dir(dir, SyncReason::Recover)
     };
     write().map_err(OpenError::io(&path))?;
+
     files.segments.insert(number, path);
     Ok(())
 }
@@ -202,21 +241,26 @@ fn recover_spares(
     disk: &Disk,
     files: &Files,
     scan: &Scan,
-    next: u64,
+    next_number: u64,
     clean: bool,
 ) -> Result<Vec<Spare>, OpenError> {
     let mut ready = Vec::new();
     for path in files.spares.values() {
         let io_error = || OpenError::io(path);
         let file = disk.open_write(path).map_err(io_error())?;
+
+        // A spare is safe to reuse only if its old contents cannot pass for those of a future segment.
         let mut page = vec![0; HEADER as usize];
         let has_full_length = file.len().map_err(io_error())? == scan.length;
         let is_stale = has_full_length
             && match file.read_at(&mut page, 0).map(|()| Header::decode(&page)) {
-                Ok(FoundHeader::Valid(header)) => header.id == scan.id && header.number < next,
+                Ok(FoundHeader::Valid(header)) => {
+                    header.id == scan.id && header.number < next_number
+                }
                 Ok(FoundHeader::None) => true,
                 Ok(FoundHeader::Newer(_)) | Err(_) => false,
             };
+
         if clean && is_stale {
             let filled = !file.is_sparse().map_err(io_error())?;
             ready.push(Spare { path: path.clone(), file, filled });

@@ -31,6 +31,7 @@ impl Options {
         if fits && self.segment_bytes.is_multiple_of(HEADER) {
             return Ok(());
         }
+
         Err(OpenError::Options(format!(
             "invalid segment size of {} bytes; it must be a multiple of {HEADER} from {} to {}",
             self.segment_bytes,

@@ -17,28 +17,33 @@ const CHUNK_BYTES: u64 = 256 << 10;
 impl Shared {
     /// Zero-fills the unused part of segment `number`. Stops early if the log rolls to the next segment.
     pub(super) fn preallocate(&self, number: u64) {
-        let (mut at, mut unsynced) = (0, 0);
+        let mut offset = 0;
+        let mut unsynced_bytes = 0;
         let mut step_started = Instant::now();
+
         loop {
             let appender = self.append.lock();
-            at = appender.at.max(at);
-            if appender.closed || appender.segment.number != number || at >= self.length {
+            offset = appender.next_byte.max(offset);
+            if appender.closed || appender.segment.number != number || offset >= self.length {
                 return;
             }
-            let end = self.length.min(at + CHUNK_BYTES);
-            let file = appender.segment.clone();
-            let written = spare::zero(&file.file, at..end, &|| false);
+
+            // The fair unlock lets a waiting append go before the next chunk.
+            let end = self.length.min(offset + CHUNK_BYTES);
+            let segment = appender.segment.clone();
+            let written = spare::zero(&segment.file, offset..end, &|| false);
             MutexGuard::unlock_fair(appender);
             if let Err(error) = written {
                 // Appends that need the space will report the error.
                 tracing::warn!(dir = %self.dir.display(), %error, "cannot preallocate the segment");
                 return;
             }
-            unsynced += end - at;
-            at = end;
-            if unsynced >= spare::FILL_SYNC_BYTES || at == self.length {
-                unsynced = 0;
-                if let Err(error) = file.file.sync(SyncReason::Prepare) {
+
+            unsynced_bytes += end - offset;
+            offset = end;
+            if unsynced_bytes >= spare::FILL_SYNC_BYTES || offset == self.length {
+                unsynced_bytes = 0;
+                if let Err(error) = segment.file.sync(SyncReason::Prepare) {
                     // The failed pages may also hold appended batches, so the error is fatal (H7).
                     return self.syncing.fail(error);
                 }

@@ -117,16 +117,17 @@ pub(super) enum DecodeError {
     Newer(u8),
 }
 
-/// Appends the bytes of the record to `to` and returns its checksum.
+/// Appends the bytes of the record to `out` and returns its checksum.
 pub(super) fn encode(
-    to: &mut Vec<u8>,
+    out: &mut Vec<u8>,
     record: &NewRecord<'_>,
     flags: u8,
 ) -> Result<u32, Malformed> {
-    let start = to.len();
+    let start = out.len();
     let len = RECORD_HEADER + record.body.iter().map(|part| part.len()).sum::<usize>();
     let len32 = u32::try_from(len).map_err(|_| Malformed("longer than 4 GiB"))?;
-    to.reserve(len);
+    out.reserve(len);
+
     let mut header = [0; RECORD_HEADER];
     header[0..4].copy_from_slice(&len32.to_le_bytes());
     header[8] = record.kind as u8;
@@ -136,11 +137,14 @@ pub(super) fn encode(
     header[20..28].copy_from_slice(&record.offset.0.to_le_bytes());
     header[28..36].copy_from_slice(&record.epoch.0.to_le_bytes());
     header[36..40].copy_from_slice(&record.commit_lag.to_le_bytes());
-    to.extend_from_slice(&header);
+
+    out.extend_from_slice(&header);
     for part in record.body {
-        to.extend_from_slice(part);
+        out.extend_from_slice(part);
     }
-    let raw = &mut to[start..];
+
+    // The checksum covers the header and the body, so it is filled in last.
+    let raw = &mut out[start..];
     let crc = checksum(raw);
     raw[4..8].copy_from_slice(&crc.to_le_bytes());
     Ok(crc)
@@ -160,13 +164,17 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, DecodeError> {
     let Some(body) = raw.get(RECORD_HEADER..) else {
         return malformed("length below that of a header");
     };
-    let (kind, flags) = (header[8], header[9]);
-    let known =
+
+    // Unknown kinds, unknown flags and the reserved bytes are left to newer formats.
+    let kind = header[8];
+    let flags = header[9];
+    let has_known_flags =
         if kind == Kind::Ends as u8 { flags & !(CLEAN | CHECKPOINT) == 0 } else { flags == 0 };
     let kind = match Kind::from_number(kind) {
-        Some(kind) if known && header[10] == 0 && header[11] == 0 => kind,
+        Some(kind) if has_known_flags && header[10] == 0 && header[11] == 0 => kind,
         _ => return Err(DecodeError::Newer(kind)),
     };
+
     Ok(Record {
         kind,
         flags,
@@ -181,17 +189,20 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, DecodeError> {
 
 /// Parses the record at the start of `bytes` and verifies its checksum.
 pub(super) fn check(bytes: &[u8]) -> Result<Record<'_>, DecodeError> {
-    let verdict = decode(bytes);
-    let raw = match &verdict {
+    let decoded = decode(bytes);
+    let raw = match &decoded {
         Ok(record) => record.raw,
-        Err(DecodeError::Malformed(_)) => return verdict,
+        Err(DecodeError::Malformed(_)) => return decoded,
         // The length is valid, because the record was not rejected as malformed.
-        Err(DecodeError::Newer(_)) => {
-            bytes.first_chunk().and_then(|h| bytes.get(..stored_len(h))).unwrap_or_default()
-        }
+        Err(DecodeError::Newer(_)) => bytes
+            .first_chunk()
+            .and_then(|header| bytes.get(..stored_len(header)))
+            .unwrap_or_default(),
     };
+
+    // An unknown kind counts as a newer format only if the checksum rules out corruption.
     if has_valid_checksum(raw) {
-        verdict
+        decoded
     } else {
         Err(DecodeError::Malformed(Malformed("checksum mismatch")))
     }
@@ -217,13 +228,13 @@ fn stored_len(header: &[u8; RECORD_HEADER]) -> usize {
 }
 
 #[inline]
-fn u32_at(header: &[u8; RECORD_HEADER], at: usize) -> u32 {
-    u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+fn u32_at(header: &[u8; RECORD_HEADER], offset: usize) -> u32 {
+    u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
 }
 
 #[inline]
-fn u64_at(header: &[u8; RECORD_HEADER], at: usize) -> u64 {
-    u64::from(u32_at(header, at)) | u64::from(u32_at(header, at + 4)) << 32
+fn u64_at(header: &[u8; RECORD_HEADER], offset: usize) -> u64 {
+    u64::from(u32_at(header, offset)) | u64::from(u32_at(header, offset + 4)) << 32
 }
 
 /// Iterates over consecutive raw records, as received from a leader, and verifies each checksum. Iteration stops after
@@ -246,6 +257,7 @@ impl<'a> Iterator for RecordParser<'a> {
         if self.rest.is_empty() {
             return None;
         }
+
         let rest = std::mem::take(&mut self.rest);
         Some(match check(rest) {
             Ok(record) => {

@@ -62,23 +62,27 @@ impl RecoveryPlan {
     /// None of the segments to keep is readable. A repair would leave no log for later starts, so the files are left
     /// unchanged.
     pub(super) fn new(dir: &Path, scan: &mut Scan) -> Result<Self, OpenError> {
-        let corrupt = scan.mark.max(scan.unreadable_end);
-        let torn_at = scan.breaks.iter().position(|one| one.truncate_at >= corrupt);
-        let torn = torn_at.map(|at| &scan.breaks[at]);
-        let (end, clean) = torn.map_or((scan.end, scan.clean), |one| (one.truncate_at, one.clean));
-        let torn =
-            torn.map(|one| TornTail { at: one.truncate_at, bytes: scan.end.0 - one.truncate_at.0 });
-        let corrupt = &scan.breaks[..torn_at.unwrap_or(scan.breaks.len())];
-        let corruption = corrupt.iter().map(|one| (one.range.clone(), one.reason)).collect();
+        // Breaks below this position are corruption, and the first other break starts the torn tail.
+        let synced_end = scan.mark.max(scan.unreadable_end);
+        let torn_index = scan.breaks.iter().position(|gap| gap.truncate_at >= synced_end);
+        let corrupt_breaks = &scan.breaks[..torn_index.unwrap_or(scan.breaks.len())];
+        let corruption = corrupt_breaks.iter().map(|gap| (gap.range.clone(), gap.reason)).collect();
+
+        let torn_break = torn_index.map(|index| &scan.breaks[index]);
+        let end = torn_break.map_or(scan.end, |gap| gap.truncate_at);
+        let clean = torn_break.map_or(scan.clean, |gap| gap.clean);
+        let torn = torn_break.map(|_| TornTail { at: end, bytes: scan.end.0 - end.0 });
+
         let length = scan.length;
         // A segment without any valid batch is dropped, and the log continues at the end of the previous one.
-        let (mut kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut scan.found)
+        let (mut kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut scan.segments)
             .into_iter()
-            .partition(|found| found.number * length + HEADER < end.0);
+            .partition(|segment| segment.number * length + HEADER < end.0);
         if let Some(last) = kept.last_mut() {
             last.end = last.end.min(end.0 - last.number * length);
         }
-        if !kept.iter().any(|found| found.readable) {
+
+        if !kept.iter().any(|segment| segment.readable) {
             return Err(OpenError::Unreadable { dir: dir.to_owned() });
         }
         Ok(Self { kept, dropped, end, tail: scan.mark, clean, torn, corruption })
@@ -91,12 +95,13 @@ pub(super) fn holes(
     number: u64,
     length: u64,
 ) -> Vec<Range<u64>> {
-    let (first, end) = (number * length + HEADER, (number + 1) * length);
+    let first = number * length + HEADER;
+    let end = (number + 1) * length;
     let inside = corruption
         .iter()
-        .map(|(bad, _)| bad.start.max(first)..bad.end.min(end))
-        .filter(|bad| !bad.is_empty());
-    inside.map(|bad| bad.start - number * length..bad.end - number * length).collect()
+        .map(|(range, _)| range.start.max(first)..range.end.min(end))
+        .filter(|range| !range.is_empty());
+    inside.map(|range| range.start - number * length..range.end - number * length).collect()
 }
 
 /// Replays the records to find the end of each partition and the suspects of each corrupt range.
@@ -110,28 +115,34 @@ pub(super) fn assess(
     // Each segment starts with the ends of all partitions, so without corruption only the last segment is needed.
     let from = if corruption.is_empty() { segments.len().saturating_sub(1) } else { 0 };
     let mut scope = CorruptionScope::default();
-    let mut ahead = corruption.iter().map(|(bad, _)| bad.start).peekable();
+    let mut corrupt_starts = corruption.iter().map(|(range, _)| range.start).peekable();
+
     for segment in &segments[from..] {
         let (limit, _) = segment.end(end);
         let mut byte = HEADER;
         loop {
+            // The assessment needs corrupt ranges and records interleaved in log order.
             let next = segment.record(byte, limit);
-            let at = segment.position(next.map_or(limit, |(start, _)| start));
-            while ahead.next_if(|start| *start < at.0).is_some() {
+            let position = segment.position(next.map_or(limit, |(start, _)| start));
+            while corrupt_starts.next_if(|start| *start < position.0).is_some() {
                 scope.note_corruption();
             }
+
             let Some((start, record)) = next else { break };
             scope.record(&record);
             byte = start + record.raw.len() as u64;
         }
     }
-    ahead.for_each(|_| scope.note_corruption());
+    for _ in corrupt_starts {
+        scope.note_corruption();
+    }
+
     let (ends, suspects) = scope.finish();
     let corruption = corruption.into_iter().zip(suspects);
-    let corruption = corruption.map(|((bad, reason), suspects)| CorruptRange {
-        path: files::segment(dir, bad.start / length),
-        at: Position(bad.start),
-        bytes: bad.end - bad.start,
+    let corruption = corruption.map(|((range, reason), suspects)| CorruptRange {
+        path: files::segment(dir, range.start / length),
+        at: Position(range.start),
+        bytes: range.end - range.start,
         reason,
         suspects,
     });

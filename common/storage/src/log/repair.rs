@@ -34,52 +34,71 @@ pub(super) fn repair(
     scan: &Scan,
     plan: &mut RecoveryPlan,
 ) -> Result<(), OpenError> {
-    for found in &plan.kept {
-        let holes = recovery_plan::holes(&plan.corruption, found.number, scan.length);
-        rewrite_tail(found, plan.tail, scan.length, &holes)?;
+    for segment in &plan.kept {
+        let holes = recovery_plan::holes(&plan.corruption, segment.number, scan.length);
+        rewrite_tail(segment, plan.tail, scan.length, &holes)?;
     }
     disk.sync_dir(dir, SyncReason::Recover).map_err(OpenError::io(dir))?;
+
     let intact = plan.clean && plan.torn.is_none();
     if let Some(last) = plan.kept.last_mut() {
-        let io = |last: &FoundSegment| OpenError::io(&last.path);
-        let last_mark_offset = scan.length - BATCH_HEADER as u64;
-        if last.end == scan.length
-            && corrupt_suffix_start(last, scan.length, &plan.corruption) <= last_mark_offset
-        {
-            last.end = last_mark_offset;
-        }
-        // A file that is too short is left unchanged as evidence, and the log continues in the next segment.
-        if last.end + BATCH_HEADER as u64 <= scan.length {
-            let at = Position(last.number * scan.length + last.end);
-            let mut mark = vec![0; BATCH_HEADER];
-            batch::seal(&mut mark, 0, 0, scan.seed(last.number), at, at);
-            last.file.write_at(&mark, last.end).map_err(io(last))?;
-            last.file.sync(SyncReason::Recover).map_err(io(last))?;
-            last.end += BATCH_HEADER as u64;
-        }
+        write_sync_mark(scan, last, &plan.corruption)?;
         if !intact || last.map.unreadable().is_some() {
-            spare::zero(&last.file, last.end..scan.length, &|| false).map_err(io(last))?;
-            last.file.sync(SyncReason::Recover).map_err(io(last))?;
+            let io = || OpenError::io(&last.path);
+            spare::zero(&last.file, last.end..scan.length, &|| false).map_err(io())?;
+            last.file.sync(SyncReason::Recover).map_err(io())?;
         }
     }
-    let has_header = |found: &FoundSegment| matches!(found.header, FoundHeader::Valid(_));
-    if !plan.kept.iter().any(has_header)
-        && let Some(found) = plan.kept.iter().rfind(|found| found.readable)
-    {
-        let header = Header { id: scan.id, number: found.number, length: scan.length };
-        let write = || {
-            found.file.write_at(&header.encode(), 0)?;
-            found.file.sync(SyncReason::Recover)
-        };
-        write().map_err(OpenError::io(&found.path))?;
-    }
-    for found in &plan.dropped {
-        disk.remove_file(&found.path).map_err(OpenError::io(&found.path))?;
+
+    // The dropped segments may hold the only valid headers, so they are removed last.
+    preserve_log_id(scan, &plan.kept)?;
+    for segment in &plan.dropped {
+        disk.remove_file(&segment.path).map_err(OpenError::io(&segment.path))?;
     }
     if plan.dropped.is_empty() {
         return Ok(());
     }
     disk.sync_dir(dir, SyncReason::Recover).map_err(OpenError::io(dir))
+}
+
+/// Appends and syncs an empty batch, which marks everything before it as synced.
+fn write_sync_mark(
+    scan: &Scan,
+    last: &mut FoundSegment,
+    corruption: &[(Range<u64>, &'static str)],
+) -> Result<(), OpenError> {
+    // Corruption that reaches the end of the segment gives up its last bytes to the mark.
+    let last_mark_offset = scan.length - BATCH_HEADER as u64;
+    if last.end == scan.length
+        && corrupt_suffix_start(last, scan.length, corruption) <= last_mark_offset
+    {
+        last.end = last_mark_offset;
+    }
+
+    // A file that is too short is left unchanged as evidence, and the log continues in the next segment.
+    if last.end > last_mark_offset {
+        return Ok(());
+    }
+
+    let position = Position(last.number * scan.length + last.end);
+    let mut mark = vec![0; BATCH_HEADER];
+    batch::seal(&mut mark, 0, 0, scan.seed(last.number), position, position);
+    last.file.write_at(&mark, last.end).map_err(OpenError::io(&last.path))?;
+    last.file.sync(SyncReason::Recover).map_err(OpenError::io(&last.path))?;
+    last.end += BATCH_HEADER as u64;
+    Ok(())
+}
+
+/// Gives the last readable segment a new header, unless a retained segment has a valid one.
+fn preserve_log_id(scan: &Scan, retained: &[FoundSegment]) -> Result<(), OpenError> {
+    if retained.iter().any(|segment| matches!(segment.header, FoundHeader::Valid(_))) {
+        return Ok(());
+    }
+    let Some(segment) = retained.iter().rfind(|segment| segment.readable) else { return Ok(()) };
+
+    let header = Header { id: scan.id, number: segment.number, length: scan.length };
+    segment.file.write_at(&header.encode(), 0).map_err(OpenError::io(&segment.path))?;
+    segment.file.sync(SyncReason::Recover).map_err(OpenError::io(&segment.path))
 }
 
 /// Returns the offset from which the rest of the segment is corrupt, or `length` if its end is intact. Also returns
@@ -98,30 +117,33 @@ fn corrupt_suffix_start(
 
 /// Rewrites and syncs the valid bytes from `tail` onwards, skipping the holes.
 fn rewrite_tail(
-    found: &FoundSegment,
+    segment: &FoundSegment,
     tail: Position,
     length: u64,
     holes: &[Range<u64>],
 ) -> Result<(), OpenError> {
-    let from = tail.0.saturating_sub(found.number * length);
-    let end = found.end.min(found.map.len() as u64);
+    let from = tail.0.saturating_sub(segment.number * length);
+    let end = segment.end.min(segment.map.len() as u64);
     if from >= end {
         return Ok(());
     }
-    let io = || OpenError::io(&found.path);
+
+    let io = || OpenError::io(&segment.path);
     let mut chunk = vec![0; CHUNK_BYTES];
-    let mut at = from;
-    while at < end {
-        if let Some(hole) = holes.iter().find(|hole| hole.contains(&at)) {
-            at = hole.end;
+    let mut offset = from;
+    while offset < end {
+        if let Some(hole) = holes.iter().find(|hole| hole.contains(&offset)) {
+            offset = hole.end;
             continue;
         }
-        let hole = holes.iter().map(|hole| hole.start).find(|start| *start > at);
+
+        let hole = holes.iter().map(|hole| hole.start).find(|start| *start > offset);
         // The cast is lossless, because the length is at most one chunk.
-        let len = (end.min(hole.unwrap_or(end)) - at).min(CHUNK_BYTES as u64) as usize;
-        found.file.read_at(&mut chunk[..len], at).map_err(io())?;
-        found.file.write_again_at(&chunk[..len], at).map_err(io())?;
-        at += len as u64;
+        let len = (end.min(hole.unwrap_or(end)) - offset).min(CHUNK_BYTES as u64) as usize;
+        segment.file.read_at(&mut chunk[..len], offset).map_err(io())?;
+        segment.file.write_again_at(&chunk[..len], offset).map_err(io())?;
+        offset += len as u64;
     }
-    found.file.sync(SyncReason::Recover).map_err(io())
+
+    segment.file.sync(SyncReason::Recover).map_err(io())
 }

@@ -20,11 +20,13 @@ use crate::fs::SyncReason;
 impl Shared {
     pub(super) fn purge(&self, upto: Position) -> io::Result<()> {
         let _purge_lock = self.purge.lock();
+
         // A position at the very end of a segment belongs to it.
-        let synced = self.syncing.synced().0.saturating_sub(1) / self.length;
-        let keep = synced.min(upto.0 / self.length);
+        let synced_segment = self.syncing.synced().0.saturating_sub(1) / self.length;
+        let first_retained = synced_segment.min(upto.0 / self.length);
+
         loop {
-            let oldest = self.segments.first().filter(|oldest| *oldest < keep);
+            let oldest = self.segments.first().filter(|oldest| *oldest < first_retained);
             let Some(oldest) = oldest.and_then(|oldest| self.segments.remove(oldest)) else {
                 return Ok(());
             };
@@ -36,8 +38,10 @@ impl Shared {
         }
     }
 
+    /// Durably recycles or unlinks a segment that has been removed from the list.
     fn free(&self, segment: Arc<Segment>) -> io::Result<()> {
         let path = files::segment(&self.dir, segment.number);
+
         // The segment is not in the list any more, so no new reader can appear.
         let spare =
             if Arc::strong_count(&segment) == 1 { self.spares.recycle_path() } else { None };
@@ -50,11 +54,14 @@ impl Shared {
             self.segments.insert(segment);
             return Err(error);
         }
+
         if let Err(error) = self.disk.sync_dir(&self.dir, SyncReason::Purge) {
             let reported = io::Error::new(error.kind(), error.to_string());
             self.syncing.fail(error);
             return Err(reported);
         }
+
+        // An unlinked file frees disk space, so a spare that could not be prepared may fit now.
         match (spare, Arc::into_inner(segment)) {
             (Some(path), Some(Segment { file, .. })) => {
                 self.spares.put(Spare { path, file, filled: true });

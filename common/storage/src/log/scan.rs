@@ -57,7 +57,7 @@ pub(super) struct OpeningBatch {
 pub(super) struct Scan {
     pub(super) id: LogId,
     pub(super) length: u64,
-    pub(super) found: Vec<FoundSegment>,
+    pub(super) segments: Vec<FoundSegment>,
     pub(super) breaks: Vec<Break>,
     /// The highest sync mark. Everything before it was synced.
     pub(super) mark: Position,
@@ -77,18 +77,18 @@ pub(super) fn scan(
     dir: &Path,
     segments: &BTreeMap<u64, PathBuf>,
 ) -> Result<Scan, OpenError> {
-    let found = segments.iter().map(|(number, path)| open(disk, *number, path));
-    read(dir, found.collect::<Result<_, _>>()?)
+    let opened = segments.iter().map(|(number, path)| open(disk, *number, path));
+    read(dir, opened.collect::<Result<_, _>>()?)
 }
 
 /// Scans segments that are already open.
-pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, OpenError> {
-    let (id, length) = identity(dir, &found)?;
-    let base = found.first().map_or(0, |first| first.number * length);
+pub(super) fn read(dir: &Path, mut segments: Vec<FoundSegment>) -> Result<Scan, OpenError> {
+    let (id, length) = identity(dir, &segments)?;
+    let base = segments.first().map_or(0, |first| first.number * length);
     let mut scan = Scan {
         id,
         length,
-        found: Vec::new(),
+        segments: Vec::new(),
         breaks: Vec::new(),
         // The start of the oldest segment is durable, because it was synced before the log was used or before the
         // previous segment was freed.
@@ -98,23 +98,30 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
         clean: false,
         batches: 0,
     };
-    for at in 0..found.len() {
-        let (segment, next) = (&found[at], found.get(at + 1));
-        let expected_start = at.checked_sub(1).map(|before| (found[before].number + 1) * length);
+
+    // The opening batch of each segment records where the previous one ends.
+    for index in 0..segments.len() {
+        let segment = &segments[index];
+        let next = segments.get(index + 1);
+        let expected_start =
+            index.checked_sub(1).map(|before| (segments[before].number + 1) * length);
         let limit = next
             .and_then(|next| scan.opening(next))
             .and_then(|opening| scan.offset_in_segment(segment, opening.previous));
-        let before = scan.batches;
-        found[at].end = scan.scan_segment(segment, expected_start, limit)?;
-        found[at].readable = scan.batches > before;
+
+        let batches_before = scan.batches;
+        segments[index].end = scan.scan_segment(segment, expected_start, limit)?;
+        segments[index].readable = scan.batches > batches_before;
     }
-    scan.found = found;
+
+    scan.segments = segments;
     Ok(scan)
 }
 
 pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment, OpenError> {
     let file = disk.open_write(path).map_err(OpenError::io(path))?;
     let map = Map::new(&file).map_err(OpenError::io(path))?;
+
     // The cast is lossless, because a header page is small.
     let header = Header::decode(map.get(0..map.len().min(HEADER as usize)).unwrap_or_default());
     if let FoundHeader::Newer(version) = header {
@@ -124,6 +131,7 @@ pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment
             version,
         });
     }
+
     Ok(FoundSegment {
         number,
         path: path.to_owned(),
@@ -136,31 +144,34 @@ pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment
 }
 
 /// Returns the log id and segment length by majority vote of the headers. The oldest segment wins a tie.
-fn identity(dir: &Path, found: &[FoundSegment]) -> Result<(LogId, u64), OpenError> {
+fn identity(dir: &Path, segments: &[FoundSegment]) -> Result<(LogId, u64), OpenError> {
     let headers = || {
-        found.iter().filter_map(|found| match found.header {
-            FoundHeader::Valid(header) => Some((header, found)),
+        segments.iter().filter_map(|segment| match segment.header {
+            FoundHeader::Valid(header) => Some((header, segment)),
             _ => None,
         })
     };
+
     let votes = |id: LogId| headers().filter(|(header, _)| header.id == id).count();
-    let ours = headers()
-        .map(|(header, _)| header)
-        .reduce(|best, one| if votes(one.id) > votes(best.id) { one } else { best });
-    let Some(ours) = ours.filter(|ours| {
-        (super::Options::MIN_SEGMENT_BYTES..=super::Options::MAX_SEGMENT_BYTES)
-            .contains(&ours.length)
-    }) else {
-        return Err(match found.iter().find(|found| found.map.unreadable().is_some()) {
-            Some(found) => OpenError::io(&found.path)(io::Error::other(UNREADABLE)),
+    let majority = headers().map(|(header, _)| header).reduce(|best, candidate| {
+        if votes(candidate.id) > votes(best.id) { candidate } else { best }
+    });
+
+    let valid_lengths = super::Options::MIN_SEGMENT_BYTES..=super::Options::MAX_SEGMENT_BYTES;
+    let Some(majority) = majority.filter(|header| valid_lengths.contains(&header.length)) else {
+        return Err(match segments.iter().find(|segment| segment.map.unreadable().is_some()) {
+            Some(segment) => OpenError::io(&segment.path)(io::Error::other(UNREADABLE)),
             None => OpenError::Unreadable { dir: dir.to_owned() },
         });
     };
-    match headers().find(|(header, _)| header.id != ours.id) {
-        Some((header, found)) => {
-            Err(OpenError::Foreign { path: found.path.clone(), found: header.id, ours: ours.id })
-        }
-        None => Ok((ours.id, ours.length)),
+
+    match headers().find(|(header, _)| header.id != majority.id) {
+        Some((header, segment)) => Err(OpenError::Foreign {
+            path: segment.path.clone(),
+            found: header.id,
+            ours: majority.id,
+        }),
+        None => Ok((majority.id, majority.length)),
     }
 }
 
@@ -176,57 +187,73 @@ impl Scan {
     /// Returns the segment's opening batch, if it is readable.
     pub(super) fn opening(&self, segment: &FoundSegment) -> Option<OpeningBatch> {
         let bytes = segment.map.all().get(HEADER as usize..)?;
-        let (mut previous, mut checkpoint) = (None, None);
+        let mut previous = None;
+        let mut checkpoint = None;
         let visit = |record: &Record<'_>| match (record.kind, record.flags) {
             (Kind::Ends, CHECKPOINT) => checkpoint = Some(record.body.to_vec()),
             (Kind::Ends, 0) => previous = Some(Position(record.offset.0)),
             _ => {}
         };
-        let at = Position(self.base(segment) + HEADER);
-        batch::check(bytes, self.seed(segment.number), at, visit).ok()?;
+
+        let position = Position(self.base(segment) + HEADER);
+        batch::check(bytes, self.seed(segment.number), position, visit).ok()?;
         Some(OpeningBatch { previous: previous?, checkpoint })
     }
 
     /// Converts a position to an offset in the segment, or returns `None` if it is outside the segment.
-    fn offset_in_segment(&self, segment: &FoundSegment, at: Position) -> Option<u64> {
-        let byte = at.0.checked_sub(self.base(segment))?;
+    fn offset_in_segment(&self, segment: &FoundSegment, position: Position) -> Option<u64> {
+        let byte = position.0.checked_sub(self.base(segment))?;
         (HEADER..=self.length).contains(&byte).then_some(byte)
     }
 
-    fn add_break(&mut self, bad: Range<u64>, reason: &'static str) {
-        let end = Position(bad.end);
-        self.breaks.push(Break { truncate_at: self.end, range: bad, reason, clean: self.clean });
+    fn add_break(&mut self, range: Range<u64>, reason: &'static str) {
+        let end = Position(range.end);
+        self.breaks.push(Break { truncate_at: self.end, range, reason, clean: self.clean });
         self.end = end;
     }
 
     /// Like [`add_break`](Self::add_break), but merges the range with a break that directly precedes it.
-    fn extend_break(&mut self, bad: Range<u64>, reason: &'static str) {
-        let before = self.breaks.pop_if(|before| before.range.end == bad.start);
-        let (cut, start) = before.map_or((self.end, bad.start), |b| (b.truncate_at, b.range.start));
-        self.end = cut;
-        self.add_break(start..bad.end, reason);
+    fn extend_break(&mut self, range: Range<u64>, reason: &'static str) {
+        let mut start = range.start;
+        if let Some(previous) = self.breaks.pop_if(|previous| previous.range.end == range.start) {
+            self.end = previous.truncate_at;
+            start = previous.range.start;
+        }
+
+        self.add_break(start..range.end, reason);
         self.clean = false;
     }
 
     /// Records unreadable pages as corruption. Returns the end of the segment, which is `byte` or the end of those
     /// pages.
-    fn record_unreadable_pages(&mut self, segment: &FoundSegment, byte: u64, wanted: u64) -> u64 {
+    fn record_unreadable_pages(
+        &mut self,
+        segment: &FoundSegment,
+        byte: u64,
+        expected_end: u64,
+    ) -> u64 {
         let Some(pages) = segment.map.unreadable() else { return byte };
         tracing::error!(path = %segment.path.display(), ?pages, "{UNREADABLE}");
-        let (from, to) = (pages.start as u64, wanted.min(pages.end as u64));
+        let from = pages.start as u64;
+        let to = expected_end.min(pages.end as u64);
+
         // The bytes at `byte` are readable and hold no batch, so nothing was written after them.
         if from >= byte + BATCH_HEADER as u64 {
             return byte;
         }
+
         let base = self.base(segment);
         if byte < to {
             self.extend_break(base + byte..base + to, UNREADABLE);
         }
-        for one in &mut self.breaks {
-            if one.range.start < base + to && base + from < one.range.end {
-                one.reason = UNREADABLE;
+
+        // The unreadable pages are the real cause of any break that overlaps them.
+        for gap in &mut self.breaks {
+            if gap.range.start < base + to && base + from < gap.range.end {
+                gap.reason = UNREADABLE;
             }
         }
+
         self.unreadable_end = self.unreadable_end.max(Position(base + to));
         byte.max(to)
     }
@@ -243,39 +270,68 @@ impl Scan {
         if let Some(begin) = begin.filter(|begin| *begin < base) {
             self.add_break(begin..base, "the file of a segment is missing");
         }
-        let ours = Header { id: self.id, number: segment.number, length: self.length };
-        if segment.header != FoundHeader::Valid(ours) {
+
+        let expected_header = Header { id: self.id, number: segment.number, length: self.length };
+        if segment.header != FoundHeader::Valid(expected_header) {
             self.add_break(base..base + HEADER, "a segment's header is not readable");
-        } else if !segment.map.all().starts_with(&ours.encode()) {
+        } else if !segment.map.all().starts_with(&expected_header.encode()) {
             // Nothing is lost as long as one copy is valid, but the disk needs attention.
             tracing::warn!(path = %segment.path.display(), "a segment's header page is corrupt, but its header is readable");
         }
+
+        let is_end_recorded = limit.is_some();
+        let expected_end = limit.unwrap_or(self.length);
+        let limit = expected_end.min(segment.map.len() as u64);
         segment.map.sequential(true);
-        let known = limit.is_some();
-        let wanted = limit.unwrap_or(self.length);
-        let limit = wanted.min(segment.map.len() as u64);
+        let batches_end = self.scan_batches(segment, limit, is_end_recorded)?;
+        segment.map.sequential(false);
+
+        // Unreadable and missing bytes may have been synced, so neither can be a torn tail.
+        let end = self.record_unreadable_pages(segment, batches_end, limit);
+        if limit < expected_end {
+            self.extend_break(
+                base + end..base + expected_end,
+                "the file of a segment is too short",
+            );
+            self.unreadable_end = self.end;
+            return Ok(expected_end);
+        }
+        Ok(end)
+    }
+
+    /// Follows the chain of batches up to the offset `limit`, recording its breaks. Returns the offset of its end.
+    fn scan_batches(
+        &mut self,
+        segment: &FoundSegment,
+        limit: u64,
+        is_end_recorded: bool,
+    ) -> Result<u64, OpenError> {
+        let base = self.base(segment);
         let seed = self.seed(segment.number);
+
         let mut byte = HEADER;
         while byte < limit {
-            let at = Position(base + byte);
+            let position = Position(base + byte);
             // The casts are lossless, because a segment is at most 1 GiB.
             let bytes = segment.map.get(byte as usize..limit as usize).unwrap_or_default();
             let mut clean = false;
             let visit = |record: &Record<'_>| {
                 clean |= record.kind == Kind::Ends && record.flags & CLEAN != 0
             };
-            match batch::check(bytes, seed, at, visit) {
-                Ok(head) => {
-                    self.mark = self.mark.max(head.mark);
+
+            match batch::check(bytes, seed, position, visit) {
+                Ok(header) => {
+                    self.mark = self.mark.max(header.mark);
                     self.clean = clean;
                     self.batches += 1;
-                    byte += head.len as u64;
+                    byte += header.len as u64;
                     self.end = Position(base + byte);
                 }
-                Err(BatchError::Records(head, reason)) => {
-                    self.mark = self.mark.max(head.mark);
-                    let len = (head.len as u64).min(limit - byte);
-                    self.add_break(at.0..at.0 + len, reason);
+                Err(BatchError::Records(header, reason)) => {
+                    // The header is valid, so its sync mark and its length still count.
+                    self.mark = self.mark.max(header.mark);
+                    let len = (header.len as u64).min(limit - byte);
+                    self.add_break(position.0..position.0 + len, reason);
                     byte += len;
                 }
                 Err(BatchError::Newer { what, version }) => {
@@ -286,30 +342,25 @@ impl Scan {
                     });
                 }
                 Err(BatchError::NoHeader) => {
-                    let next = find_next_batch(bytes, seed, at).map(|skipped| byte + skipped);
+                    let next = find_next_batch(bytes, seed, position).map(|skipped| byte + skipped);
                     // A segment must have a batch at its start, and batches up to the end that the next segment
                     // records.
-                    let Some(next) = next.or((known || byte == HEADER).then_some(limit)) else {
+                    let Some(next) = next.or((is_end_recorded || byte == HEADER).then_some(limit))
+                    else {
                         break;
                     };
-                    self.add_break(at.0..base + next, "no batch is readable");
+                    self.add_break(position.0..base + next, "no batch is readable");
                     byte = next;
                 }
             }
         }
-        segment.map.sequential(false);
-        byte = self.record_unreadable_pages(segment, byte, limit);
-        if limit < wanted {
-            self.extend_break(base + byte..base + wanted, "the file of a segment is too short");
-            self.unreadable_end = self.end;
-            byte = wanted;
-        }
+
         Ok(byte)
     }
 }
 
-/// Returns the distance to the next batch header after the start of `bytes`, which are at position `at`.
-fn find_next_batch(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
+/// Returns the distance to the next batch header after the start of `bytes`, which are at position `position`.
+fn find_next_batch(bytes: &[u8], seed: Seed, position: Position) -> Option<u64> {
     let [first, ..] = batch::MAGIC.to_le_bytes();
     let mut rest = bytes.get(1..)?;
     loop {
@@ -319,7 +370,7 @@ fn find_next_batch(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
         let start = bytes.len() - rest.len() - 1;
         let candidate = &bytes[start..];
         if batch::starts_with_header(candidate)
-            && batch::parse_header(candidate, seed, Position(at.0 + start as u64))
+            && batch::parse_header(candidate, seed, Position(position.0 + start as u64))
                 != Err(BatchError::NoHeader)
         {
             return Some(start as u64);

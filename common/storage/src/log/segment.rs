@@ -50,9 +50,10 @@ impl Header {
         copy[40..48].copy_from_slice(&self.length.to_le_bytes());
         let crc = header_crc(&copy);
         copy[12..16].copy_from_slice(&crc.to_le_bytes());
+
         let mut page = vec![0; HEADER as usize];
-        for at in HEADER_COPY_OFFSETS {
-            page[at..at + HEADER_COPY_BYTES].copy_from_slice(&copy);
+        for offset in HEADER_COPY_OFFSETS {
+            page[offset..offset + HEADER_COPY_BYTES].copy_from_slice(&copy);
         }
         page
     }
@@ -61,25 +62,28 @@ impl Header {
     pub(super) fn decode(page: &[u8]) -> FoundHeader {
         let copies = HEADER_COPY_OFFSETS
             .iter()
-            .filter_map(|at| page.get(*at..)?.first_chunk::<HEADER_COPY_BYTES>());
+            .filter_map(|offset| page.get(*offset..)?.first_chunk::<HEADER_COPY_BYTES>());
         copies
             .map(Self::decode_copy)
-            .find(|found| *found != FoundHeader::None)
+            .find(|header| *header != FoundHeader::None)
             .unwrap_or(FoundHeader::None)
     }
 
-    fn decode_copy(one: &[u8; HEADER_COPY_BYTES]) -> FoundHeader {
-        let u32_at = |i: usize| u32::from_le_bytes([one[i], one[i + 1], one[i + 2], one[i + 3]]);
+    fn decode_copy(copy: &[u8; HEADER_COPY_BYTES]) -> FoundHeader {
+        let u32_at =
+            |i: usize| u32::from_le_bytes([copy[i], copy[i + 1], copy[i + 2], copy[i + 3]]);
         let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
-        if one[0..8] != MAGIC || header_crc(one) != u32_at(12) {
+
+        if copy[0..8] != MAGIC || header_crc(copy) != u32_at(12) {
             return FoundHeader::None;
         }
         let version = u32_at(8);
         if version != FORMAT {
             return FoundHeader::Newer(version);
         }
+
         let mut id = [0; 16];
-        id.copy_from_slice(&one[16..32]);
+        id.copy_from_slice(&copy[16..32]);
         FoundHeader::Valid(Self { id: LogId(id), number: u64_at(32), length: u64_at(40) })
     }
 }
@@ -151,11 +155,13 @@ impl Segment {
                 byte = hole.end;
                 continue;
             }
+
             let bytes = self.bytes(byte..limit).filter(|bytes| !bytes.is_empty())?;
             if batch::starts_with_header(bytes) {
                 byte += BATCH_HEADER as u64;
                 continue;
             }
+
             return match record::decode(bytes) {
                 Ok(record) => Some((byte, record)),
                 Err(fault) => {

@@ -34,9 +34,11 @@ thread_local! {
 
 impl Segments {
     pub(super) fn new(segments: BTreeMap<u64, Arc<Segment>>) -> Self {
-        let all = Self(Default::default());
-        segments.into_values().for_each(|segment| all.insert(segment));
-        all
+        let lists = Self(Default::default());
+        for segment in segments.into_values() {
+            lists.insert(segment);
+        }
+        lists
     }
 
     #[inline]

@@ -45,10 +45,10 @@ impl Shared {
         Position(self.segments.first().map_or(0, |number| number * self.length))
     }
 
-    /// Returns the segment that contains `at`.
+    /// Returns the segment that contains `position`.
     #[inline]
-    pub(super) fn segment(&self, at: Position) -> Option<SegmentHandle> {
-        self.segments.get(at.0 / self.length)
+    pub(super) fn segment(&self, position: Position) -> Option<SegmentHandle> {
+        self.segments.get(position.0 / self.length)
     }
 
     /// Returns the first segment whose number is at least `number`.

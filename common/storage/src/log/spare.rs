@@ -77,7 +77,7 @@ impl Spares {
         last_spare_id: u64,
     ) -> Self {
         // Treat at most one spare as empty. Some file systems do not store zeros, so all spares look sparse.
-        let empty = ready.iter().position(|spare| !spare.filled).map(|at| ready.remove(at));
+        let empty = ready.iter().position(|spare| !spare.filled).map(|index| ready.remove(index));
         let pool = Mutex::new(Pool { ready, empty, last_spare_id, ..Pool::default() });
         Self { disk, dir: dir.to_owned(), length, target, pool, changed: Condvar::new() }
     }
@@ -88,13 +88,17 @@ impl Spares {
         pool.failed = false;
         pool.last_taken = Some(Instant::now());
         self.changed.notify_all();
+
         if let Some(spare) = pool.ready.pop() {
             return Ok(spare);
         }
+
+        // A sparse spare has no blocks yet, so it is useful only if the disk has space for them.
         self.check_space()?;
         if let Some(spare) = pool.empty.take() {
             return Ok(spare);
         }
+
         let path = pool.next_path(&self.dir);
         drop(pool);
         self.create_sparse(path)
@@ -135,6 +139,7 @@ impl Spares {
     pub(super) fn release_one(&self) -> bool {
         let mut pool = self.pool.lock();
         let Some(spare) = pool.ready.pop() else { return false };
+
         // Keep the thread from immediately preparing a replacement.
         pool.failed = true;
         drop(pool);
@@ -162,20 +167,21 @@ impl Spares {
     pub(super) fn run(&self, fill: impl Fn(u64)) {
         let mut pool = self.pool.lock();
         while !pool.stop {
+            // The sparse spare comes first, because it is cheap and saves the next roll from creating a file.
             let prepare = self.target > 0 && !pool.failed;
             if prepare && pool.empty.is_none() {
                 let path = pool.next_path(&self.dir);
-                let made = MutexGuard::unlocked(&mut pool, || self.create_sparse(path));
-                pool.empty = self.record_failure(&mut pool, made);
-            } else if let Some(left) = pool.remaining_fill_delay() {
-                self.changed.wait_for(&mut pool, left);
+                let created = MutexGuard::unlocked(&mut pool, || self.create_sparse(path));
+                pool.empty = self.record_failure(&mut pool, created);
+            } else if let Some(delay) = pool.remaining_fill_delay() {
+                self.changed.wait_for(&mut pool, delay);
             } else if let Some(number) = pool.unfilled.take() {
                 MutexGuard::unlocked(&mut pool, || fill(number));
             } else if prepare && pool.ready.len() < self.target {
                 let path = pool.next_path(&self.dir);
-                let made = MutexGuard::unlocked(&mut pool, || self.create_filled(path));
-                let made = self.record_failure(&mut pool, made).flatten();
-                pool.ready.extend(made);
+                let created = MutexGuard::unlocked(&mut pool, || self.create_filled(path));
+                let created = self.record_failure(&mut pool, created).flatten();
+                pool.ready.extend(created);
             } else {
                 self.changed.wait(&mut pool);
             }
@@ -189,12 +195,13 @@ impl Spares {
         self.changed.wait_while_for(&mut pool, |pool| !pool.stop, pause);
     }
 
-    fn record_failure<T>(&self, pool: &mut Pool, made: io::Result<T>) -> Option<T> {
-        made.inspect_err(|error| {
-            tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
-            pool.failed = true;
-        })
-        .ok()
+    fn record_failure<T>(&self, pool: &mut Pool, created: io::Result<T>) -> Option<T> {
+        created
+            .inspect_err(|error| {
+                tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
+                pool.failed = true;
+            })
+            .ok()
     }
 
     /// Fails if the disk has no space for another segment. Writing until the disk is full would take a long time.
@@ -207,6 +214,7 @@ impl Spares {
     fn create_sparse(&self, path: PathBuf) -> io::Result<Spare> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: false };
+
         match spare.file.set_len(self.length).and_then(|()| spare.file.sync(SyncReason::Prepare)) {
             Ok(()) => Ok(spare),
             Err(error) => {
@@ -221,6 +229,7 @@ impl Spares {
     fn create_filled(&self, path: PathBuf) -> io::Result<Option<Spare>> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: true };
+
         match self.fill(&spare.file) {
             Ok(true) => Ok(Some(spare)),
             other => {
@@ -233,18 +242,19 @@ impl Spares {
     /// Zero-fills a spare. Returns `false` if the log is stopping.
     fn fill(&self, file: &File) -> io::Result<bool> {
         let is_stopping = || self.pool.lock().stop;
-        let mut at = 0;
-        while at < self.length {
+        let mut offset = 0;
+        while offset < self.length {
             let started = Instant::now();
-            let end = self.length.min(at + FILL_SYNC_BYTES);
-            zero(file, at..end, &is_stopping)?;
+            let end = self.length.min(offset + FILL_SYNC_BYTES);
+            zero(file, offset..end, &is_stopping)?;
             if is_stopping() {
                 return Ok(false);
             }
-            file.sync(SyncReason::Prepare)?;
-            at = end;
 
-            if at < self.length {
+            file.sync(SyncReason::Prepare)?;
+            offset = end;
+
+            if offset < self.length {
                 self.pause_after_fill(started.elapsed());
             }
         }
@@ -256,7 +266,7 @@ impl Pool {
     /// Returns how much longer to delay zero-filling. A log that rolls in quick succession is limited by the disk, and
     /// filling would make the disk write everything twice.
     fn remaining_fill_delay(&self) -> Option<Duration> {
-        FILL_DELAY.checked_sub(self.last_taken?.elapsed()).filter(|left| !left.is_zero())
+        FILL_DELAY.checked_sub(self.last_taken?.elapsed()).filter(|delay| !delay.is_zero())
     }
 
     fn next_path(&mut self, dir: &Path) -> PathBuf {
@@ -272,12 +282,12 @@ pub(super) fn zero(
     stop: &impl Fn() -> bool,
 ) -> io::Result<()> {
     let zeroes = vec![0; CHUNK_BYTES];
-    let mut at = range.start;
-    while at < range.end && !stop() {
+    let mut offset = range.start;
+    while offset < range.end && !stop() {
         // The cast is lossless, because the length is at most one chunk.
-        let len = (range.end - at).min(CHUNK_BYTES as u64) as usize;
-        file.write_at(&zeroes[..len], at)?;
-        at += len as u64;
+        let len = (range.end - offset).min(CHUNK_BYTES as u64) as usize;
+        file.write_at(&zeroes[..len], offset)?;
+        offset += len as u64;
     }
     Ok(())
 }

@@ -79,6 +79,7 @@ impl Syncer {
             fatal: None,
             stop: false,
         });
+
         let syncing = Self {
             disk,
             dir,
@@ -119,16 +120,18 @@ impl Syncer {
     #[inline]
     pub(super) fn wake(&self, max_delay: Duration) {
         let deadline = Instant::now() + max_delay;
+
         // While we hold the lock, the thread has either not read the end yet or is already waiting, so no wakeup is
         // lost.
         let sooner = {
             let mut state = self.state.lock();
-            let sooner = state.deadline.is_none_or(|known| deadline < known);
+            let sooner = state.deadline.is_none_or(|current| deadline < current);
             if sooner {
                 state.deadline = Some(deadline);
             }
             sooner
         };
+
         if sooner {
             self.work.notify_one();
         }
@@ -156,6 +159,8 @@ impl Syncer {
             state.fatal = Some(Fatal(error.to_string().into()));
             self.failed.store(true, Ordering::Release);
         }
+
+        // The owner's callback runs without the lock, because it may drop the log.
         (self.on_fatal)(error);
         self.work.notify_all();
         self.done.notify_all();
@@ -167,6 +172,7 @@ impl Syncer {
         // Cancel any delay and sync immediately.
         state.deadline = None;
         self.work.notify_one();
+
         while self.synced() < to {
             if let Some(fatal) = &state.fatal {
                 return Err(fatal.clone());
@@ -190,6 +196,7 @@ impl Syncer {
         // The position of the last idle sync mark, or of the last attempt to write one. Recovery also writes a mark.
         let mut marked = self.synced();
         let mut state = self.state.lock();
+
         while !state.stop && state.fatal.is_none() {
             let end = log.end();
             if end > self.synced() {
@@ -198,16 +205,15 @@ impl Syncer {
                     self.work.wait_until(&mut state, deadline);
                     continue;
                 }
+
                 state.deadline = None;
                 // Take the list after reading the end, so that it includes all segments completed before that end.
-                let (rolled, active) = (std::mem::take(&mut state.rolled), state.active.clone());
+                let rolled = std::mem::take(&mut state.rolled);
+                let active = state.active.clone();
+
+                // Appends need the lock to request the next sync, so it is released during this one.
                 drop(state);
-                self.sync_started_ms.store(Millis::now().0, Ordering::Release);
-                let started = Instant::now();
-                let synced = self.sync(&rolled, &active);
-                self.durations.lock().add(started.elapsed());
-                self.sync_started_ms.store(0, Ordering::Release);
-                match synced {
+                match self.timed_sync(&rolled, &active) {
                     Ok(()) => self.report(end, report),
                     Err(error) => self.fail(error),
                 }
@@ -215,6 +221,7 @@ impl Syncer {
                 state = self.state.lock();
                 continue;
             }
+
             // A late wakeup for records that are already synced must not set a deadline for the next sync.
             state.deadline = None;
             if !self.mark_idle || marked == end {
@@ -225,6 +232,16 @@ impl Syncer {
                 state = self.state.lock();
             }
         }
+    }
+
+    /// Runs a sync, and records its start and its duration.
+    fn timed_sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<()> {
+        self.sync_started_ms.store(Millis::now().0, Ordering::Release);
+        let started = Instant::now();
+        let result = self.sync(rolled, active);
+        self.durations.lock().add(started.elapsed());
+        self.sync_started_ms.store(0, Ordering::Release);
+        result
     }
 
     fn sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<()> {
@@ -238,6 +255,7 @@ impl Syncer {
     }
 
     fn report(&self, end: Position, report: &watch::Sender<Position>) {
+        // The lock keeps a waiter from missing the wakeup between its check and its wait.
         {
             let _state = self.state.lock();
             self.synced.store(end.0, Ordering::Release);

@@ -89,21 +89,25 @@ impl MapRegistration {
         };
         HANDLER.get_or_init(installed).as_ref()?;
         let packed = pack_range(map)?;
-        let mut free = FREE_SLOTS.lock();
-        let at = free.pop().unwrap_or_else(|| USED_SLOTS.load(Ordering::Relaxed));
-        let slot = SLOTS.get(at)?;
+
+        let mut free_slots = FREE_SLOTS.lock();
+        let index = free_slots.pop().unwrap_or_else(|| USED_SLOTS.load(Ordering::Relaxed));
+        let slot = SLOTS.get(index)?;
+
+        // The range is published after the reset, so the handler never sees the pages of the slot's previous map.
         slot.from.store(usize::MAX, Ordering::Relaxed);
         slot.to.store(0, Ordering::Relaxed);
         slot.packed_range.store(packed, Ordering::Release);
-        USED_SLOTS.fetch_max(at + 1, Ordering::Release);
-        Some(Self(at))
+        USED_SLOTS.fetch_max(index + 1, Ordering::Release);
+        Some(Self(index))
     }
 
     /// Returns the byte range of the map from the first to the last page that has failed to read.
     pub(super) fn unreadable(&self) -> Option<Range<usize>> {
         let slot = &SLOTS[self.0];
         let start = unpack_range(slot.packed_range.load(Ordering::Relaxed)).start;
-        let (from, to) = (slot.from.load(Ordering::Acquire), slot.to.load(Ordering::Acquire));
+        let from = slot.from.load(Ordering::Acquire);
+        let to = slot.to.load(Ordering::Acquire);
         (from < to).then(|| from - start..to - start)
     }
 }
@@ -125,6 +129,7 @@ fn install() -> io::Result<Handler> {
     let fillers = rustix::fs::memfd_create("unreadable", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = std::fs::File::from(fillers);
     file.write_all(&vec![FILLER; FILLER_FILE_BYTES])?;
+
     let on_bus: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_bus;
     // SAFETY: all zeros is a valid `sigaction`, and both pointers are valid. The handler may run at any time.
     let (previous, installed) = unsafe {
@@ -138,6 +143,7 @@ fn install() -> io::Result<Handler> {
     if installed != 0 {
         return Err(io::Error::last_os_error());
     }
+
     Ok(Handler { page: page_size(), fillers: file.into(), previous })
 }
 
@@ -153,24 +159,28 @@ extern "C" fn on_bus(signal: libc::c_int, info: *mut libc::siginfo_t, context: *
 
 /// Maps a filler page at `address` if it belongs to a registered map. Returns whether it did.
 fn replace_page(address: usize, handler: &Handler) -> bool {
-    let used = USED_SLOTS.load(Ordering::Acquire).min(MAX_MAPS);
-    let here =
+    let used_slots = USED_SLOTS.load(Ordering::Acquire).min(MAX_MAPS);
+    let contains_address =
         |slot: &&Slot| unpack_range(slot.packed_range.load(Ordering::Acquire)).contains(&address);
-    let Some(slot) = SLOTS[..used].iter().find(here) else { return false };
+    let Some(slot) = SLOTS[..used_slots].iter().find(contains_address) else { return false };
+
     let page = handler.page;
     let start = address & !(page - 1);
     // The cast is lossless, because the offset is within the filler file.
     let offset = (start % FILLER_FILE_BYTES) as libc::off_t;
+
     // SAFETY: the page belongs to a read-only file mapping, which stays mapped while the interrupted code reads it.
     // `errno` is restored because that code may be about to read it.
     let replaced = unsafe {
         let errno = *libc::__errno_location();
         let flags = libc::MAP_SHARED | libc::MAP_FIXED;
-        let (at, fillers) = (ptr::without_provenance_mut(start), handler.fillers.as_raw_fd());
-        let mapped = libc::mmap(at, page, libc::PROT_READ, flags, fillers, offset);
+        let target = ptr::without_provenance_mut(start);
+        let fillers = handler.fillers.as_raw_fd();
+        let mapped = libc::mmap(target, page, libc::PROT_READ, flags, fillers, offset);
         *libc::__errno_location() = errno;
         mapped != libc::MAP_FAILED
     };
+
     if replaced {
         slot.from.fetch_min(start, Ordering::AcqRel);
         slot.to.fetch_max(start + page, Ordering::AcqRel);

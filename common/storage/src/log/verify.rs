@@ -33,7 +33,9 @@ impl Shared {
         let begin = from.0.saturating_sub(segment.base).max(HEADER);
         let (end, sealed) = segment.end(synced);
         let limit = end.min(synced.0.saturating_sub(segment.base));
-        let (mut byte, mut records) = (begin, Vec::new());
+
+        let mut byte = begin;
+        let mut records = Vec::new();
         while byte < limit.min(begin + step) {
             let Some((start, record)) = segment.record(byte, limit) else {
                 byte = limit;
@@ -42,16 +44,20 @@ impl Shared {
             byte = start + record.raw.len() as u64;
             records.push((start..byte, record.partition));
         }
+
+        // Nothing is left in this segment. The next one follows only if this one is sealed and fully synced.
         if byte == begin {
             let next = segment.position(self.length);
-            let more = sealed && limit == end;
-            return Ok(more.then_some(VerifyStep { next, bytes: 0, lost: Vec::new() }));
+            let has_more = sealed && limit == end;
+            return Ok(has_more.then_some(VerifyStep { next, bytes: 0, lost: Vec::new() }));
         }
-        let is_intact = |raw: &[u8]| record::check(raw).is_ok_and(|one| one.raw.len() == raw.len());
+
+        let is_intact =
+            |raw: &[u8]| record::check(raw).is_ok_and(|record| record.raw.len() == raw.len());
         let mut lost = Vec::new();
         let read = segment.file.read_from_disk(begin..byte);
         for (range, partition) in records {
-            let at = segment.position(range.start);
+            let position = segment.position(range.start);
             let is_intact = match &read {
                 // The casts are lossless, because a segment is at most 1 GiB.
                 Ok(read) => {
@@ -65,9 +71,10 @@ impl Shared {
                 },
             };
             if !is_intact {
-                lost.push((at, partition));
+                lost.push((position, partition));
             }
         }
+
         Ok(Some(VerifyStep { next: segment.position(byte), bytes: byte - begin, lost }))
     }
 }

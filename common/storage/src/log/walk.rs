@@ -102,12 +102,12 @@ pub struct SegmentRef {
 }
 
 impl SegmentRef {
-    /// Returns the bytes from `at` to the end of the data that was written when this reference was taken. Returns
-    /// `None` if `at` is outside the segment or in a corrupt range.
+    /// Returns the bytes from `position` to the end of the data that was written when this reference was taken. Returns
+    /// `None` if `position` is outside the segment or in a corrupt range.
     #[inline]
     #[must_use]
-    pub fn from(&self, at: Position) -> Option<&[u8]> {
-        let byte = at.0.checked_sub(self.segment.base)?;
+    pub fn from(&self, position: Position) -> Option<&[u8]> {
+        let byte = position.0.checked_sub(self.segment.base)?;
         if byte < HEADER || byte > self.limit || self.segment.hole(byte).is_some() {
             return None;
         }
@@ -124,30 +124,30 @@ impl SegmentRef {
 
     /// Returns whether the disk failed to read any of these bytes. Call this after reading them.
     #[must_use]
-    pub fn is_unreadable(&self, at: Position, len: usize) -> bool {
-        let byte = at.0.saturating_sub(self.segment.base) as usize;
+    pub fn is_unreadable(&self, position: Position, len: usize) -> bool {
+        let byte = position.0.saturating_sub(self.segment.base) as usize;
         self.segment.map.is_unreadable(byte..byte.saturating_add(len))
     }
 
-    /// Returns the map of the segment and the offset of `at` in it, for a caller that manages the page cache.
+    /// Returns the map of the segment and the offset of `position` in it, for a caller that manages the page cache.
     #[must_use]
-    pub fn locate(&self, at: Position) -> (&super::Map, usize) {
-        (&self.segment.map, at.0.saturating_sub(self.segment.base) as usize)
+    pub fn locate(&self, position: Position) -> (&super::Map, usize) {
+        (&self.segment.map, position.0.saturating_sub(self.segment.base) as usize)
     }
 
-    /// Prefetches the first bytes of the record at `at` into the CPU cache.
+    /// Prefetches the first bytes of the record at `position` into the CPU cache.
     #[inline]
-    pub fn fetch(&self, at: Position) {
-        if let Some(byte) = at.0.checked_sub(self.segment.base) {
+    pub fn fetch(&self, position: Position) {
+        if let Some(byte) = position.0.checked_sub(self.segment.base) {
             self.segment.map.fetch(byte as usize);
         }
     }
 
-    /// Returns the record that starts at `at`.
+    /// Returns the record that starts at `position`.
     #[inline]
     #[must_use]
-    pub fn record(&self, at: Position) -> Option<Record<'_>> {
-        let bytes = self.from(at).filter(|bytes| !batch::starts_with_header(bytes))?;
+    pub fn record(&self, position: Position) -> Option<Record<'_>> {
+        let bytes = self.from(position).filter(|bytes| !batch::starts_with_header(bytes))?;
         record::decode(bytes).ok()
     }
 }
@@ -160,20 +160,38 @@ impl std::fmt::Debug for SegmentRef {
 
 impl Shared {
     #[inline]
-    pub(super) fn hold(&self, at: Position) -> Result<SegmentRef, ReadError> {
-        let (segment, _, limit) = self.locate(at)?;
+    pub(super) fn hold(&self, position: Position) -> Result<SegmentRef, ReadError> {
+        let end = self.end();
+        let Some(segment) = self.segment(position) else {
+            let start = self.start();
+            return Err(if position < start {
+                ReadError::Purged { at: position, start }
+            } else {
+                ReadError::Absent { at: position }
+            });
+        };
+
+        let byte = position.0 - segment.base;
+        if byte < HEADER || segment.hole(byte).is_some() {
+            return Err(ReadError::Absent { at: position });
+        }
+
+        let (limit, _) = segment.end(end);
         Ok(SegmentRef { segment, limit })
     }
 
     #[inline]
-    pub(super) fn read(&self, at: Position) -> Result<RecordRef, ReadError> {
-        let (segment, byte, limit) = self.locate(at)?;
-        let absent = Err(ReadError::Absent { at });
+    pub(super) fn read(&self, position: Position) -> Result<RecordRef, ReadError> {
+        let SegmentRef { segment, limit } = self.hold(position)?;
+        let byte = position.0 - segment.base;
+
+        let absent = Err(ReadError::Absent { at: position });
         let Some(bytes) = segment.bytes(byte..limit) else { return absent };
         if batch::starts_with_header(bytes) {
             return absent;
         }
         let Ok(record) = record::decode(bytes) else { return absent };
+
         Ok(RecordRef {
             range: byte..byte + record.raw.len() as u64,
             kind: record.kind,
@@ -184,32 +202,12 @@ impl Shared {
             segment,
         })
     }
-
-    /// Returns the segment that contains `at`, the offset in it, and the end of its visible bytes.
-    #[inline]
-    fn locate(&self, at: Position) -> Result<(SegmentHandle, u64, u64), ReadError> {
-        let end = self.end();
-        let Some(segment) = self.segment(at) else {
-            let start = self.start();
-            return Err(if at < start {
-                ReadError::Purged { at, start }
-            } else {
-                ReadError::Absent { at }
-            });
-        };
-        let byte = at.0 - segment.base;
-        if byte < HEADER || segment.hole(byte).is_some() {
-            return Err(ReadError::Absent { at });
-        }
-        let limit = segment.end(end).0;
-        Ok((segment, byte, limit))
-    }
 }
 
 /// A cursor over the records of the log. It can continue after more records have been appended.
 pub struct Walk {
     log: Arc<Shared>,
-    at: Position,
+    position: Position,
     /// The end of the record that was returned last.
     previous_end: Position,
     segment: Option<SegmentHandle>,
@@ -217,7 +215,7 @@ pub struct Walk {
 
 impl Walk {
     pub(super) fn new(log: Arc<Shared>, from: Position) -> Self {
-        Self { log, at: from, previous_end: from, segment: None }
+        Self { log, position: from, previous_end: from, segment: None }
     }
 
     /// Returns the next record, or `None` at the current end of the log.
@@ -229,24 +227,26 @@ impl Walk {
     /// Returns the next record and its position.
     pub fn next_at(&mut self) -> Option<(Position, Record<'_>)> {
         let end = self.seek_next_record()?;
-        let at = std::mem::replace(&mut self.at, end);
+        let position = std::mem::replace(&mut self.position, end);
         let segment = self.segment.as_deref()?;
+
         // Batch headers lie between the records, so the range starts at the end of the previous record.
         let from = std::mem::replace(&mut self.previous_end, end).0.max(segment.base);
         segment
             .map
             .read_ahead_after((from - segment.base) as usize..(end.0 - segment.base) as usize);
-        let bytes = segment.bytes(at.0 - segment.base..end.0 - segment.base)?;
-        Some((at, record::decode(bytes).ok()?))
+
+        let bytes = segment.bytes(position.0 - segment.base..end.0 - segment.base)?;
+        Some((position, record::decode(bytes).ok()?))
     }
 
     /// Returns the position of the record that [`next`](Self::next) will return, or the end of the log if there is none
     /// yet.
     pub fn position(&mut self) -> Position {
         if self.seek_next_record().is_none() {
-            self.at = self.at.max(self.log.end());
+            self.position = self.position.max(self.log.end());
         }
-        self.at
+        self.position
     }
 
     /// Advances to the next record that is not internal to the log, and returns its end.
@@ -257,21 +257,24 @@ impl Walk {
             let end = self.log.end();
             let segment = match self.segment.take() {
                 Some(segment) => segment,
-                None => self.log.segment_from(self.at.0 / self.log.length)?,
+                None => self.log.segment_from(self.position.0 / self.log.length)?,
             };
-            self.at = self.at.max(segment.position(HEADER));
+
+            self.position = self.position.max(segment.position(HEADER));
             let (limit, sealed) = segment.end(end);
-            let mut byte = self.at.0 - segment.base;
+            let mut byte = self.position.0 - segment.base;
             while let Some((start, record)) = segment.record(byte, limit) {
                 byte = start + record.raw.len() as u64;
                 if record.kind != Kind::Ends {
                     let record_end = segment.position(byte);
-                    self.at = segment.position(start);
+                    self.position = segment.position(start);
                     self.segment = Some(segment);
                     return Some(record_end);
                 }
             }
-            self.at = segment.position(byte.max(limit));
+
+            // This segment is exhausted. The walk stays on it until it is sealed and has a successor.
+            self.position = segment.position(byte.max(limit));
             let next = if sealed { self.log.segment_from(segment.number + 1) } else { None };
             if next.is_none() {
                 self.segment = Some(segment);
