@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+#[cfg(any(test, feature = "tokio"))]
 use tokio::sync::watch;
 
 use stela_types::clock::Millis;
@@ -194,6 +195,7 @@ impl Log {
     }
 
     /// Subscribes to changes of [`synced`](Self::synced). The channel closes when the log stops or a sync fails.
+    #[cfg(any(test, feature = "tokio"))]
     #[must_use]
     pub fn watch_synced(&self) -> watch::Receiver<Position> {
         self.shared().syncing.watch()

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+#[cfg(any(test, feature = "tokio"))]
 use tokio::sync::watch;
 
 use super::segment::Segment;
@@ -30,6 +31,10 @@ const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// The owner's callback for a failed sync.
 pub(super) type OnFatal = Box<dyn Fn(io::Error) + Send + Sync>;
+
+/// Sends a synced position to the subscribers, which exist only with the `tokio` feature. Dropping it closes their
+/// channel.
+pub(super) type Reporter = Box<dyn Fn(Position) + Send>;
 
 /// Tracks the synced position and the files that need a sync.
 pub(super) struct Syncer {
@@ -48,6 +53,7 @@ pub(super) struct Syncer {
     failed: AtomicBool,
     /// A histogram of sync durations.
     durations: Mutex<Histogram>,
+    #[cfg(any(test, feature = "tokio"))]
     reports: watch::Receiver<Position>,
 }
 
@@ -62,7 +68,7 @@ struct State {
 }
 
 impl Syncer {
-    /// Creates the state of a log that is synced up to `synced`. Pass the returned sender to [`run`](Self::run).
+    /// Creates the state of a log that is synced up to `synced`. Pass the returned reporter to [`run`](Self::run).
     pub(super) fn new(
         disk: Disk,
         dir: PathBuf,
@@ -70,8 +76,14 @@ impl Syncer {
         on_fatal: OnFatal,
         active: Arc<Segment>,
         synced: Position,
-    ) -> (Self, watch::Sender<Position>) {
-        let (report, reports) = watch::channel(synced);
+    ) -> (Self, Reporter) {
+        #[cfg(any(test, feature = "tokio"))]
+        let (sender, reports) = watch::channel(synced);
+        #[cfg(any(test, feature = "tokio"))]
+        let report: Reporter = Box::new(move |end| _ = sender.send_replace(end));
+        #[cfg(not(any(test, feature = "tokio")))]
+        let report: Reporter = Box::new(|_| {});
+
         let state = Mutex::new(State {
             active,
             rolled: Vec::new(),
@@ -92,6 +104,7 @@ impl Syncer {
             sync_started_ms: AtomicU64::new(0),
             failed: AtomicBool::new(false),
             durations: Mutex::default(),
+            #[cfg(any(test, feature = "tokio"))]
             reports,
         };
         (syncing, report)
@@ -102,6 +115,7 @@ impl Syncer {
         Position(self.synced.load(Ordering::Acquire))
     }
 
+    #[cfg(any(test, feature = "tokio"))]
     pub(super) fn watch(&self) -> watch::Receiver<Position> {
         self.reports.clone()
     }
@@ -192,7 +206,7 @@ impl Syncer {
     }
 
     /// Runs the sync thread until the log stops or a sync fails.
-    pub(super) fn run(&self, log: &Shared, report: &watch::Sender<Position>) {
+    pub(super) fn run(&self, log: &Shared, report: &Reporter) {
         // The position of the last idle sync mark, or of the last attempt to write one. Recovery also writes a mark.
         let mut marked = self.synced();
         let mut state = self.state.lock();
@@ -254,13 +268,13 @@ impl Syncer {
         active.file.sync(SyncReason::Commit)
     }
 
-    fn report(&self, end: Position, report: &watch::Sender<Position>) {
+    fn report(&self, end: Position, report: &Reporter) {
         // The lock keeps a waiter from missing the wakeup between its check and its wait.
         {
             let _state = self.state.lock();
             self.synced.store(end.0, Ordering::Release);
         }
         self.done.notify_all();
-        report.send_replace(end);
+        report(end);
     }
 }
