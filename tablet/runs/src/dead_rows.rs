@@ -75,13 +75,15 @@ impl DeadRows {
 
     /// Marks rows as dead, and returns how many of them were live.
     pub fn insert(&mut self, rows: Range<u64>) -> u64 {
-        let before = self.len;
+        let previous_len = self.len;
         for (number, rows) in split(rows, PAGE_ROWS) {
             if self.pages.len() <= number {
                 self.pages.resize(number + 1, Page::LIVE);
             }
             let page = &mut self.pages[number];
-            let (was_dead, had_bitmap) = (page.dead, page.words.is_some());
+            let was_dead = page.dead;
+            let had_bitmap = page.words.is_some();
+
             if rows == (0..PAGE_ROWS) {
                 page.dead = PAGE_ROWS;
             } else if page.dead < PAGE_ROWS {
@@ -92,22 +94,28 @@ impl DeadRows {
                     words[word] |= mask;
                 }
             }
-            page.words.take_if(|_| page.dead == PAGE_ROWS);
+
+            // A page that is entirely dead needs no bitmap.
+            if page.dead == PAGE_ROWS {
+                page.words = None;
+            }
             self.len += page.dead - was_dead;
             self.bitmaps =
                 self.bitmaps + usize::from(page.words.is_some()) - usize::from(had_bitmap);
         }
-        self.len - before
+
+        self.len - previous_len
     }
 
     /// Returns the number of live rows in a range.
     #[inline]
     #[must_use]
     pub fn count_live(&self, rows: Range<u64>) -> u64 {
-        let all = rows.end.saturating_sub(rows.start);
+        let total = rows.end.saturating_sub(rows.start);
         if self.is_empty() {
-            return all;
+            return total;
         }
+
         let dead_in = |(number, rows): (usize, Range<u64>)| match self.pages.get(number) {
             Some(page) if rows == (0..PAGE_ROWS) => page.dead,
             Some(page) if page.dead > 0 => masks(rows)
@@ -115,7 +123,7 @@ impl DeadRows {
                 .sum(),
             _ => 0,
         };
-        all - split(rows, PAGE_ROWS).map(dead_in).sum::<u64>()
+        total - split(rows, PAGE_ROWS).map(dead_in).sum::<u64>()
     }
 
     /// Returns the first live row of a range, or its end if there is none.
@@ -132,29 +140,34 @@ impl DeadRows {
         if self.is_empty() { rows.end } else { self.find(rows, true) }
     }
 
+    /// Returns the first row of a range that is dead, or live if `dead` is false. Defaults to the end of the range.
     fn find(&self, rows: Range<u64>, dead: bool) -> u64 {
         let in_page = |(number, rows): (usize, Range<u64>)| {
             let page = self.pages.get(number).unwrap_or(&Page::LIVE);
-            if page.dead == if dead { 0 } else { PAGE_ROWS } {
+            let has_match = if dead { page.dead != 0 } else { page.dead != PAGE_ROWS };
+            if !has_match {
                 return None;
             }
+
             masks(rows).find_map(|(word, mask)| {
                 let bits = mask & if dead { page.word(word) } else { !page.word(word) };
                 let base = number as u64 * PAGE_ROWS + word as u64 * 64;
                 (bits != 0).then(|| base + u64::from(bits.trailing_zeros()))
             })
         };
+
         split(rows.clone(), PAGE_ROWS).find_map(in_page).unwrap_or(rows.end)
     }
 
     /// Skips `count` live rows of a range. Returns the next live row, or the end of the range if there is none.
     #[must_use]
     pub fn skip_live(&self, rows: Range<u64>, count: u64) -> u64 {
-        let (mut start, mut left) = (rows.start, count);
-        while left > 0 && start < rows.end {
+        let mut start = rows.start;
+        let mut remaining = count;
+        while remaining > 0 && start < rows.end {
             // These rows cannot contain more live rows than are left to skip.
-            let end = rows.end.min(start.saturating_add(left));
-            left -= self.count_live(start..end);
+            let end = rows.end.min(start.saturating_add(remaining));
+            remaining -= self.count_live(start..end);
             start = self.first_live(end..rows.end);
         }
         self.first_live(start..rows.end)
@@ -162,7 +175,8 @@ impl DeadRows {
 
     /// Iterates over the maximal ranges of dead rows.
     pub fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
-        let (mut next, end) = (0, self.pages.len() as u64 * PAGE_ROWS);
+        let mut next = 0;
+        let end = self.pages.len() as u64 * PAGE_ROWS;
         std::iter::from_fn(move || {
             let start = self.first_dead(next..end);
             next = self.first_live(start..end);
@@ -173,7 +187,8 @@ impl DeadRows {
     /// Returns the encoded set.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let (mut out, mut previous_end) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut previous_end = 0;
         for range in self.ranges() {
             put_varint(&mut out, range.start - previous_end);
             put_varint(&mut out, range.end - range.start);
@@ -185,7 +200,9 @@ impl DeadRows {
     /// Decodes the set of a run that has `rows` rows. Returns `None` if the input is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8], rows: u64) -> Option<Self> {
-        let (mut input, mut dead, mut end) = (Input(bytes), Self::default(), 0u64);
+        let mut input = Input(bytes);
+        let mut dead = Self::default();
+        let mut end = 0u64;
         while !input.0.is_empty() {
             let start = end.checked_add(input.varint()?)?;
             end = start.checked_add(input.varint()?).filter(|end| *end <= rows)?;

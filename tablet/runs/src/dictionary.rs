@@ -39,17 +39,23 @@ impl DictionaryLocation {
         if code >= self.entries as u64 {
             return Err(RunError::corrupt(PART, self.offset));
         }
-        let at = self.offset + code as usize * ENTRY_BYTES;
+
+        // A string starts where that of the previous entry ends.
+        let entry_offset = self.offset + code as usize * ENTRY_BYTES;
         let end_in = |entry: &[u8]| entry.first_chunk().map_or(0, |end| u32::from_le_bytes(*end));
-        let start = if code == 0 { 0 } else { end_in(source.get(PART, at - ENTRY_BYTES, 4)?) };
-        let entry = source.get(PART, at, ENTRY_BYTES)?;
+        let start =
+            if code == 0 { 0 } else { end_in(source.get(PART, entry_offset - ENTRY_BYTES, 4)?) };
+        let entry = source.get(PART, entry_offset, ENTRY_BYTES)?;
         let len = end_in(entry).wrapping_sub(start) as usize;
-        let first = self.offset + self.entries * ENTRY_BYTES;
-        let string = source.get(PART, first + start as usize, len.min(MAX_STRING_BYTES))?;
-        if string.len() == len && has_checksum(string, at, &entry[4..]) {
+
+        // The length is not verified yet, so the read is capped.
+        let strings_offset = self.offset + self.entries * ENTRY_BYTES;
+        let string =
+            source.get(PART, strings_offset + start as usize, len.min(MAX_STRING_BYTES))?;
+        if string.len() == len && has_checksum(string, entry_offset, &entry[4..]) {
             Ok(string)
         } else {
-            Err(RunError::corrupt(PART, at))
+            Err(RunError::corrupt(PART, entry_offset))
         }
     }
 }
@@ -92,22 +98,28 @@ impl DictionaryBuilder {
     ) -> bool {
         const MISSING: u64 = u64::MAX;
         let dictionary = &mut self.columns[column];
-        let (mut previous, mut missing, mut missing_bytes) = (None, 0, 0);
+
+        // The first pass only looks strings up, so that a rejected block adds nothing.
+        let mut previous = None;
+        let mut missing = 0;
+        let mut missing_bytes = 0;
         codes.clear();
         for string in strings.clone() {
             if string.len() > MAX_STRING_BYTES {
                 return false;
             }
             let code = match previous {
-                Some((before, code)) if before == string => code,
+                Some((previous_string, code)) if previous_string == string => code,
                 _ => dictionary.codes.get(string).copied().unwrap_or_else(|| {
-                    (missing, missing_bytes) = (missing + 1, missing_bytes + string.len());
+                    missing += 1;
+                    missing_bytes += string.len();
                     MISSING
                 }),
             };
             previous = Some((string, code));
             codes.push(code);
         }
+
         dictionary.hits += codes.len() - missing;
         let allowance = FREE_ENTRIES + ENTRIES_PER_HIT * dictionary.hits;
         if dictionary.ends.len() + missing > allowance
@@ -116,11 +128,14 @@ impl DictionaryBuilder {
         {
             return false;
         }
+
+        // A new string may occur several times in the block, and is added only once.
         for (code, string) in codes.iter_mut().zip(strings).filter(|(code, _)| **code == MISSING) {
             *code = *dictionary.codes.entry(string.into()).or_insert_with(|| {
                 dictionary.bytes.extend_from_slice(string);
                 dictionary.ends.push(dictionary.bytes.len());
-                (self.entries, self.bytes) = (self.entries + 1, self.bytes + string.len());
+                self.entries += 1;
+                self.bytes += string.len();
                 dictionary.ends.len() as u64 - 1
             });
         }
@@ -129,17 +144,19 @@ impl DictionaryBuilder {
 
     /// Appends all dictionaries to `out`, which starts at the offset `base` of the run.
     pub(crate) fn put(&self, out: &mut Vec<u8>, base: usize) -> Vec<DictionaryLocation> {
-        let put = |dictionary: &ColumnDictionary| {
+        let mut locations = Vec::with_capacity(self.columns.len());
+        for dictionary in &self.columns {
             let offset = base + out.len();
             for (code, end) in dictionary.ends.iter().enumerate() {
                 let string = dictionary.get(code).unwrap_or_default();
                 out.extend_from_slice(&(*end as u32).to_le_bytes());
                 out.extend_from_slice(&checksum(string, offset + code * ENTRY_BYTES));
             }
+
             out.extend_from_slice(&dictionary.bytes);
-            DictionaryLocation { offset, entries: dictionary.ends.len() }
-        };
-        self.columns.iter().map(put).collect()
+            locations.push(DictionaryLocation { offset, entries: dictionary.ends.len() });
+        }
+        locations
     }
 }
 

@@ -33,8 +33,12 @@ pub(crate) fn put_filter(out: &mut Vec<u8>, base: usize, hashes: &[u64]) -> usiz
     let count = hashes.len().div_ceil(KEYS_PER_LINE);
     let mut lines = vec![[0u8; LINE_CONTENT_BYTES]; count];
     for &hash in hashes {
-        bits_of(hash).for_each(|(byte, mask)| lines[line_of(hash, count)][byte] |= mask);
+        let line = &mut lines[line_of(hash, count)];
+        for (byte, mask) in bits_of(hash) {
+            line[byte] |= mask;
+        }
     }
+
     for line in &lines {
         let start = out.len();
         out.extend_from_slice(line);
@@ -53,7 +57,8 @@ pub(crate) fn may_contain(
     if lines == 0 {
         return Ok(false);
     }
-    let at = offset + line_of(hash, lines) * LINE_BYTES;
-    let line = source.get_verified("filter", at, LINE_CONTENT_BYTES)?;
+
+    let line_offset = offset + line_of(hash, lines) * LINE_BYTES;
+    let line = source.get_verified("filter", line_offset, LINE_CONTENT_BYTES)?;
     Ok(bits_of(hash).all(|(byte, mask)| line[byte] & mask != 0))
 }

@@ -59,20 +59,28 @@ impl Footer {
     /// Appends the footer to `out`, which starts at the offset `base` of the run.
     pub(crate) fn put(&self, out: &mut Vec<u8>, base: usize) {
         let start = out.len();
-        let (blocks, columns) = (self.blocks as u64, self.types.len() as u64);
-        [self.rows, self.keys, blocks, self.row_bytes, self.oldest, self.newest, columns]
-            .into_iter()
-            .for_each(|number| put_varint(out, number));
+        let blocks = self.blocks as u64;
+        let columns = self.types.len() as u64;
+        let totals = [self.rows, self.keys, blocks, self.row_bytes, self.oldest, self.newest];
+        for number in totals {
+            put_varint(out, number);
+        }
+
+        put_varint(out, columns);
         for (kind, dictionary) in self.types.iter().zip(&self.dictionaries) {
-            out.push(TYPES.iter().position(|known| known == kind).map_or(u8::MAX, |at| at as u8));
+            let code = TYPES.iter().position(|candidate| candidate == kind);
+            out.push(code.map_or(u8::MAX, |code| code as u8));
             put_varint(out, dictionary.offset as u64);
             put_varint(out, dictionary.entries as u64);
         }
+
         for section in &self.sections {
             section.first.put(out);
             put_varint(out, section.fences as u64);
             put_varint(out, section.filter_lines as u64);
         }
+
+        // The length comes last, so that a reader can find the footer from the end of the run.
         seal(out, start, base + start);
         let len = (out.len() - start) as u32;
         out.extend_from_slice(&len.to_le_bytes());
@@ -83,10 +91,11 @@ impl Footer {
         run: &[u8],
         read_ahead: impl FnOnce(std::ops::Range<usize>),
     ) -> Result<Self, RunError> {
-        let corrupt = |at| RunError::corrupt("footer", at);
+        let corrupt = |offset| RunError::corrupt("footer", offset);
         let (rest, len) = run.split_last_chunk().ok_or_else(|| corrupt(0))?;
         let start = rest.len().checked_sub(u32::from_le_bytes(*len) as usize);
         let start = start.ok_or_else(|| corrupt(rest.len()))?;
+
         read_ahead(start..rest.len());
         let content = verified(&rest[start..], start);
         content.and_then(|content| Self::parse(Input(content), start)).ok_or_else(|| corrupt(start))
@@ -94,6 +103,7 @@ impl Footer {
 
     /// Parses the content of a footer that starts at the offset `end`, where all other parts end.
     fn parse(mut input: Input<'_>, end: usize) -> Option<Self> {
+        // No valid offset or count of stored items exceeds the bytes before the footer.
         let bounded = |input: &mut Input<'_>| input.size().filter(|size| *size <= end);
         let mut footer = Self {
             rows: input.varint().filter(|rows| *rows < MAX_ROWS)?,
@@ -104,16 +114,22 @@ impl Footer {
             newest: input.varint()?,
             ..Self::default()
         };
+
         for _ in 0..input.size()? {
             footer.types.push(*TYPES.get(usize::from(input.byte()?))?);
-            let (offset, entries) = (bounded(&mut input)?, bounded(&mut input)?);
+            let offset = bounded(&mut input)?;
+            let entries = bounded(&mut input)?;
             footer.dictionaries.push(DictionaryLocation { offset, entries });
         }
+
         for _ in 0..footer.blocks.div_ceil(SECTION_BLOCKS) {
             let first = Fence::parse(input.take(FENCE_CONTENT_BYTES)?)?;
-            let (fences, filter_lines) = (bounded(&mut input)?, bounded(&mut input)?);
+            let fences = bounded(&mut input)?;
+            let filter_lines = bounded(&mut input)?;
             footer.sections.push(Section { first, fences, filter_lines });
         }
+
+        // Every block and every key has at least one row.
         let max_rows = (footer.blocks * crate::block::MAX_BLOCK_ROWS) as u64;
         let is_plausible =
             (footer.blocks as u64..=max_rows).contains(&footer.rows) && footer.keys <= footer.rows;

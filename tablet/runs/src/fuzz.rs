@@ -27,9 +27,12 @@ pub fn run(input: &[u8]) {
         _ = read_all(&run);
     }
     ACCEPTS_ANY_CHECKSUM.set(false);
+
     if let Some(dead) = DeadRows::decode(input, 1 << 20) {
         assert_eq!(dead.count_live(0..1 << 20), (1 << 20) - dead.len());
     }
+
+    // Each line becomes a row. There are only four keys, so that they get several rows.
     let row = |part: &[u8]| {
         let [key, time, value @ ..] = part else { return None };
         Some((vec![key % 4], u64::from(*time) << (key % 57), value.to_vec()))
@@ -45,10 +48,11 @@ pub(crate) fn write(types: Vec<ColumnType>, rows: &mut [Row]) -> Vec<u8> {
     rows.sort_by_cached_key(|(key, time, _)| {
         (key_hash(key), key.clone(), std::cmp::Reverse(*time))
     });
+
     let mut writer = RunWriter::new(Vec::new(), types).expect("a compressor can be created");
-    for of_key in rows.chunk_by(|a, b| a.0 == b.0) {
-        writer.start_key(&of_key[0].0).expect("the keys are sorted");
-        for (_, time, value) in of_key {
+    for key_rows in rows.chunk_by(|a, b| a.0 == b.0) {
+        writer.start_key(&key_rows[0].0).expect("the keys are sorted");
+        for (_, time, value) in key_rows {
             writer.push(*time, value).expect("the rows are sorted");
         }
     }
@@ -57,20 +61,25 @@ pub(crate) fn write(types: Vec<ColumnType>, rows: &mut [Row]) -> Vec<u8> {
 
 /// Reads every row, and exercises the searches and the columns on the way.
 pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
-    let (mut reader, mut rows) = (run.reader(DiskAccess::Wait), Vec::new());
-    let (mut values, mut column) = (RowBuffer::default(), DecodedColumn::default());
+    let mut reader = run.reader(DiskAccess::Wait);
+    let mut rows = Vec::new();
+    let mut values = RowBuffer::default();
+    let mut column = DecodedColumn::default();
+
     let mut next = reader.seek(0, &[])?;
     while let Some(entry) = next {
-        let found = reader.find(entry.hash, entry.key)?;
-        assert!(accepts_any_checksum() || found.as_ref() == Some(&entry), "a key is not found");
+        let lookup = reader.find(entry.hash, entry.key)?;
+        assert!(accepts_any_checksum() || lookup.as_ref() == Some(&entry), "a key is not found");
         reader.first_row_up_to(&entry, entry.newest / 2)?;
         reader.key_of(entry.rows.end - 1)?;
         reader.skip_keys(&entry, u64::MAX, entry.rows.end.saturating_add(1000))?;
+
         let mut start = entry.rows.start;
         while start < entry.rows.end {
             if reader.block_of(start)?.has_columns() {
-                (0..=run.column_types().len().min(16))
-                    .try_for_each(|index| reader.read_column(start, index, &mut column))?;
+                for index in 0..=run.column_types().len().min(16) {
+                    reader.read_column(start, index, &mut column)?;
+                }
             }
             let end = reader.read_rows(start..entry.rows.end, &mut values)?;
             for row in start..end {
@@ -79,6 +88,7 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
             }
             start = end;
         }
+
         next = reader.next_key(&entry)?;
     }
     Ok(rows)

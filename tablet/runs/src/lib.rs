@@ -12,8 +12,8 @@
 //! section:  up to 64 blocks | a fence for each of them | filter of the keys that start in them
 //! ```
 //!
-//! Each module gives the layout of its part: `block`, `fence`, `filter`, `dictionary` and `footer`. Columns use the
-//! encodings in `codec`. Fixed-width integers are little-endian, and a *varint* is an unsigned LEB128 number.
+//! Each module gives the layout of its part: [`block`], [`fence`], [`filter`], [`dictionary`] and [`footer`]. Columns
+//! use the encodings in [`codec`]. Fixed-width integers are little-endian, and a *varint* is an unsigned LEB128 number.
 //!
 //! **Invariants**
 //! * Every block, fence, filter line and dictionary entry has its own checksum, which is verified whenever it is read.

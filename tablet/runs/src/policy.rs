@@ -70,21 +70,28 @@ pub struct Merge {
 }
 
 /// Neighboring runs that could be merged.
-struct Window {
+struct Candidate {
     runs: Range<usize>,
     bytes: u64,
     largest: u64,
     time_span: u64,
 }
 
-fn windows(runs: &[RunStats]) -> impl Iterator<Item = Window> {
+/// Yields every sequence of at most [`MAX_MERGED_RUNS`] neighboring runs of which none is busy.
+fn candidates(runs: &[RunStats]) -> impl Iterator<Item = Candidate> {
     (0..runs.len()).flat_map(move |start| {
-        let (mut bytes, mut largest, mut oldest, mut newest) = (0, 0, u64::MAX, 0);
+        let mut bytes = 0;
+        let mut largest = 0;
+        let mut oldest = u64::MAX;
+        let mut newest = 0;
+
         let free = runs[start..].iter().take(MAX_MERGED_RUNS).take_while(|run| !run.is_busy);
         free.zip(start + 1..).map(move |(run, end)| {
-            (bytes, largest) = (bytes + run.live_bytes(), largest.max(run.live_bytes()));
-            (oldest, newest) = (oldest.min(*run.times.start()), newest.max(*run.times.end()));
-            Window { runs: start..end, bytes, largest, time_span: newest.saturating_sub(oldest) }
+            bytes += run.live_bytes();
+            largest = largest.max(run.live_bytes());
+            oldest = oldest.min(*run.times.start());
+            newest = newest.max(*run.times.end());
+            Candidate { runs: start..end, bytes, largest, time_span: newest.saturating_sub(oldest) }
         })
     })
 }
@@ -92,22 +99,36 @@ fn windows(runs: &[RunStats]) -> impl Iterator<Item = Window> {
 /// Chooses the next merge among the runs of an index, which are ordered newest first.
 #[must_use]
 pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
-    let cost_per_run = |window: &Window| window.bytes / (window.runs.len() as u64 - 1);
+    // A required merge ignores the write budget, but must still fit on the disk.
+    let cost_per_run = |candidate: &Candidate| candidate.bytes / (candidate.runs.len() as u64 - 1);
     if runs.len() > rules.max_runs
-        && let Some(window) = windows(runs)
-            .filter(|w| w.runs.len() > 1 && w.bytes <= rules.spare_bytes)
+        && let Some(candidate) = candidates(runs)
+            .filter(|candidate| candidate.runs.len() > 1 && candidate.bytes <= rules.spare_bytes)
             .min_by_key(cost_per_run)
     {
-        return Some(Merge { runs: window.runs, is_required: true });
+        return Some(Merge { runs: candidate.runs, is_required: true });
     }
+
+    // Optional merges keep the time span of a run short, so that it can expire as a whole.
     let retained = rules.retained_times.as_ref();
     let max_span = retained.map_or(u64::MAX, |times| times.end.saturating_sub(times.start) / 8);
     let optional = || {
-        windows(runs)
-            .filter(|w| rules.has_budget && w.bytes <= rules.max_bytes && w.time_span <= max_span)
+        candidates(runs).filter(|candidate| {
+            rules.has_budget
+                && candidate.bytes <= rules.max_bytes
+                && candidate.time_span <= max_span
+        })
     };
-    let is_tier =
-        |w: &Window| w.runs.len() >= MIN_TIER_RUNS && w.bytes >= MIN_TIER_GROWTH * w.largest;
+
+    let is_tier = |candidate: &Candidate| {
+        candidate.runs.len() >= MIN_TIER_RUNS
+            && candidate.bytes >= MIN_TIER_GROWTH * candidate.largest
+    };
+    if let Some(tier) = optional().filter(is_tier).min_by_key(cost_per_run) {
+        return Some(Merge { runs: tier.runs, is_required: false });
+    }
+
+    // A rewrite frees space, so it needs no budget, but it is wasted on rows that are about to expire.
     let expires_soon = |run: &RunStats| {
         retained.is_some_and(|times| *run.times.end() <= times.start.saturating_add(2 * max_span))
     };
@@ -117,26 +138,30 @@ pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
             && !run.is_busy
             && !expires_soon(run)
     };
-    let is_idle_merge = |w: &Window| {
-        rules.is_idle && w.bytes <= MAX_IDLE_MERGE_BYTES && w.bytes - w.largest > w.largest / 8
+    if let Some(index) = runs.iter().position(has_garbage) {
+        return Some(Merge { runs: index..index + 1, is_required: false });
+    }
+
+    let is_idle_merge = |candidate: &Candidate| {
+        rules.is_idle
+            && candidate.bytes <= MAX_IDLE_MERGE_BYTES
+            && candidate.bytes - candidate.largest > candidate.largest / 8
     };
-    let tier = || optional().filter(is_tier).min_by_key(cost_per_run).map(|w| w.runs);
-    let rewrite = || runs.iter().position(has_garbage).map(|at| at..at + 1);
-    let idle = || optional().filter(is_idle_merge).max_by_key(|w| w.runs.len()).map(|w| w.runs);
-    tier().or_else(rewrite).or_else(idle).map(|runs| Merge { runs, is_required: false })
+    let longest = optional().filter(is_idle_merge).max_by_key(|candidate| candidate.runs.len())?;
+    Some(Merge { runs: longest.runs, is_required: false })
 }
 
 /// Chooses the next merge that an operator has requested: as many neighboring runs as fit into `spare_bytes`, or else
 /// one that has dead rows.
 #[must_use]
 pub fn choose_requested_merge(runs: &[RunStats], spare_bytes: u64) -> Option<Range<usize>> {
-    let is_useful = |window: &Window| match window.runs.len() {
-        1 => runs[window.runs.start].dead_share > 0.0,
-        _ => window.bytes <= MAX_REQUESTED_MERGE_BYTES,
+    let is_useful = |candidate: &Candidate| match candidate.runs.len() {
+        1 => runs[candidate.runs.start].dead_share > 0.0,
+        _ => candidate.bytes <= MAX_REQUESTED_MERGE_BYTES,
     };
-    let candidates =
-        windows(runs).filter(|window| window.bytes <= spare_bytes && is_useful(window));
-    candidates.max_by_key(|window| window.runs.len()).map(|window| window.runs)
+    let useful =
+        candidates(runs).filter(|candidate| candidate.bytes <= spare_bytes && is_useful(candidate));
+    useful.max_by_key(|candidate| candidate.runs.len()).map(|candidate| candidate.runs)
 }
 
 #[cfg(test)]

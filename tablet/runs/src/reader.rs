@@ -75,6 +75,8 @@ impl<'a> RunReader<'a> {
     pub fn find(&mut self, hash: u64, key: &[u8]) -> Result<Option<KeyEntry<'a>>, RunError> {
         let sections = &self.footer.sections;
         let next = sections.partition_point(|section| section.first.hash < hash);
+
+        // Unless a section starts with this hash, the key can only start in the preceding one, whose filter decides.
         if sections.get(next).is_none_or(|section| section.first.hash != hash) {
             let Some(number) = next.checked_sub(1) else { return Ok(None) };
             let blocks = SECTION_BLOCKS.min(self.footer.blocks - number * SECTION_BLOCKS);
@@ -83,6 +85,7 @@ impl<'a> RunReader<'a> {
                 return Ok(None);
             }
         }
+
         Ok(self.seek(hash, key)?.filter(|entry| entry.key == key))
     }
 
@@ -93,25 +96,33 @@ impl<'a> RunReader<'a> {
         if next < blocks && self.fence(next)?.hash == hash && self.open(next)?.key(0) == key {
             return self.entry(next, 0).map(Some);
         }
+
+        // The key may be inside the last block that starts with a lower hash.
         let is_before = |other: &[u8]| (key_hash(other), other) < (hash, key);
-        let mut start = (next, 0);
+        let mut start_block = next;
+        let mut start_index = 0;
         if let Some(previous) = next.checked_sub(1) {
             let fence = self.fence(previous)?;
             // A block that continues a key has no other keys.
             if fence.key_row == fence.row {
                 let block = self.open(previous)?;
-                let index = bisect(0..block.keys(), |at| Ok(is_before(block.key(at))))?;
+                let index = bisect(0..block.keys(), |index| Ok(is_before(block.key(index))))?;
                 if index < block.keys() {
-                    start = (previous, index);
+                    start_block = previous;
+                    start_index = index;
                 }
             }
         }
-        let mut entry = if start.0 < blocks { Some(self.entry(start.0, start.1)?) } else { None };
+        if start_block >= blocks {
+            return Ok(None);
+        }
+
         // Only keys with the same hash remain to be skipped.
-        while let Some(before) =
+        let mut entry = Some(self.entry(start_block, start_index)?);
+        while let Some(skipped) =
             entry.as_ref().filter(|entry| (entry.hash, entry.key) < (hash, key))
         {
-            entry = self.next_key(before)?;
+            entry = self.next_key(skipped)?;
         }
         Ok(entry)
     }
@@ -134,6 +145,8 @@ impl<'a> RunReader<'a> {
         } else {
             return Ok(None);
         };
+
+        // This check keeps a malformed run from sending an iteration into an endless loop.
         let ascends = (next.hash, next.key) > (entry.hash, entry.key);
         if ascends && next.rows.start == entry.rows.end {
             Ok(Some(next))
@@ -156,10 +169,13 @@ impl<'a> RunReader<'a> {
         if first >= self.footer.blocks || !is_within(&self.fence(first)?) {
             return Ok(None);
         }
+
+        // The last block within the limits may continue a key, so a second search finds where that key starts.
         let end = self.partition_point(first + 1..self.footer.blocks, is_within)?;
         let key_row = self.fence(end - 1)?.key_row;
         let number = self.partition_point(first..end - 1, |fence| fence.row < key_row)?;
         let next = self.entry(number, 0)?;
+
         let ascends = (next.hash, next.key) > (entry.hash, entry.key);
         if ascends && (entry.rows.end..=row_limit).contains(&next.rows.start) {
             Ok(Some(next))
@@ -176,9 +192,13 @@ impl<'a> RunReader<'a> {
         if time < self.footer.oldest {
             return Ok(entry.rows.end);
         }
+
+        // The fences are searched only if the current block does not contain the boundary.
         let times = self.block.times();
-        let has_boundary =
-            || times.first().is_some_and(|t| *t > time) && times.last().is_some_and(|t| *t <= time);
+        let has_boundary = || {
+            times.first().is_some_and(|row_time| *row_time > time)
+                && times.last().is_some_and(|row_time| *row_time <= time)
+        };
         let number = match self.current {
             Some(current) if entry.blocks.contains(&current) && has_boundary() => current,
             _ => {
@@ -186,11 +206,13 @@ impl<'a> RunReader<'a> {
                 self.partition_point(later, |fence| fence.time > time)? - 1
             }
         };
+
         let block = self.open(number)?;
         let start = entry.rows.start.max(block.first_row);
         let end = entry.rows.end.min(block.rows().end).saturating_sub(block.first_row);
         let times = block.times().get((start - block.first_row) as usize..end as usize);
-        Ok(start + times.ok_or_else(|| block.corrupt())?.partition_point(|t| *t > time) as u64)
+        let times = times.ok_or_else(|| block.corrupt())?;
+        Ok(start + times.partition_point(|row_time| *row_time > time) as u64)
     }
 
     /// Returns the block that contains a row.
@@ -203,6 +225,7 @@ impl<'a> RunReader<'a> {
     }
 
     fn open_block_of(&mut self, row: u64) -> Result<(), RunError> {
+        // A sequential reader needs no search.
         let number = match self.current {
             Some(current) if row == self.block.rows().end => current + 1,
             _ => {
@@ -222,11 +245,16 @@ impl<'a> RunReader<'a> {
     }
 
     /// Decodes the leading rows of a non-empty range that are in one block. Returns the end of these rows.
-    pub fn read_rows(&mut self, rows: Range<u64>, to: &mut RowBuffer<'a>) -> Result<u64, RunError> {
+    pub fn read_rows(
+        &mut self,
+        rows: Range<u64>,
+        out: &mut RowBuffer<'a>,
+    ) -> Result<u64, RunError> {
         let Range { start: first, end } = self.block_of(rows.start)?.rows();
         let end = end.min(rows.end);
-        let wanted = (rows.start - first) as usize..(end - first) as usize;
-        to.decode(&self.block, &self.footer.types, self, wanted).map(|()| end)
+
+        let row_range = (rows.start - first) as usize..(end - first) as usize;
+        out.decode(&self.block, &self.footer.types, self, row_range).map(|()| end)
     }
 
     /// Returns the row that lies at a fraction, from 0 to 1, of the bytes of all rows. A large row is therefore chosen
@@ -236,6 +264,7 @@ impl<'a> RunReader<'a> {
         fraction: f64,
         values: &mut RowBuffer<'a>,
     ) -> Result<u64, RunError> {
+        // The stored sizes select the block, and the decoded sizes select the row within it.
         let end = self.footer.sections.last().map_or(0, |section| section.fences);
         let offset = (fraction * end as f64) as usize;
         let is_before = |fence: &Fence| fence.offset as usize <= offset;
@@ -247,14 +276,15 @@ impl<'a> RunReader<'a> {
         if values.get(rows.start).is_none() || values.get(rows.end - 1).is_none() {
             self.read_rows(rows.clone(), values)?;
         }
+
         let weight = |row: u64| values.get(row).map_or(0, <[u8]>::len) + 1;
         let target = (within_block * rows.clone().map(weight).sum::<usize>() as f64) as usize;
-        let mut passed = 0;
-        let found = rows.clone().find(|row| {
-            passed += weight(*row);
-            passed > target
+        let mut cumulative_weight = 0;
+        let chosen = rows.clone().find(|row| {
+            cumulative_weight += weight(*row);
+            cumulative_weight > target
         });
-        Ok(found.unwrap_or(rows.end - 1))
+        Ok(chosen.unwrap_or(rows.end - 1))
     }
 
     /// Decodes one column of the block that contains `row`, which must [have columns](Block::has_columns).
@@ -262,13 +292,13 @@ impl<'a> RunReader<'a> {
         &mut self,
         row: u64,
         column: usize,
-        to: &mut DecodedColumn<'a>,
+        out: &mut DecodedColumn<'a>,
     ) -> Result<(), RunError> {
         // A column that the run does not know is null, whatever its type.
         let kind = self.footer.types.get(column).copied();
         let block = self.block_of(row)?;
         let kind = kind.unwrap_or(stela_types::schema::ColumnType::Bool);
-        to.decode(block, column, kind, 0..block.times().len()).ok_or_else(|| block.corrupt())
+        out.decode(block, column, kind, 0..block.times().len()).ok_or_else(|| block.corrupt())
     }
 
     /// Returns a string of a column of the block that was read last.
@@ -281,13 +311,17 @@ impl<'a> RunReader<'a> {
         column.string(&self.block, self, code)
     }
 
+    /// Returns the key at `index` in block `number`.
     fn entry(&mut self, number: usize, index: usize) -> Result<KeyEntry<'a>, RunError> {
         let block = self.open(number)?;
-        let (key, in_block) = (block.key(index), block.rows_of_key(index));
+        let key = block.key(index);
+        let in_block = block.rows_of_key(index);
         let newest = block.times()[in_block.start];
         let mut rows =
             block.first_row + in_block.start as u64..block.first_row + in_block.end as u64;
         let mut blocks = number..number + 1;
+
+        // The fences show where a key that spans several blocks ends, so those blocks need not be read.
         if self.is_continued {
             let later = number + 1..self.footer.blocks;
             blocks.end = self.partition_point(later, |fence| fence.key_row <= rows.start)?;
@@ -297,6 +331,7 @@ impl<'a> RunReader<'a> {
             }
             rows.end = end;
         }
+
         Ok(KeyEntry { hash: key_hash(key), key, rows, newest, blocks, index })
     }
 
@@ -308,32 +343,44 @@ impl<'a> RunReader<'a> {
         Ok(&self.block)
     }
 
+    /// Verifies and parses a block, and makes it the current one.
     fn read_block(&mut self, number: usize) -> Result<(), RunError> {
-        let (fence, next) = (self.fence(number)?, self.fence_or_end(number + 1)?);
+        let fence = self.fence(number)?;
+        let next = self.fence_or_end(number + 1)?;
+
+        // A block ends where the next one starts, or at the fences of its section.
         let is_last =
             (number + 1).is_multiple_of(SECTION_BLOCKS) || number + 1 == self.footer.blocks;
         let section_end = self.footer.sections[number / SECTION_BLOCKS].fences;
-        let (offset, end) =
-            (fence.offset as usize, if is_last { section_end } else { next.offset as usize });
+        let offset = fence.offset as usize;
+        let end = if is_last { section_end } else { next.offset as usize };
         let corrupt = || RunError::corrupt("block", offset);
         let len = end.checked_sub(offset).filter(|_| end <= section_end).ok_or_else(corrupt)?;
+
         let padded = self.source.get("block", offset, len + PADDING_BYTES)?;
         self.read_ahead(number, offset..end);
         verified(&padded[..len], offset).ok_or_else(corrupt)?;
+
+        // Parsing overwrites the previous block, so no block is current if it fails.
         self.current = None;
         self.block.parse(padded).ok_or_else(corrupt)?;
         let rows = next.row.checked_sub(fence.row).filter(|_| next.row <= self.footer.rows);
         if rows != Some(self.block.times().len() as u64) {
             return Err(corrupt());
         }
-        (self.block.offset, self.block.len, self.block.first_row) = (offset, len, fence.row);
-        (self.current, self.is_continued) = (Some(number), next.key_row < next.row);
+
+        self.block.offset = offset;
+        self.block.len = len;
+        self.block.first_row = fence.row;
+        self.current = Some(number);
+        self.is_continued = next.key_row < next.row;
         Ok(())
     }
 
     fn read_ahead(&mut self, number: usize, block: Range<usize>) {
         let is_consecutive = self.current.is_some_and(|current| current + 1 == number);
         self.consecutive_blocks = if is_consecutive { self.consecutive_blocks + 1 } else { 0 };
+
         if self.consecutive_blocks >= SEQUENTIAL_BLOCKS {
             if block.end + READ_AHEAD_BYTES > self.read_ahead_end {
                 let start = block.start.max(self.read_ahead_end);
@@ -349,12 +396,13 @@ impl<'a> RunReader<'a> {
         let section = self.footer.sections.get(number / SECTION_BLOCKS);
         let section = section.filter(|_| number < self.footer.blocks);
         let section = section.ok_or_else(|| RunError::corrupt("footer", 0))?;
+
         if number.is_multiple_of(SECTION_BLOCKS) {
             return Ok(section.first);
         }
-        let at = section.fences + number % SECTION_BLOCKS * FENCE_BYTES;
-        let content = self.source.get_verified("fence", at, FENCE_CONTENT_BYTES)?;
-        Fence::parse(content).ok_or_else(|| RunError::corrupt("fence", at))
+        let offset = section.fences + number % SECTION_BLOCKS * FENCE_BYTES;
+        let content = self.source.get_verified("fence", offset, FENCE_CONTENT_BYTES)?;
+        Fence::parse(content).ok_or_else(|| RunError::corrupt("fence", offset))
     }
 
     /// Like [`fence`](Self::fence), but the number after the last block yields the end of the rows.
@@ -374,12 +422,15 @@ impl<'a> RunReader<'a> {
         blocks: Range<usize>,
         is_before: impl Fn(&Fence) -> bool,
     ) -> Result<usize, RunError> {
-        let (first, end) =
-            (blocks.start.div_ceil(SECTION_BLOCKS), blocks.end.div_ceil(SECTION_BLOCKS));
+        let first = blocks.start.div_ceil(SECTION_BLOCKS);
+        let end = blocks.end.div_ceil(SECTION_BLOCKS);
         let inside = &self.footer.sections[first..end];
         let next = first + inside.partition_point(|section| is_before(&section.first));
+
         let start = if next > first { (next - 1) * SECTION_BLOCKS + 1 } else { blocks.start };
-        bisect(start..blocks.end.min(next * SECTION_BLOCKS), |at| Ok(is_before(&self.fence(at)?)))
+        bisect(start..blocks.end.min(next * SECTION_BLOCKS), |number| {
+            Ok(is_before(&self.fence(number)?))
+        })
     }
 }
 

@@ -53,18 +53,18 @@ impl<'a> Source<'a> {
         Self { storage, bytes: storage.bytes(), access, resident_pages }
     }
 
-    /// Returns `len` bytes at `at`, which belong to an item of the kind `part`.
+    /// Returns `len` bytes at `offset`, which belong to an item of the kind `part`.
     #[inline]
     pub(crate) fn get(
         &self,
         part: &'static str,
-        at: usize,
+        offset: usize,
         len: usize,
     ) -> Result<&'a [u8], RunError> {
-        let bytes = self.bytes.get(at..).and_then(|rest| rest.get(..len));
-        let bytes = bytes.ok_or_else(|| RunError::corrupt(part, at))?;
+        let bytes = self.bytes.get(offset..).and_then(|rest| rest.get(..len));
+        let bytes = bytes.ok_or_else(|| RunError::corrupt(part, offset))?;
         if self.access == DiskAccess::NoWait && len > 0 {
-            self.check_resident(at..at + len)?;
+            self.check_resident(offset..offset + len)?;
         }
         Ok(bytes)
     }
@@ -75,12 +75,16 @@ impl<'a> Source<'a> {
         if pages.clone().all(|page| slot(page).get() == page) {
             return Ok(());
         }
+
         let last = self.bytes.len().min((pages.end() + 1) * PAGE_BYTES);
         let whole_pages = pages.start() * PAGE_BYTES..last;
         if !self.storage.is_resident(whole_pages.clone()) {
             return Err(RunError::NotResident(whole_pages));
         }
-        pages.for_each(|page| slot(page).set(page));
+
+        for page in pages {
+            slot(page).set(page);
+        }
         Ok(())
     }
 
@@ -89,11 +93,11 @@ impl<'a> Source<'a> {
     pub(crate) fn get_verified(
         &self,
         part: &'static str,
-        at: usize,
+        offset: usize,
         len: usize,
     ) -> Result<&'a [u8], RunError> {
-        let item = self.get(part, at, len.saturating_add(CHECKSUM_BYTES))?;
-        verified(item, at).ok_or_else(|| RunError::corrupt(part, at))
+        let item = self.get(part, offset, len.saturating_add(CHECKSUM_BYTES))?;
+        verified(item, offset).ok_or_else(|| RunError::corrupt(part, offset))
     }
 
     pub(crate) fn read_ahead(&self, range: Range<usize>) {
@@ -106,31 +110,31 @@ impl<'a> Source<'a> {
 
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
-/// Returns the checksum of an item at the offset `at`: its CRC-32C, exclusive-ored with the low bits of the offset.
+/// Returns the checksum of an item at `offset`: its CRC-32C, exclusive-ored with the low bits of the offset.
 #[inline]
-pub(crate) fn checksum(content: &[u8], at: usize) -> [u8; CHECKSUM_BYTES] {
-    (stela_storage::log::checksum(content) ^ at as u32).to_le_bytes()
+pub(crate) fn checksum(content: &[u8], offset: usize) -> [u8; CHECKSUM_BYTES] {
+    (stela_storage::log::checksum(content) ^ offset as u32).to_le_bytes()
 }
 
 /// Returns whether a stored checksum is valid.
 #[inline]
-pub(crate) fn has_checksum(content: &[u8], at: usize, stored: &[u8]) -> bool {
+pub(crate) fn has_checksum(content: &[u8], offset: usize, stored: &[u8]) -> bool {
     #[cfg(any(test, feature = "fuzz"))]
     if crate::fuzz::accepts_any_checksum() {
         return true;
     }
-    *stored == checksum(content, at)
+    *stored == checksum(content, offset)
 }
 
 /// Splits the checksum off the end of an item, and returns the content if it is valid.
 #[inline]
-pub(crate) fn verified(item: &[u8], at: usize) -> Option<&[u8]> {
+pub(crate) fn verified(item: &[u8], offset: usize) -> Option<&[u8]> {
     let (content, stored) = item.split_last_chunk::<CHECKSUM_BYTES>()?;
-    has_checksum(content, at, stored).then_some(content)
+    has_checksum(content, offset, stored).then_some(content)
 }
 
-/// Appends the checksum of `out[start..]`, an item that will be at the offset `at`.
-pub(crate) fn seal(out: &mut Vec<u8>, start: usize, at: usize) {
-    let sum = checksum(&out[start..], at);
+/// Appends the checksum of `out[start..]`, an item that will be at `offset`.
+pub(crate) fn seal(out: &mut Vec<u8>, start: usize, offset: usize) {
+    let sum = checksum(&out[start..], offset);
     out.extend_from_slice(&sum);
 }

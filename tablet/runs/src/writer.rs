@@ -84,8 +84,11 @@ impl<W: Write> RunWriter<W> {
         if self.footer.rows > 0 && (hash, key) <= (self.hash, &self.key[..]) {
             return Err(invalid("the keys of a run must be in ascending order"));
         }
+
         key.clone_into(&mut self.key);
-        (self.hash, self.key_row, self.last_time) = (hash, self.footer.rows, None);
+        self.hash = hash;
+        self.key_row = self.footer.rows;
+        self.last_time = None;
         Ok(())
     }
 
@@ -98,21 +101,28 @@ impl<W: Write> RunWriter<W> {
         if previous.is_some_and(|previous| time > previous) {
             return Err(invalid("the rows of a key must be ordered newest first"));
         }
+
         let is_new_key = previous.is_none();
-        let added = value.len() + if is_new_key { self.key.len() } else { 0 };
-        let is_full = |this: &Self| {
-            this.staged.rows() == MAX_BLOCK_ROWS || this.staged.bytes() + added > this.block_limit
+        let added_bytes = value.len() + if is_new_key { self.key.len() } else { 0 };
+        let is_full = |writer: &Self| {
+            writer.staged.rows() == MAX_BLOCK_ROWS
+                || writer.staged.bytes() + added_bytes > writer.block_limit
         };
+
+        // A key that overflows a shared block moves to the start of a new one.
         if !is_new_key && self.staged.keys() > 1 && is_full(self) {
             self.staged.move_last_key(&mut self.spare);
             self.write_block(self.key_row)?;
             std::mem::swap(&mut self.staged, &mut self.spare);
             self.staged_key_row = self.key_row;
         }
+
+        // A block that continues a key takes no other keys.
         let is_continuation = self.staged_key_row + self.staged.rows() as u64 != self.footer.rows;
         if self.staged.rows() > 0 && (is_full(self) || (is_new_key && is_continuation)) {
             self.write_block(self.footer.rows)?;
         }
+
         if self.staged.rows() == 0 {
             self.staged_key_row = self.key_row;
         }
@@ -120,11 +130,13 @@ impl<W: Write> RunWriter<W> {
             self.staged.push_key(self.hash, &self.key);
         }
         self.staged.push_row(time, value);
+
         let footer = &mut self.footer;
         footer.rows += 1;
         footer.keys += u64::from(is_new_key);
         footer.row_bytes += (self.key.len() + TIME_BYTES + value.len()) as u64;
-        (footer.oldest, footer.newest) = (footer.oldest.min(time), footer.newest.max(time));
+        footer.oldest = footer.oldest.min(time);
+        footer.newest = footer.newest.max(time);
         Ok(())
     }
 
@@ -136,16 +148,22 @@ impl<W: Write> RunWriter<W> {
 
     /// Writes the staged rows, which end before the row number `end`.
     fn write_block(&mut self, end: u64) -> io::Result<()> {
-        let (row, key_row) = (end - self.staged.rows() as u64, self.staged_key_row);
-        let (hash, time) = (self.staged.key_hashes[0], self.staged.times[0]);
+        let row = end - self.staged.rows() as u64;
+        let key_row = self.staged_key_row;
+        let hash = self.staged.key_hashes[0];
+        let time = self.staged.times[0];
         self.fences.push(Fence { hash, time, offset: self.written as u64, row, key_row });
+
+        // A key belongs only to the filter of the section in which it starts.
         if key_row == row {
             self.hashes.extend_from_slice(&self.staged.key_hashes);
         }
+
         let strings = self.encoder.put(&mut self.out, &self.staged)?;
         self.verify_block()?;
         seal(&mut self.out, 0, self.written);
         self.flush_out()?;
+
         self.block_limit = next_block_limit(self.staged.bytes(), strings);
         self.staged.truncate(0);
         self.footer.blocks += 1;
@@ -154,24 +172,32 @@ impl<W: Write> RunWriter<W> {
 
     /// Decodes the block in `out`, and compares it with the staged rows.
     fn verify_block(&mut self) -> io::Result<()> {
+        // The decoder reads past the end of the block, where a complete run has other items.
         let len = self.out.len();
         self.out.resize(len + PADDING_BYTES, 0);
-        let (staged, mut block, mut values) =
-            (&self.staged, Block::default(), RowBuffer::default());
-        let (types, dictionaries) = (&self.footer.types, &self.encoder.dictionaries);
-        let is_same_key = |block: &Block<'_>, at: usize| {
-            block.key(at) == staged.key(at) && block.rows_of_key(at).end == staged.row_ends[at]
+
+        let staged = &self.staged;
+        let types = &self.footer.types;
+        let dictionaries = &self.encoder.dictionaries;
+        let mut block = Block::default();
+        let mut values = RowBuffer::default();
+
+        let is_same_key = |block: &Block<'_>, index: usize| {
+            block.key(index) == staged.key(index)
+                && block.rows_of_key(index).end == staged.row_ends[index]
         };
         let is_equal = block.parse(&self.out).is_some()
             && block.times() == staged.times
             && block.keys() == staged.keys()
-            && (0..staged.keys()).all(|at| is_same_key(&block, at))
+            && (0..staged.keys()).all(|index| is_same_key(&block, index))
             && values.decode(&block, types, dictionaries, 0..staged.rows()).is_ok()
             && (0..staged.rows()).all(|row| values.get(row as u64) == Some(staged.value(row)));
+
         self.out.truncate(len);
         if is_equal { Ok(()) } else { Err(invalid("an encoded block does not decode to its rows")) }
     }
 
+    /// Writes the fences and the filter of the current section, if it has any blocks.
     fn finish_section(&mut self) -> io::Result<()> {
         let Some(&first) = self.fences.first() else { return Ok(()) };
         for fence in self.fences.drain(..) {
@@ -179,6 +205,7 @@ impl<W: Write> RunWriter<W> {
             fence.put(&mut self.out);
             seal(&mut self.out, start, self.written + start);
         }
+
         let filter_lines = put_filter(&mut self.out, self.written, &self.hashes);
         self.hashes.clear();
         self.footer.sections.push(Section { first, fences: self.written, filter_lines });
@@ -201,6 +228,7 @@ impl<W: Write> RunWriter<W> {
             self.write_block(self.footer.rows)?;
         }
         self.finish_section()?;
+
         self.footer.dictionaries = self.encoder.dictionaries.put(&mut self.out, self.written);
         self.footer.put(&mut self.out, self.written);
         self.flush_out()?;

@@ -27,16 +27,21 @@ pub struct DecodedColumn<'a> {
 }
 
 impl<'a> DecodedColumn<'a> {
-    /// Decodes at least the rows in `wanted` of the column with this index and type.
+    /// Decodes at least the rows in `row_range` of the column with this index and type.
     pub(crate) fn decode(
         &mut self,
         block: &Block<'a>,
         index: usize,
         kind: ColumnType,
-        wanted: Range<usize>,
+        row_range: Range<usize>,
     ) -> Option<()> {
-        (self.index, self.encoding, self.nulls) = (index, ALL_NULL, &[]);
-        let (rows, mut tag, mut input) = (block.times().len(), ALL_NULL, Input(&[]));
+        self.index = index;
+        self.encoding = ALL_NULL;
+        self.nulls = &[];
+
+        // A column that was added after the block was written is null in every row.
+        let mut tag = ALL_NULL;
+        let mut input = Input(&[]);
         if index < block.columns {
             input = Input(block.body.get(block.column_ends.range(index).start..)?);
             tag = input.byte()?;
@@ -45,17 +50,23 @@ impl<'a> DecodedColumn<'a> {
             self.values.clear();
             return Some(());
         }
+
+        let rows = block.times().len();
         self.encoding = tag & !HAS_NULLS;
         self.values.resize(rows, 0);
         if tag & HAS_NULLS == 0 {
-            return self.decode_values(&mut input, block, kind, &block.row_ends, wanted);
+            return self.decode_values(&mut input, block, kind, &block.row_ends, row_range);
         }
+
+        // Nulls are not stored, and the other values form a single segment.
         self.nulls = input.take(rows.div_ceil(8))?;
         let mut count = (0..rows).filter(|row| !is_set(self.nulls, *row)).count();
         if count == 0 || matches!(self.encoding, TIME | KEY) {
             return None;
         }
         self.decode_values(&mut input, block, kind, &[count], 0..count)?;
+
+        // Moving the values to their rows from the back overwrites none that is still needed.
         for row in (0..rows).rev().filter(|row| !is_set(self.nulls, *row)) {
             count -= 1;
             self.values[row] = self.values[count];
@@ -70,21 +81,27 @@ impl<'a> DecodedColumn<'a> {
         block: &Block<'a>,
         kind: ColumnType,
         segment_ends: &[usize],
-        wanted: Range<usize>,
+        row_range: Range<usize>,
     ) -> Option<()> {
         let out = &mut self.values[..*segment_ends.last()?];
         match (self.encoding, kind == ColumnType::Varchar) {
             (INTEGERS, false) | (DICTIONARY, true) => {
-                read_integers(input, segment_ends, wanted, out)?;
+                read_integers(input, segment_ends, row_range, out)?;
             }
-            (DECIMALS, false) => read_decimals(input, precision(kind)?, segment_ends, wanted, out)?,
-            (TIME, false) => out[wanted.clone()].copy_from_slice(&block.times()[wanted]),
+            (DECIMALS, false) => {
+                read_decimals(input, precision(kind)?, segment_ends, row_range, out)?
+            }
+            (TIME, false) => out[row_range.clone()].copy_from_slice(&block.times()[row_range]),
             (KEY, true) => {
-                (0..block.keys()).for_each(|key| out[block.rows_of_key(key)].fill(key as u64));
+                for key in 0..block.keys() {
+                    out[block.rows_of_key(key)].fill(key as u64);
+                }
             }
             (STRINGS, true) => {
                 self.strings.read(input, out.len())?;
-                out.iter_mut().zip(0..).for_each(|(out, code)| *out = code);
+                for (value, code) in out.iter_mut().zip(0..) {
+                    *value = code;
+                }
             }
             _ => return None,
         }

@@ -32,7 +32,10 @@ impl<'a> Block<'a> {
     /// numbers need.
     pub(crate) fn parse(&mut self, padded: &'a [u8]) -> Option<()> {
         let mut input = Input(padded);
-        let (rows, keys) = (usize::from(input.byte()?) + 1, usize::from(input.byte()?) + 1);
+        let rows = usize::from(input.byte()?) + 1;
+        let keys = usize::from(input.byte()?) + 1;
+
+        // The decoders index by these ends, so every key must have rows, and the keys must cover all rows.
         let row_ends = Packed::read(&mut input, keys)?;
         self.row_ends.clear();
         self.row_ends.extend((0..keys).map(|key| row_ends.get(key) as usize));
@@ -40,10 +43,13 @@ impl<'a> Block<'a> {
         if !ascends || self.row_ends[0] == 0 || self.row_ends[keys - 1] != rows {
             return None;
         }
+
         self.key_ends = Packed::read(&mut input, keys)?;
         self.key_bytes = input.take(self.key_ends.get(keys - 1) as usize)?;
         self.times.resize(rows, 0);
         read_integers(&mut input, &self.row_ends, 0..rows, &mut self.times)?;
+
+        // The columns are only located here, and decoded on demand.
         self.columns = input.size().filter(|columns| *columns <= usize::from(u16::MAX))?;
         if self.columns > 0 {
             self.column_counts = Packed::read(&mut input, rows)?;

@@ -67,13 +67,19 @@ impl BlockEncoder {
         put_ends(out, &rows.key_ends);
         out.extend_from_slice(&rows.key_bytes);
         self.integers.put(out, &rows.times, &rows.row_ends);
+
+        // Rows that cannot be split are stored as opaque strings.
         let Some(columns) = self.split(rows) else {
             put_varint(out, 0);
             return self.strings.put(out, (0..rows.rows()).map(|row| rows.value(row)));
         };
+
         put_varint(out, columns as u64);
         put_packed(out, &self.column_counts);
-        let (mut ends, mut total) = (Vec::with_capacity(columns), StoredStrings::default());
+
+        // The ends of the columns precede them in the block, so the columns go through a buffer.
+        let mut ends = Vec::with_capacity(columns);
+        let mut total = StoredStrings::default();
         self.body.clear();
         for column in 0..columns {
             let stored = self.put_column(column, rows)?;
@@ -81,6 +87,7 @@ impl BlockEncoder {
             total.is_compressed |= stored.is_compressed;
             ends.push(self.body.len());
         }
+
         put_ends(out, &ends);
         out.extend_from_slice(&self.body);
         Ok(total)
@@ -93,7 +100,9 @@ impl BlockEncoder {
             column.values.clear();
             column.nulls.fill(0);
         }
+
         for row in 0..rows.rows() {
+            // A row is split only if its columns can reproduce it byte for byte.
             let mut input = Input(rows.value(row));
             let [ROW_FORMAT, low, high] = *input.take(3)? else { return None };
             let count = usize::from(u16::from_le_bytes([low, high]));
@@ -102,59 +111,72 @@ impl BlockEncoder {
             if count == 0 || count > self.types.len() || has_stray_bits {
                 return None;
             }
-            for (at, (column, kind)) in self.columns.iter_mut().zip(&self.types).enumerate() {
-                if at >= count || is_set(nulls, at) {
+
+            for (index, (column, kind)) in self.columns.iter_mut().zip(&self.types).enumerate() {
+                if index >= count || is_set(nulls, index) {
                     column.nulls[row / 8] |= 1 << (row % 8);
                 } else {
                     column.values.push(take_field(&mut input, *kind, rows.value_ends[row])?);
                 }
             }
+
             if !input.0.is_empty() {
                 return None;
             }
             self.column_counts.push(count as u64);
         }
+
         self.column_counts.iter().max().map(|count| *count as usize)
     }
 
-    fn put_column(&mut self, at: usize, rows: &StagedRows) -> io::Result<StoredStrings> {
+    /// Appends one column to `body`. Returns the total of the strings that are stored inside it.
+    fn put_column(&mut self, index: usize, rows: &StagedRows) -> io::Result<StoredStrings> {
         let Self { types, columns, dictionaries, integers, decimals, strings, codes, body, .. } =
             self;
-        let SplitColumn { values, nulls } = &columns[at];
+        let SplitColumn { values, nulls } = &columns[index];
         if values.is_empty() {
             body.push(ALL_NULL);
             return Ok(StoredStrings::default());
         }
-        let (has_nulls, single_segment) = (values.len() < rows.rows(), [values.len()]);
+
+        let has_nulls = values.len() < rows.rows();
+        let single_segment = [values.len()];
         let segment_ends = if has_nulls { &single_segment[..] } else { &rows.row_ends };
-        let start = |body: &mut Vec<u8>, encoding: u8| {
-            body.push(if has_nulls { encoding | HAS_NULLS } else { encoding });
-            body.extend_from_slice(&nulls[..if has_nulls { rows.rows().div_ceil(8) } else { 0 }]);
+        let put_header = |body: &mut Vec<u8>, encoding: u8| {
+            if has_nulls {
+                body.push(encoding | HAS_NULLS);
+                body.extend_from_slice(&nulls[..rows.rows().div_ceil(8)]);
+            } else {
+                body.push(encoding);
+            }
         };
-        if types[at] == ColumnType::Varchar {
+
+        // The first encoding that fits is used, starting with those that store no values.
+        if types[index] == ColumnType::Varchar {
             let string =
                 |value: &u64| &rows.value_bytes[(value >> 32) as usize..][..*value as u32 as usize];
             let equals_key = |key: usize| {
-                let of_key = &values[range_of(&rows.row_ends, key)];
-                of_key.iter().all(|value| string(value) == rows.key(key))
+                let key_values = &values[range_of(&rows.row_ends, key)];
+                key_values.iter().all(|value| string(value) == rows.key(key))
             };
             if !has_nulls && (0..rows.keys()).all(equals_key) {
-                start(body, KEY);
-            } else if dictionaries.encode(at, values.iter().map(string), codes) {
-                start(body, DICTIONARY);
+                put_header(body, KEY);
+            } else if dictionaries.encode(index, values.iter().map(string), codes) {
+                put_header(body, DICTIONARY);
                 integers.put(body, codes, segment_ends);
             } else {
-                start(body, STRINGS);
+                put_header(body, STRINGS);
                 return strings.put(body, values.iter().map(string));
             }
         } else if *values == rows.times {
-            start(body, TIME);
-        } else if precision(types[at]).is_some_and(|precision| decimals.convert(precision, values))
+            put_header(body, TIME);
+        } else if precision(types[index])
+            .is_some_and(|precision| decimals.convert(precision, values))
         {
-            start(body, DECIMALS);
+            put_header(body, DECIMALS);
             decimals.put(body, integers, segment_ends);
         } else {
-            start(body, INTEGERS);
+            put_header(body, INTEGERS);
             integers.put(body, values, segment_ends);
         }
         Ok(StoredStrings::default())

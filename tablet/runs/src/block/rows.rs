@@ -27,39 +27,46 @@ pub struct RowBuffer<'a> {
 }
 
 impl<'a> RowBuffer<'a> {
-    /// Decodes at least the rows in `wanted`, which are indexes in the block.
+    /// Decodes at least the rows in `row_range`, which are indexes in the block.
     pub(crate) fn decode(
         &mut self,
         block: &Block<'a>,
         types: &[ColumnType],
         dictionaries: &impl Dictionaries,
-        wanted: Range<usize>,
+        row_range: Range<usize>,
     ) -> Result<(), RunError> {
-        (self.rows, self.is_opaque) = (0..0, !block.has_columns());
+        // The buffer offers no rows until decoding has succeeded.
+        self.rows = 0..0;
+        self.is_opaque = !block.has_columns();
         if self.is_opaque {
             let decoded = self.opaque.read(&mut Input(block.body), block.times().len());
             decoded.ok_or_else(|| block.corrupt())?;
             self.rows = block.rows();
             return Ok(());
         }
+
         let types = types.get(..block.columns).ok_or_else(|| block.corrupt())?;
         self.columns.resize_with(types.len(), DecodedColumn::default);
         for (index, (column, kind)) in self.columns.iter_mut().zip(types).enumerate() {
-            column.decode(block, index, *kind, wanted.clone()).ok_or_else(|| block.corrupt())?;
+            column.decode(block, index, *kind, row_range.clone()).ok_or_else(|| block.corrupt())?;
         }
+
         self.bytes.clear();
         self.ends.clear();
-        for row in wanted.clone() {
+        for row in row_range.clone() {
             self.push_row(block, types, dictionaries, row)?;
             if self.bytes.len() > MAX_DECODED_BYTES {
                 return Err(block.corrupt());
             }
             self.ends.push(self.bytes.len());
         }
-        self.rows = block.first_row + wanted.start as u64..block.first_row + wanted.end as u64;
+
+        self.rows =
+            block.first_row + row_range.start as u64..block.first_row + row_range.end as u64;
         Ok(())
     }
 
+    /// Appends a row in the format in which it was written.
     #[inline]
     fn push_row(
         &mut self,
@@ -70,16 +77,20 @@ impl<'a> RowBuffer<'a> {
     ) -> Result<(), RunError> {
         let count = block.column_counts.get(row) as usize;
         let columns = self.columns.get(..count).ok_or_else(|| block.corrupt())?;
+
+        // The null bitmap starts empty, and its bits are set as the fields are appended.
         let bytes = &mut self.bytes;
         let [low, high] = (count as u16).to_le_bytes();
         bytes.extend_from_slice(&[ROW_FORMAT, low, high]);
-        let nulls = bytes.len();
-        (0..count.div_ceil(8)).for_each(|_| bytes.push(0));
-        for (at, (column, kind)) in columns.iter().zip(types).enumerate() {
+        let nulls_start = bytes.len();
+        bytes.extend(std::iter::repeat_n(0, count.div_ceil(8)));
+
+        for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
             if column.is_null(row) {
-                bytes[nulls + at / 8] |= 1 << (at % 8);
+                bytes[nulls_start + index / 8] |= 1 << (index % 8);
                 continue;
             }
+
             let value = column.values()[row];
             if let Some(width) = field_width(*kind) {
                 // A copy of a constant size is faster than one of the field's size.
@@ -98,7 +109,11 @@ impl<'a> RowBuffer<'a> {
     #[inline]
     #[must_use]
     pub fn get(&self, row: u64) -> Option<&[u8]> {
-        let index = self.rows.contains(&row).then(|| (row - self.rows.start) as usize)?;
+        if !self.rows.contains(&row) {
+            return None;
+        }
+
+        let index = (row - self.rows.start) as usize;
         if self.is_opaque {
             self.opaque.get(index)
         } else {

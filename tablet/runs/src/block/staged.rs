@@ -61,12 +61,13 @@ impl StagedRows {
         }
     }
 
-    /// Moves the last key and its rows to `to`.
-    pub(crate) fn move_last_key(&mut self, to: &mut Self) {
+    /// Moves the last key and its rows to `target`.
+    pub(crate) fn move_last_key(&mut self, target: &mut Self) {
         let Some(last) = self.keys().checked_sub(1) else { return };
-        to.push_key(self.key_hashes[last], self.key(last));
-        range_of(&self.row_ends, last)
-            .for_each(|row| to.push_row(self.times[row], self.value(row)));
+        target.push_key(self.key_hashes[last], self.key(last));
+        for row in range_of(&self.row_ends, last) {
+            target.push_row(self.times[row], self.value(row));
+        }
         self.truncate(last);
     }
 
@@ -75,6 +76,7 @@ impl StagedRows {
         self.key_hashes.truncate(keys);
         self.key_ends.truncate(keys);
         self.row_ends.truncate(keys);
+
         let last = |ends: &[usize]| ends.last().copied().unwrap_or(0);
         self.key_bytes.truncate(last(&self.key_ends));
         self.times.truncate(last(&self.row_ends));

@@ -75,20 +75,26 @@ impl DecimalEncoder {
         let mut exponents: Vec<usize> =
             sample.filter_map(|bits| precision.smallest_exponent(*bits)).collect();
         exponents.sort_unstable();
+
         // The second highest exponent is robust against one outlier.
         let Some(&estimate) = exponents.get(exponents.len().saturating_sub(2)) else {
             return false;
         };
         self.convert_with(estimate, precision, numbers);
+
+        // The sample may have missed numbers with more decimal places, which then appear as exceptions.
         for _ in 1..MAX_ATTEMPTS {
             if self.exception_bits.len() * RETRY_SHARE <= numbers.len() {
                 break;
             }
-            let needed = self.exception_bits.iter().take(SAMPLE_VALUES);
-            let needed = needed.filter_map(|bits| precision.smallest_exponent(*bits));
-            let Some(higher) = needed.filter(|e| *e > self.exponent).min() else { break };
+            let candidates = self.exception_bits.iter().take(SAMPLE_VALUES);
+            let candidates = candidates.filter_map(|bits| precision.smallest_exponent(*bits));
+            let Some(higher) = candidates.filter(|exponent| *exponent > self.exponent).min() else {
+                break;
+            };
             self.convert_with(higher, precision, numbers);
         }
+
         self.exception_bits.len() * GIVE_UP_SHARE <= numbers.len()
     }
 
@@ -98,6 +104,7 @@ impl DecimalEncoder {
         self.integers.clear();
         self.exception_positions.clear();
         self.exception_bits.clear();
+
         // An exception repeats a neighbor's integer, so that it does not widen the range.
         let mut last = numbers.iter().find_map(|bits| precision.encode(*bits, power)).unwrap_or(0);
         for (position, &bits) in (0..).zip(numbers) {
@@ -134,22 +141,35 @@ pub(crate) fn read_decimals(
     input: &mut Input<'_>,
     precision: Precision,
     segment_ends: &[usize],
-    wanted: Range<usize>,
+    range: Range<usize>,
     out: &mut [u64],
 ) -> Option<()> {
     let power = *POWERS_OF_TEN.get(usize::from(input.byte()?))?;
     let exceptions = input.size().filter(|count| *count <= out.len())?;
-    let (positions, bits) = match exceptions {
-        0 => Default::default(),
-        count => (Packed::read(input, count)?, Packed::read(input, count)?),
-    };
-    read_integers(input, segment_ends, wanted.clone(), out)?;
-    let numbers = out[wanted].iter_mut();
+    let mut positions = Packed::default();
+    let mut bits = Packed::default();
+    if exceptions > 0 {
+        positions = Packed::read(input, exceptions)?;
+        bits = Packed::read(input, exceptions)?;
+    }
+
+    read_integers(input, segment_ends, range.clone(), out)?;
+    let numbers = out[range].iter_mut();
     // Each loop is compiled for one precision, so that it has no branch.
     match precision {
-        Precision::Single => numbers.for_each(|n| *n = Precision::Single.decode(*n, power)),
-        Precision::Double => numbers.for_each(|n| *n = Precision::Double.decode(*n, power)),
+        Precision::Single => {
+            for number in numbers {
+                *number = Precision::Single.decode(*number, power);
+            }
+        }
+        Precision::Double => {
+            for number in numbers {
+                *number = Precision::Double.decode(*number, power);
+            }
+        }
     }
+
+    // The exceptions overwrite their placeholders.
     for exception in 0..exceptions {
         *out.get_mut(positions.get(exception) as usize)? = bits.get(exception);
     }

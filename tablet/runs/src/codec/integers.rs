@@ -31,19 +31,23 @@ impl IntegerEncoder {
         let Self { firsts, deltas } = self;
         firsts.clear();
         deltas.clear();
+
         let mut start = 0;
         for &end in segment_ends {
             firsts.push(numbers[start]);
             deltas.extend(numbers[start..end].windows(2).map(|pair| pair[1].wrapping_sub(pair[0])));
             start = end;
         }
-        let (direct, of_firsts, of_deltas) =
-            (Frame::of(numbers), Frame::of(firsts), Frame::of(deltas));
-        let delta_bits = of_firsts.width * firsts.len() + of_deltas.width * deltas.len();
+
+        // The frames give the size of both encodings without writing either.
+        let direct = Frame::of(numbers);
+        let firsts_frame = Frame::of(firsts);
+        let deltas_frame = Frame::of(deltas);
+        let delta_bits = firsts_frame.width * firsts.len() + deltas_frame.width * deltas.len();
         if delta_bits + FRAME_BITS < direct.width * numbers.len() {
             out.push(DELTA);
-            of_firsts.put(out, firsts);
-            of_deltas.put(out, deltas);
+            firsts_frame.put(out, firsts);
+            deltas_frame.put(out, deltas);
         } else {
             out.push(DIRECT);
             direct.put(out, numbers);
@@ -51,42 +55,57 @@ impl IntegerEncoder {
     }
 }
 
-/// Decodes at least the numbers in `wanted` into the same positions of `out`. The segments must be non-empty and end at
+/// Decodes at least the numbers in `range` into the same positions of `out`. The segments must be non-empty and end at
 /// the end of `out`.
 pub(crate) fn read_integers(
     input: &mut Input<'_>,
     segment_ends: &[usize],
-    wanted: Range<usize>,
+    range: Range<usize>,
     out: &mut [u64],
 ) -> Option<()> {
     match input.byte()? {
-        DIRECT => Packed::read(input, out.len())?.unpack(wanted.start, &mut out[wanted]),
+        DIRECT => Packed::read(input, out.len())?.unpack(range.start, &mut out[range]),
         DELTA => {
             let firsts = Packed::read(input, segment_ends.len())?;
             let deltas = Packed::read(input, out.len() - segment_ends.len())?;
-            if wanted.len() == out.len() {
+            if range.len() == out.len() {
                 sum_all_deltas(&firsts, &deltas, segment_ends, out);
-                return Some(());
-            }
-            let first_segment = segment_ends.partition_point(|end| *end <= wanted.start);
-            let mut start = first_segment.checked_sub(1).map_or(0, |before| segment_ends[before]);
-            for (segment, &end) in segment_ends.iter().enumerate().skip(first_segment) {
-                if start >= wanted.end {
-                    break;
-                }
-                let mut number = firsts.get(segment);
-                out[start] = number;
-                let later = &mut out[start + 1..end.min(wanted.end)];
-                for (out, index) in later.iter_mut().zip(start - segment..) {
-                    number = number.wrapping_add(deltas.get(index));
-                    *out = number;
-                }
-                start = end;
+            } else {
+                sum_deltas_in_range(&firsts, &deltas, segment_ends, range, out);
             }
         }
         _ => return None,
     }
     Some(())
+}
+
+/// Decodes the segments that overlap `range`, each from its start and no further than the end of the range.
+#[inline]
+fn sum_deltas_in_range(
+    firsts: &Packed<'_>,
+    deltas: &Packed<'_>,
+    segment_ends: &[usize],
+    range: Range<usize>,
+    out: &mut [u64],
+) {
+    let first_segment = segment_ends.partition_point(|end| *end <= range.start);
+    let mut start = first_segment.checked_sub(1).map_or(0, |before| segment_ends[before]);
+
+    for (segment, &end) in segment_ends.iter().enumerate().skip(first_segment) {
+        if start >= range.end {
+            break;
+        }
+
+        // Each earlier segment has one difference fewer than it has numbers.
+        let mut number = firsts.get(segment);
+        out[start] = number;
+        let later = &mut out[start + 1..end.min(range.end)];
+        for (out, index) in later.iter_mut().zip(start - segment..) {
+            number = number.wrapping_add(deltas.get(index));
+            *out = number;
+        }
+        start = end;
+    }
 }
 
 /// Decodes every segment. The differences are unpacked together into the end of `out`, where each is read before a
@@ -98,7 +117,9 @@ fn sum_all_deltas(
     out: &mut [u64],
 ) {
     deltas.unpack(0, &mut out[segment_ends.len()..]);
-    let (cells, mut start) = (Cell::from_mut(out).as_slice_of_cells(), 0);
+    let cells = Cell::from_mut(out).as_slice_of_cells();
+    let mut start = 0;
+
     for (segment, &end) in segment_ends.iter().enumerate() {
         let mut number = firsts.get(segment);
         cells[start].set(number);

@@ -26,8 +26,10 @@ impl Frame {
         let Some(first) = numbers.first().map(|first| first.cast_signed()) else {
             return Self { base: 0, width: 0 };
         };
+
         let signed = numbers.iter().map(|number| number.cast_signed());
-        let (low, high) = signed.fold((first, first), |(low, high), n| (low.min(n), high.max(n)));
+        let (low, high) =
+            signed.fold((first, first), |(low, high), number| (low.min(number), high.max(number)));
         let width = (u64::BITS - high.wrapping_sub(low).leading_zeros()) as usize;
         Self { base: low, width: if width > MAX_NARROW_WIDTH { 64 } else { width } }
     }
@@ -39,13 +41,17 @@ impl Frame {
         if self.width == 0 {
             return;
         }
-        let (mut pending, mut pending_bits) = (0u128, 0);
+
+        // Bits accumulate in a double word, and are written a word at a time.
+        let mut pending = 0u128;
+        let mut pending_bits = 0;
         for number in numbers {
             pending |= u128::from(number.wrapping_sub(self.base.cast_unsigned())) << pending_bits;
             pending_bits += self.width;
             if pending_bits >= 64 {
                 out.extend_from_slice(&(pending as u64).to_le_bytes());
-                (pending, pending_bits) = (pending >> 64, pending_bits - 64);
+                pending >>= 64;
+                pending_bits -= 64;
             }
         }
         out.extend_from_slice(&pending.to_le_bytes()[..pending_bits.div_ceil(8)]);
@@ -69,10 +75,12 @@ pub(crate) struct Packed<'a> {
 impl<'a> Packed<'a> {
     #[inline]
     pub(crate) fn read(input: &mut Input<'a>, count: usize) -> Option<Self> {
-        let (base, width) = (input.signed()?.cast_unsigned(), usize::from(input.byte()?));
+        let base = input.signed()?.cast_unsigned();
+        let width = usize::from(input.byte()?);
         if width > MAX_NARROW_WIDTH && width != 64 {
             return None;
         }
+
         let len = count.checked_mul(width)?.div_ceil(8);
         let bits = input.0.get(..len + PADDING_BYTES)?;
         input.take(len)?;
@@ -93,9 +101,12 @@ impl<'a> Packed<'a> {
         if self.width == 0 {
             return out.fill(self.base);
         }
+
         let is_aligned = first.is_multiple_of(GROUP_NUMBERS) && out.len() >= GROUP_NUMBERS;
-        let done = if is_aligned { self.unpack_groups(first / GROUP_NUMBERS, out) } else { 0 };
-        out[done..].iter_mut().zip(first + done..).for_each(|(out, index)| *out = self.get(index));
+        let unpacked = if is_aligned { self.unpack_groups(first / GROUP_NUMBERS, out) } else { 0 };
+        for (number, index) in out[unpacked..].iter_mut().zip(first + unpacked..) {
+            *number = self.get(index);
+        }
     }
 
     /// Unpacks whole groups with code that is compiled for the width. Returns the count of unpacked numbers.
@@ -121,7 +132,7 @@ impl<'a> Packed<'a> {
 
 /// Unpacks groups of numbers, in which every offset and shift is a constant. Returns the count of unpacked numbers.
 fn unpack_groups<const WIDTH: usize>(mut bits: &[u8], base: u64, out: &mut [u64]) -> usize {
-    let mut done = 0;
+    let mut unpacked = 0;
     for group in out.as_chunks_mut::<GROUP_NUMBERS>().0 {
         let Some(padded) = bits.get(..WIDTH + PADDING_BYTES) else { break };
         for (index, number) in group.iter_mut().enumerate() {
@@ -129,9 +140,11 @@ fn unpack_groups<const WIDTH: usize>(mut bits: &[u8], base: u64, out: &mut [u64]
             let word = padded[bit / 8..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
             *number = base.wrapping_add(word >> (bit % 8) & ((1 << WIDTH) - 1));
         }
-        (bits, done) = (&bits[WIDTH..], done + GROUP_NUMBERS);
+
+        bits = &bits[WIDTH..];
+        unpacked += GROUP_NUMBERS;
     }
-    done
+    unpacked
 }
 
 #[cfg(test)]

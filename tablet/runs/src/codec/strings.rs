@@ -59,6 +59,7 @@ impl StringEncoder {
             bytes.extend_from_slice(string);
         }
         put_packed(out, lengths);
+
         let mut is_compressed = false;
         if bytes.len() >= MIN_COMPRESSED_BYTES {
             compressed.clear();
@@ -66,6 +67,8 @@ impl StringEncoder {
             let len = compressor.compress_to_buffer(bytes, compressed)?;
             is_compressed = len <= bytes.len() - bytes.len() / MIN_SAVED_SHARE;
         }
+
+        // A compressed length of 0 marks uncompressed bytes.
         put_varint(out, if is_compressed { compressed.len() as u64 } else { 0 });
         out.extend_from_slice(if is_compressed { compressed } else { bytes });
         Ok(StoredStrings { bytes: bytes.len(), is_compressed })
@@ -91,11 +94,14 @@ impl<'a> Strings<'a> {
             total = total.saturating_add(lengths.get(index) as usize);
             total
         }));
+
+        // The limit keeps malformed lengths from exhausting the memory.
         let compressed_len = input.size().filter(|_| total <= MAX_TOTAL_BYTES)?;
         if compressed_len == 0 {
             self.stored = Some(input.take(total)?);
             return Some(());
         }
+
         let frame = input.take(compressed_len)?;
         self.stored = None;
         self.decompressed.clear();
