@@ -229,9 +229,11 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
         #[test]
         fn agrees_with_a_flag_per_row(steps in prop::collection::vec((range(), range(), 0..9000u64), 1..12)) {
-            let (mut dead, mut flags) = (DeadRows::default(), vec![false; ROWS as usize]);
+            let mut dead = DeadRows::default();
+            let mut flags = vec![false; ROWS as usize];
             for (killed, probe, skipped) in steps {
-                let (shared, shared_len) = (dead.clone(), dead.len());
+                let shared = dead.clone();
+                let shared_len = dead.len();
                 let newly = killed.clone().filter(|row| !std::mem::replace(&mut flags[*row as usize], true)).count();
                 prop_assert_eq!(dead.insert(killed), newly as u64);
                 prop_assert_eq!(shared.count_live(0..ROWS), ROWS - shared_len);

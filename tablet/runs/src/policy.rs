@@ -190,7 +190,9 @@ mod tests {
         size: impl Fn(u64) -> u64,
         rules: impl Fn(u64) -> MergeRules,
     ) -> (usize, f64) {
-        let (mut runs, mut most, mut written) = (Vec::<RunStats>::new(), 0, 0);
+        let mut runs = Vec::<RunStats>::new();
+        let mut most = 0;
+        let mut written = 0;
         for now in 0..flushes {
             let rules = rules(now);
             runs.insert(0, run(size(now), now..=now));

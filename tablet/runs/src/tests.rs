@@ -59,7 +59,8 @@ fn random_rows(seed: u64, count: usize) -> Vec<Row> {
     let styles: [u32; 10] = std::array::from_fn(|_| random.random_range(0..1000));
     let keys = 1 << random.random_range(0..12);
     let max_time = [3, 1000, u64::MAX][random.random_range(0..3)];
-    let (has_short_rows, has_junk) = (random.random_bool(0.3), random.random_bool(0.2));
+    let has_short_rows = random.random_bool(0.3);
+    let has_junk = random.random_bool(0.2);
     let row = |_| {
         // Some keys are much more frequent than others.
         let rank = random.random_range(0..keys);
@@ -86,7 +87,8 @@ fn random_rows(seed: u64, count: usize) -> Vec<Row> {
 }
 
 fn check_searches(run: &Run, rows: &[Row]) {
-    let (mut reader, mut first) = (run.reader(DiskAccess::Wait), 0);
+    let mut reader = run.reader(DiskAccess::Wait);
+    let mut first = 0;
     for of_key in rows.chunk_by(|a, b| a.0 == b.0) {
         let key = &of_key[0].0;
         let entry = reader.find(key_hash(key), key).unwrap().unwrap();
@@ -106,7 +108,8 @@ fn check_searches(run: &Run, rows: &[Row]) {
 }
 
 fn check_skips(run: &Run, seed: u64) {
-    let (mut reader, mut random) = (run.reader(DiskAccess::Wait), StdRng::seed_from_u64(seed));
+    let mut reader = run.reader(DiskAccess::Wait);
+    let mut random = StdRng::seed_from_u64(seed);
     let first = reader.seek(0, &[]).unwrap();
     let entries: Vec<_> =
         std::iter::successors(first, |entry| reader.next_key(entry).unwrap()).collect();
@@ -139,7 +142,8 @@ proptest! {
 
     #[test]
     fn malformed_runs_with_valid_checksums_cause_no_panic(seed: u64) {
-        let (mut random, good) = (StdRng::seed_from_u64(seed), write(TYPES.to_vec(), &mut random_rows(seed, 300)));
+        let mut random = StdRng::seed_from_u64(seed);
+        let good = write(TYPES.to_vec(), &mut random_rows(seed, 300));
         for _ in 0..60 {
             let mut bytes = good.clone();
             for _ in 0..random.random_range(1..4) {
@@ -211,9 +215,11 @@ fn rows_out_of_order_are_rejected() {
 
 #[test]
 fn regular_columns_take_a_few_bits_per_value() {
-    let (mut random, mut rows) = (StdRng::seed_from_u64(1), Vec::new());
+    let mut random = StdRng::seed_from_u64(1);
+    let mut rows = Vec::new();
     for host in 0..20 {
-        let (key, mut percent) = (format!("host{host}"), 5000);
+        let key = format!("host{host}");
+        let mut percent = 5000;
         for time in (0..2000).map(|n| 1_790_000_000_000 + n * 10_000) {
             percent += random.random_range(-3..=3);
             let state = ["idle", "busy"][random.random_range(0..2)];

@@ -56,7 +56,8 @@ mod tests {
         assert_eq!(checksum(b"123456789"), 0xe306_9283);
         let bytes: Vec<u8> = (0..1000u32).map(|n| (n * n / 7) as u8).collect();
         for (start, end) in (0..9).flat_map(|start| (start..1000).map(move |end| (start, end))) {
-            let (some, before) = (&bytes[start..end], crc32c::crc32c(&bytes[..start]));
+            let some = &bytes[start..end];
+            let before = crc32c::crc32c(&bytes[..start]);
             assert_eq!(append(before, some), crc32c::crc32c(&bytes[..end]), "{start}..{end}");
         }
     }

@@ -38,7 +38,8 @@ fn partly_written_batch_is_not_recovered() {
     drop(log);
     let (log, _) = dir.open();
     // Simulate a crash after a full disk accepted all but the last bytes of the batch.
-    let (next, end) = (log.end(), put(&log, 1, 2, &[7; 5000]));
+    let next = log.end();
+    let end = put(&log, 1, 2, &[7; 5000]);
     assert!(at < next && next < end);
     let copy = dir.copied();
     copy.edit(Position(end.0 + 4000), |bytes| bytes[..2000].fill(0));
@@ -121,7 +122,8 @@ fn concurrent_readers_and_writers() {
         for _ in 0..2 {
             let log = &log;
             scope.spawn(move || {
-                let (mut walk, mut last) = (log.walk(Position(0)), [0; 4]);
+                let mut walk = log.walk(Position(0));
+                let mut last = [0; 4];
                 until("a walk sees all", || {
                     while let Some(record) = walk.next() {
                         let pid = record.partition.pid.0 as usize;

@@ -19,7 +19,8 @@ pub(super) fn populated_log(clean: bool) -> PopulatedLog {
     let (log, _) = position.open();
     let mut entries = Vec::new();
     for turn in 0..ENTRIES as u32 {
-        let (pid, offset) = (turn % 3 + 1, u64::from(turn / 3 + 1));
+        let pid = turn % 3 + 1;
+        let offset = u64::from(turn / 3 + 1);
         entries.push((pid, offset, put(&log, pid, offset, &[pid as u8; 4_000])));
         until_synced(&log);
     }
@@ -314,7 +315,8 @@ fn verify_reports_records_corrupted_while_open() {
     let log = populated_log(true);
     let (opened, _) = log.dir.open();
     let lost = || {
-        let (mut next, mut lost) = (opened.start(), Vec::new());
+        let mut next = opened.start();
+        let mut lost = Vec::new();
         while let Some(read) = opened.verify(next, 10_000).unwrap() {
             assert!(read.next > next);
             next = read.next;

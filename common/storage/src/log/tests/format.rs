@@ -57,7 +57,8 @@ fn newer_batch_or_record_is_rejected_even_in_the_tail() {
     let (log, _) = dir.open();
     let at = put(&log, 1, 5, b"last");
     drop(log);
-    let (batch, number) = (Position(at.0 - BATCH_HEADER as u64), at.0 / SEGMENT);
+    let batch = Position(at.0 - BATCH_HEADER as u64);
+    let number = at.0 / SEGMENT;
     let seed = Seed::new(id(&dir), number);
 
     let copy = dir.copied();
@@ -93,7 +94,8 @@ fn newer_batch_or_record_is_rejected_even_in_the_tail() {
 
 #[test]
 fn foreign_segment_is_rejected() {
-    let (ours, other) = (stopped(), stopped());
+    let ours = stopped();
+    let other = stopped();
     fs::write(ours.segment(9), fs::read(other.segment(2)).unwrap()).unwrap();
     let error = open_error(&ours);
     assert!(

@@ -15,7 +15,8 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
         // All partitions have entries in this segment, and in the next one.
         let file = log.dir.segment(2);
         // Truncate the file when the next one is opened, because it is mapped by then.
-        let (mapped, next) = (file.clone(), log.dir.segment(3));
+        let mapped = file.clone();
+        let next = log.dir.segment(3);
         log.dir.recorder.inject(move |op| {
             if matches!(op, Op::Open { path, .. } if *path == next) {
                 edit(&mapped, |bytes| bytes.truncate(5 * 4096));
