@@ -1,8 +1,12 @@
 //! Infrastructure shared by Stela's servers: listeners, authentication, memory budgets, logging and metrics. The crate
 //! also re-exports the storage layer and the types shared with clients.
 //!
+//! [`listen`] accepts a connection, [`http`] routes its requests, [`guard`] authorizes them, and [`budget`] limits
+//! their memory. They share the connection's [`activity`]. None of these modules depends on one that is named before it.
+//!
 //! Dependencies point one way: `proto <- types <- {client, storage} <- common <- rest <- {meta, tablet} <- cli`.
 
+pub mod activity;
 pub mod budget;
 pub mod bulk_threads;
 pub mod clock;
@@ -13,6 +17,7 @@ pub mod grpc_stream;
 pub mod guard;
 pub mod http;
 pub mod infinite;
+mod json_body;
 pub mod listen;
 pub mod logging;
 pub mod metrics;

@@ -41,8 +41,8 @@ pub(crate) use self::request::{RequestMemory, charge_messages, watch_for_abandon
 use self::reservation::Overdraft;
 pub use self::reservation::{MAX_OVERDRAFT_BYTES, Reservation, Stage};
 pub(crate) use self::response::charge_frames;
+use crate::activity::Activity;
 use crate::code::{Code, Refusal};
-use crate::listen::Activity;
 
 /// The default of `--max_buffer_mb`, in bytes.
 pub const DEFAULT_BYTES: usize = 256 << 20;

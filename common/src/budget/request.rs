@@ -15,9 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decoded_size::{DecodedSize, layout_of_request};
 use super::{Account, Charge, Reservation, SMALL_BYTES, Stage};
+use crate::activity::Activity;
 use crate::bulk_threads::{self, BulkWork};
 use crate::code::{Code, Refusal};
-use crate::listen::Activity;
 
 /// A body times out if no byte arrives for this long, or if it falls this far behind the minimum rate.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

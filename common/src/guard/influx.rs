@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use super::Route;
-use crate::http::json_response;
+use crate::json_body::json_response;
 
 /// The message for a request without credentials.
 pub(super) const LOGIN_HINT: &str = "log in: use basic authentication, the parameters u and p, or the header 'Authorization: Token TOKEN'";

@@ -18,11 +18,11 @@ use super::connection::ConnectionAuth;
 use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
 use super::{Caller, Guard, audit, revocable, routes};
+use crate::activity::Activity;
 use crate::budget::{self, Account, BodyError, Charge, RequestMemory};
 use crate::bulk_threads;
 use crate::code::{Code, Refusal};
-use crate::http::{self, Rejected, rejected};
-use crate::listen::Activity;
+use crate::json_body::{self, Rejected, rejected};
 use stela_types::access::Role;
 
 /// If a request has this header, the response has it too, with the name under which the caller was authenticated.
@@ -217,7 +217,7 @@ async fn within_budget(
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
     if let Some(origin) = head.extensions.get::<Origin>() {
-        body = crate::listen::track_read_lag(body, &origin.activity);
+        body = crate::activity::track_read_lag(body, &origin.activity);
     }
     if info.grpc {
         body = budget::charge_messages(
@@ -264,7 +264,7 @@ async fn read_body(body: Body, limit: usize, account: &Account) -> Result<Bytes,
             let text = format!("the message is longer than {limit} bytes");
             (StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text))
         }
-        BodyError::Failed(refusal) => http::body_read_error(refusal),
+        BodyError::Failed(refusal) => json_body::body_read_error(refusal),
     })
 }
 
@@ -393,7 +393,7 @@ async fn authorize_and_serve(
         let limit = if info.grpc || kind == Some("http") {
             MAX_ADMIN_BODY_BYTES
         } else {
-            http::MAX_BODY_BYTES
+            json_body::MAX_BODY_BYTES
         };
         let account = account(guard, &info, Some(&caller), origin.as_ref());
         let bytes = match read_body(body, limit, &account).await {

@@ -19,6 +19,7 @@ mod certificate;
 mod connection;
 mod freshness;
 pub mod influx;
+mod latencies;
 mod layer;
 mod link;
 mod login_queue;
@@ -49,6 +50,7 @@ pub use self::browser::InvalidOrigin;
 pub use self::caller::{Caller, PEER, SessionAuthorizer, may_read};
 pub use self::certificate::{CertificateIdentity, server_uri, user_uri};
 pub use self::connection::ConnectionAuth;
+pub use self::latencies::RequestLatencies;
 pub use self::layer::{CALLER_HEADER, Origin, UNKNOWN_CALLER, check};
 pub use self::other_clusters::RemoteError;
 pub use self::passwords::{
@@ -63,7 +65,9 @@ use self::freshness::PolicyFreshness;
 use self::other_clusters::OtherClusters;
 use self::passwords::PasswordChecker;
 use crate::budget::Budget;
-use crate::metrics::RequestLatencies;
+
+/// The default idle timeout, which exceeds the 60 s for which nginx and AWS load balancers keep a connection.
+pub(crate) const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The files with which a server authenticates itself and verifies others.
 #[derive(Clone, Debug, Default)]
@@ -191,7 +195,7 @@ impl Default for Guard {
             requests: RequestLatencies::default(),
             refused: AtomicU64::new(0),
             budget: Arc::default(),
-            http_idle_timeout: RwLock::new(crate::listen::DEFAULT_IDLE_TIMEOUT),
+            http_idle_timeout: RwLock::new(DEFAULT_IDLE_TIMEOUT),
         }
     }
 }

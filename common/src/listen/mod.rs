@@ -8,9 +8,7 @@
 //!   HTTP/2 uses pings, and HTTP/1.1 a timeout for the next request.
 //! * If `accept` fails, the loop pauses between attempts and logs a rate-limited warning.
 
-mod activity;
 mod linger;
-mod read_lag;
 mod server;
 mod stream;
 mod uploads;
@@ -31,12 +29,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-pub use self::activity::Activity;
 use self::linger::Linger;
-pub(crate) use self::read_lag::track_read_lag;
-pub use self::server::{DEFAULT_IDLE_TIMEOUT, ServerOptions, serve};
+pub use self::server::{ServerOptions, serve};
 use self::stream::Stream;
 pub use self::uploads::is_bulk_request;
+use crate::activity::Activity;
 use crate::guard::{ConnectionAuth, Guard, Origin};
 use crate::logging::RateLimit;
 

@@ -18,8 +18,6 @@ use tonic::transport::server::Connected as _;
 use super::uploads::ConnectionPlacement;
 use super::{Connection, MAX_CONCURRENT_STREAMS};
 
-/// The default idle timeout, which exceeds the 60 s for which nginx and AWS load balancers keep a connection.
-pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The protocol settings of a server.

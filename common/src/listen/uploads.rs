@@ -61,7 +61,8 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::listen::{DEFAULT_IDLE_TIMEOUT, ServerOptions, incoming, serve};
+    use crate::guard::DEFAULT_IDLE_TIMEOUT;
+    use crate::listen::{ServerOptions, incoming, serve};
 
     /// Starts a server that responds with the name of its thread and a `!`, and connects to it.
     async fn connect() -> BufReader<TcpStream> {

@@ -7,14 +7,11 @@
 
 mod process;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
-use parking_lot::Mutex;
 
 pub use stela_types::histogram::Histogram;
 
@@ -133,23 +130,6 @@ impl MetricsText {
         });
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response
-    }
-}
-
-/// Request latency histograms, by kind of request.
-#[derive(Debug, Default)]
-pub struct RequestLatencies(Mutex<BTreeMap<&'static str, Histogram>>);
-
-impl RequestLatencies {
-    /// Records the latency of a request.
-    pub fn add(&self, kind: &'static str, took: Duration) {
-        self.0.lock().entry(kind).or_default().add(took);
-    }
-
-    /// Returns a snapshot of the histograms.
-    #[must_use]
-    pub fn all(&self) -> BTreeMap<&'static str, Histogram> {
-        self.0.lock().clone()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Per-connection state: transfer progress, and whether the connection must close.
 
+mod read_lag;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Context;
 use std::time::Duration;
@@ -7,6 +9,8 @@ use std::time::Duration;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+pub(crate) use self::read_lag::track_read_lag;
 
 /// The minimum number of bytes that counts as progress. Less may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 1024;
@@ -23,10 +27,10 @@ pub struct Activity {
     /// The total bytes transferred when progress was last observed, and the time of that observation.
     last_progress: Mutex<Option<(u64, Instant)>>,
     /// Whether the last read and the last write had to wait for the client. Otherwise a delay is the server's own.
-    pub(super) awaits_read: AtomicBool,
+    pub(crate) awaits_read: AtomicBool,
     pub(crate) awaits_write: AtomicBool,
-    /// The number of request bodies whose data [waits for the server](super::read_lag).
-    pub(super) lagging_bodies: AtomicUsize,
+    /// The number of request bodies whose data [waits for the server](read_lag).
+    lagging_bodies: AtomicUsize,
     is_admitted: AtomicBool,
     lingers: AtomicBool,
     closed: AtomicBool,
@@ -70,7 +74,7 @@ impl Activity {
     }
 
     /// Returns whether the connection is open and has sent only health checks and failed logins so far.
-    pub(super) fn is_unauthenticated(&self) -> bool {
+    pub(crate) fn is_unauthenticated(&self) -> bool {
         !self.is_admitted.load(Ordering::Relaxed) && !self.closed.load(Ordering::Relaxed)
     }
 
@@ -79,7 +83,7 @@ impl Activity {
         self.lingers.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn lingers(&self) -> bool {
+    pub(crate) fn lingers(&self) -> bool {
         self.lingers.load(Ordering::Relaxed)
     }
 
