@@ -17,7 +17,7 @@ use super::caller::{ANONYMOUS, login_required};
 use super::connection::ConnectionAuth;
 use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
-use super::{Caller, Guard, audit, revocable, routes};
+use super::{AccessPolicy, Caller, Guard, audit, revocable, routes};
 use crate::activity::Activity;
 use crate::budget::{self, Account, BodyError, Charge, RequestMemory};
 use crate::bulk_threads;
@@ -53,12 +53,14 @@ pub struct Origin {
 
 impl Origin {
     pub(super) fn is_encrypted(&self) -> bool {
-        self.auth.get().is_some_and(|proven| proven.encrypted)
+        self.auth.get().is_some_and(|auth| auth.encrypted)
     }
 }
 
 /// The properties of a request that determine how it is authorized.
 struct RequestInfo {
+    /// The label of the latency metric, or `None` for a stream.
+    label: Option<&'static str>,
     need: Option<RequiredAccess>,
     /// The database, if it is in the path.
     db: Option<String>,
@@ -82,22 +84,51 @@ enum Permission {
 }
 
 impl RequestInfo {
-    fn from_head(head: &request::Parts) -> Self {
+    fn new(head: &request::Parts, label: Option<&'static str>) -> Self {
+        // The path of a gRPC call has the form `/package.Service/Method`.
         let path = head.uri.path();
         let call = path.strip_prefix('/').and_then(|path| path.split_once('/'));
         if let Some((service, method)) = call.filter(|(service, _)| service.contains('.')) {
             let need = methods::grpc_requirement(service, method);
             let is_discovery =
                 need == Some(RequiredAccess::Login) && matches!(method, "Identity" | "Cluster");
-            return Self { need, db: None, grpc: true, is_discovery, influx: None };
+            return Self { label, need, db: None, grpc: true, is_discovery, influx: None };
         }
-        let found = routes::requirement(&head.method, path);
-        let kind = head.headers.get(CONTENT_TYPE);
-        let grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (need, db) = found.map_or((None, None), |found| (Some(found.need), found.db));
+
+        let requirement = routes::requirement(&head.method, path);
+        let content_type = head.headers.get(CONTENT_TYPE);
+        let grpc = content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
+        let need = requirement.as_ref().map(|requirement| requirement.need);
+        let db = requirement.and_then(|requirement| requirement.db);
+
+        // InfluxDB names the database in the query string.
         let influx = InfluxApi::of(path);
         let db = influx.map(|api| api.database(&head.uri)).or(db);
-        Self { need, db, grpc, is_discovery: false, influx }
+        Self { label, need, db, grpc, is_discovery: false, influx }
+    }
+
+    fn is_audited(&self) -> bool {
+        self.need.is_some_and(RequiredAccess::is_administrative)
+    }
+
+    /// Returns whether the response is a stream that must end when its permission is revoked. Sessions are exempt,
+    /// because they authorize each call.
+    fn is_streaming(&self) -> bool {
+        self.label.is_none() && !matches!(self.need, Some(RequiredAccess::Table(_)))
+    }
+
+    /// Returns whether the HTTP gateway reads rows for this request. It does so with the server's own identity, and a
+    /// query can run indefinitely, so the caller must be re-checked meanwhile.
+    fn reads_rows(&self, method: &Method) -> bool {
+        self.label == Some("http")
+            && ([Method::GET, Method::HEAD].contains(method)
+                || self.need == Some(RequiredAccess::Database(Role::Reader, "")))
+    }
+
+    fn has_database_in_message(&self) -> bool {
+        self.grpc
+            && matches!(self.need, Some(RequiredAccess::Database(_, field)) if !field.is_empty())
     }
 
     fn permission(&self, message: Option<&audit::Message>) -> Permission {
@@ -118,7 +149,7 @@ impl RequestInfo {
 impl Permission {
     /// Waits until the caller loses this permission.
     async fn until_lost(&self, caller: &Caller) {
-        let check = |access: &super::AccessPolicy| match caller.user(access)? {
+        let check = |access: &AccessPolicy| match caller.user(access)? {
             Some(_) => self.check_user(caller),
             None => Ok(()),
         };
@@ -140,10 +171,18 @@ impl Permission {
 
 /// Authorizes a request, runs it if it is allowed, and records its metrics.
 pub async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let (kind, started) = (methods::label(request.uri().path()), Instant::now());
-    let response = authorize_and_serve(&guard, kind, request, next).await;
-    if let Some(kind) = kind {
-        guard.requests.add(kind, started.elapsed());
+    let label = methods::label(request.uri().path());
+    let started = Instant::now();
+
+    let (head, body) = request.into_parts();
+    let info = RequestInfo::new(&head, label);
+    let response = match authorize_and_serve(&guard, &info, head, body, next).await {
+        Ok(response) => response,
+        Err((status, refusal)) => denied_response(&info, status, refusal),
+    };
+
+    if let Some(label) = label {
+        guard.requests.add(label, started.elapsed());
     }
     if response.extensions().get::<Denied>().is_some() {
         guard.refused.fetch_add(1, Ordering::Relaxed);
@@ -176,26 +215,22 @@ fn account(
 }
 
 /// Runs the service for an authorized request.
-async fn serve(
-    guard: &Guard,
-    kind: Option<&str>,
-    info: &RequestInfo,
-    request: Request,
-    next: Next,
-) -> Response {
-    request.extensions().get::<Origin>().into_iter().for_each(|origin| origin.activity.admit());
+async fn serve(guard: &Guard, info: &RequestInfo, request: Request, next: Next) -> Response {
+    if let Some(origin) = request.extensions().get::<Origin>() {
+        origin.activity.admit();
+    }
+
     if matches!(info.need, Some(RequiredAccess::Peer | RequiredAccess::OtherCluster)) {
         // Replication, Raft and heartbeats have limits of their own, and must never wait for clients.
         return next.run(request).await;
     }
-    within_budget(guard, kind.is_some(), info, request, next).await
+    within_budget(guard, info, request, next).await
 }
 
 /// Runs the service, and charges the request and the response. The services charge what they buffer in between to the
 /// [`Account`] among the extensions, and may hand a [`Charge`] over with those of the response.
 async fn within_budget(
     guard: &Guard,
-    is_unary: bool,
     info: &RequestInfo,
     request: Request,
     next: Next,
@@ -212,20 +247,18 @@ async fn within_budget(
 
     let overhead =
         REQUEST_OVERHEAD_BYTES + PARAMETER_SIZE_FACTOR * head.uri.query().map_or(0, str::len);
-    let held = match account.reserve(overhead).await {
+    let memory = match account.reserve(overhead).await {
         Ok(charge) => Arc::new(Mutex::new(RequestMemory::from(charge))),
         Err(busy) => return error_response(info, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
+
     if let Some(origin) = head.extensions.get::<Origin>() {
         body = crate::activity::track_read_lag(body, &origin.activity);
     }
     if info.grpc {
-        body = budget::charge_messages(
-            body,
-            head.uri.path(),
-            &account,
-            is_unary.then(|| held.clone()),
-        );
+        // A unary call holds its message until it returns, whereas a stream releases each one.
+        let unary_memory = info.label.is_some().then(|| memory.clone());
+        body = budget::charge_messages(body, head.uri.path(), &account, unary_memory);
     }
     head.extensions.insert(account.clone());
 
@@ -249,6 +282,7 @@ async fn serve_health_check(
     let (head, body) = request.into_parts();
     let connection = head.extensions.get::<Origin>().map(|origin| origin.activity.clone());
     let account = guard.budget.account("(health checks)", connection);
+
     match read_body(body, MAX_HEALTH_CHECK_BYTES, &account).await {
         Ok(bytes) => {
             let response = next.run(Request::from_parts(head, Body::from(bytes))).await;
@@ -268,14 +302,14 @@ async fn read_body(body: Body, limit: usize, account: &Account) -> Result<Bytes,
     })
 }
 
+/// Runs a request if it is allowed. An error counts as an access denial.
 async fn authorize_and_serve(
     guard: &Arc<Guard>,
-    kind: Option<&str>,
-    request: Request,
+    info: &RequestInfo,
+    mut head: request::Parts,
+    mut body: Body,
     next: Next,
-) -> Response {
-    let (mut head, mut body) = request.into_parts();
-    let info = RequestInfo::from_head(&head);
+) -> Result<Response, Rejected> {
     if info.influx.is_some() {
         InfluxApi::normalize_credentials(&mut head);
     }
@@ -287,146 +321,193 @@ async fn authorize_and_serve(
             body = budget::watch_for_abandonment(body, origin.activity.clone());
         }
     }
+
+    // These checks apply whatever the credentials are.
     if let Some(reason) = guard.browsers.rejection_reason(&head) {
-        return denied_response(
-            &info,
-            StatusCode::FORBIDDEN,
-            Refusal::new(Code::NotAllowed, reason),
-        );
+        return Err((StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, reason)));
     }
     if guard.is_for_another_cluster(&head.headers) {
         let text = "this server belongs to another cluster with the same name; check the addresses";
-        return error_response(
-            &info,
-            StatusCode::MISDIRECTED_REQUEST,
-            Refusal::new(Code::WrongCluster, text),
-        );
+        let refusal = Refusal::new(Code::WrongCluster, text);
+        return Ok(error_response(info, StatusCode::MISDIRECTED_REQUEST, refusal));
     }
-    if info.need == Some(RequiredAccess::Nothing) {
-        head.extensions.insert(guard.anonymous_caller(origin.as_ref()));
-        return serve_health_check(guard, &info, Request::from_parts(head, body), next).await;
+
+    let origin = origin.as_ref();
+    match info.need {
+        Some(RequiredAccess::Nothing) => {
+            head.extensions.insert(guard.anonymous_caller(origin));
+            Ok(serve_health_check(guard, info, Request::from_parts(head, body), next).await)
+        }
+        Some(RequiredAccess::OtherCluster) => {
+            guard
+                .authorize_other_cluster(origin)
+                .map_err(|refusal| (StatusCode::UNAUTHORIZED, refusal))?;
+            Ok(serve(guard, info, Request::from_parts(head, body), next).await)
+        }
+        _ => {
+            PendingRequest { guard, info, origin, head, body, next }.authenticate_and_serve().await
+        }
     }
-    if info.need == Some(RequiredAccess::OtherCluster) {
-        return match guard.authorize_other_cluster(origin.as_ref()) {
-            Ok(()) => serve(guard, kind, &info, Request::from_parts(head, body), next).await,
-            Err(refusal) => denied_response(&info, StatusCode::UNAUTHORIZED, refusal),
+}
+
+/// A request that is subject to the access policy, and has not reached its service yet.
+struct PendingRequest<'a> {
+    guard: &'a Arc<Guard>,
+    info: &'a RequestInfo,
+    origin: Option<&'a Origin>,
+    head: request::Parts,
+    body: Body,
+    next: Next,
+}
+
+impl PendingRequest<'_> {
+    /// Identifies the caller, and runs the request if the policy allows it.
+    async fn authenticate_and_serve(self) -> Result<Response, Rejected> {
+        let Self { guard, info, origin, .. } = self;
+
+        // An open cluster skips authentication unless the caller's identity is used. A session still needs a caller,
+        // because it authorizes each call.
+        let is_open = guard.access().is_some_and(|access| !access.on && !access.tls);
+        if is_open && !info.is_audited() && !self.wants_caller_name() && !info.is_streaming() {
+            let caller = guard.anonymous_caller(origin);
+            let reader = info.reads_rows(&self.head.method).then_some(&caller);
+            return Ok(while_allowed(self.serve_as(caller.clone()), reader, info).await);
+        }
+
+        let authorization = self.head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+        let login = guard.authenticate(origin, authorization).await;
+
+        // A restarted nameserver needs its peers' messages to confirm the policy, which may prove to be open.
+        let is_server = login.as_ref().is_ok_and(Caller::is_peer);
+        if info.need == Some(RequiredAccess::Peer)
+            && !is_open
+            && !is_server
+            && guard.accepts_unauthenticated_peers().await
+        {
+            return Ok(self.serve_as(guard.anonymous_caller(origin)).await);
+        }
+
+        let caller = match login {
+            Ok(caller) => caller,
+            Err(_) if is_open => guard.anonymous_caller(origin),
+            Err(refusal) if refusal.code == Code::Busy => {
+                return Err((StatusCode::SERVICE_UNAVAILABLE, refusal));
+            }
+            Err(refusal) => {
+                audit::record_failed_login(origin, &self.head, &refusal);
+                return Err((StatusCode::UNAUTHORIZED, refusal));
+            }
         };
-    }
-    let access = guard.access();
-    let is_open = access.as_ref().is_some_and(|access| !access.on && !access.tls);
-    let is_audited = info.need.is_some_and(RequiredAccess::is_administrative);
-    let wants_caller_name = head.headers.contains_key(CALLER_HEADER);
-    // Streams must end when their permission is revoked. Sessions are exempt, because they authorize each call.
-    let is_streaming = kind.is_none() && !matches!(info.need, Some(RequiredAccess::Table(_)));
-    // The HTTP gateway reads rows with the server's own identity, and a query can run indefinitely, so the caller is
-    // re-checked meanwhile.
-    let reads_rows = kind == Some("http")
-        && ([Method::GET, Method::HEAD].contains(&head.method)
-            || info.need == Some(RequiredAccess::Database(Role::Reader, "")));
-    if is_open && !is_audited && !wants_caller_name && !is_streaming {
-        // A session still needs a caller, because it authorizes each call.
-        let caller = guard.anonymous_caller(origin.as_ref());
-        head.extensions.insert(caller.clone());
-        let served = serve(guard, kind, &info, Request::from_parts(head, body), next);
-        return while_allowed(served, reads_rows.then_some(&caller), &info).await;
-    }
-    let authorization = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let found = guard.authenticate(origin.as_ref(), authorization).await;
-    let is_server = found.as_ref().is_ok_and(Caller::is_peer);
-    if info.need == Some(RequiredAccess::Peer)
-        && !is_open
-        && !is_server
-        && guard.accepts_unauthenticated_peers().await
-    {
-        head.extensions.insert(guard.anonymous_caller(origin.as_ref()));
-        return serve(guard, kind, &info, Request::from_parts(head, body), next).await;
-    }
-    let caller = match found {
-        Ok(caller) => caller,
-        Err(_) if is_open => guard.anonymous_caller(origin.as_ref()),
-        Err(busy) if busy.code == Code::Busy => {
-            return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, busy);
+
+        // The policy may have changed during authentication.
+        match guard.access() {
+            Some(access) => self.serve_under_policy(caller, &access).await,
+            None => self.serve_without_policy(caller).await,
         }
-        Err(refusal) => {
-            audit::record_failed_login(origin.as_ref(), &head, &refusal);
-            return denied_response(&info, StatusCode::UNAUTHORIZED, refusal);
-        }
-    };
-    // The policy may have changed during authentication.
-    let Some(access) = guard.access() else {
-        let is_public = info.is_discovery && !guard.restricts_discovery.load(Ordering::Relaxed);
-        if caller.is_peer() || is_public {
-            head.extensions.insert(caller);
-            let request = Request::from_parts(head, body);
-            let mut response = serve(guard, kind, &info, request, next).await;
-            response.headers_mut().insert(CALLER_HEADER, HeaderValue::from_static(UNKNOWN_CALLER));
-            return response;
-        }
-        let text = "this server has not received the access policy yet; try again";
-        return denied_response(
-            &info,
-            StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::new(Code::NotServing, text),
-        );
-    };
-    let is_user = match caller.user(&access) {
-        Ok(user) => user.is_some(),
-        Err(old) if old.code == Code::NotServing => {
-            return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, old);
-        }
-        Err(refusal) => return denied_response(&info, StatusCode::UNAUTHORIZED, refusal),
-    };
-    if is_user
-        && !info.grpc
-        && matches!(info.need, Some(RequiredAccess::Database(..)))
-        && let Some(reason) = guard.policy_freshness.isolation_reason()
-    {
-        let refusal = Refusal::new(Code::NotServing, reason);
-        return denied_response(&info, StatusCode::SERVICE_UNAVAILABLE, refusal);
     }
-    // Read the body if it is needed to determine the database or for the audit log.
-    let mut message = None;
-    let by_message =
-        matches!(info.need, Some(RequiredAccess::Database(_, field)) if !field.is_empty());
-    if is_audited || (info.grpc && by_message && is_user) {
+
+    /// Serves only other servers and public discovery calls, because the policy is not known yet.
+    async fn serve_without_policy(self, caller: Caller) -> Result<Response, Rejected> {
+        let is_public =
+            self.info.is_discovery && !self.guard.restricts_discovery.load(Ordering::Relaxed);
+        if !caller.is_peer() && !is_public {
+            let text = "this server has not received the access policy yet; try again";
+            return Err((StatusCode::SERVICE_UNAVAILABLE, Refusal::new(Code::NotServing, text)));
+        }
+
+        let mut response = self.serve_as(caller).await;
+        response.headers_mut().insert(CALLER_HEADER, HeaderValue::from_static(UNKNOWN_CALLER));
+        Ok(response)
+    }
+
+    /// Checks the caller's permission, runs the request for as long as that lasts, and audits the result.
+    async fn serve_under_policy(
+        mut self,
+        caller: Caller,
+        access: &AccessPolicy,
+    ) -> Result<Response, Rejected> {
+        let Self { info, origin, .. } = self;
+        let is_user = self.validate_caller(&caller, access)?;
+
+        // Read the body if it is needed to determine the database or for the audit log.
+        let needs_message = info.is_audited() || (is_user && info.has_database_in_message());
+        let message = if needs_message { self.read_message(&caller).await? } else { None };
+
+        let permission = info.permission(message.as_ref());
+        if is_user && let Err(refusal) = permission.check_user(&caller) {
+            if info.is_audited() {
+                audit::record(&caller, origin, &self.head, message.as_ref(), Err(&refusal));
+            }
+            return Err((StatusCode::FORBIDDEN, refusal));
+        }
+
+        // The service consumes the request, so keep what is needed afterwards.
+        let wants_caller_name = self.wants_caller_name();
+        let audited_head = info.is_audited().then(|| self.head.clone());
+        let reader = info.reads_rows(&self.head.method).then_some(&caller);
+        let mut response = while_allowed(self.serve_as(caller.clone()), reader, info).await;
+
+        if let Some(head) = audited_head {
+            response =
+                audit::record_response(&caller, origin, &head, message.as_ref(), response).await;
+        }
+        if wants_caller_name && let Ok(name) = HeaderValue::from_str(caller.name()) {
+            response.headers_mut().insert(CALLER_HEADER, name);
+        }
+        if info.is_streaming() {
+            let revocation = async move { permission.until_lost(&caller).await };
+            response = revocable::end_on_revocation(response, revocation);
+        }
+        Ok(response)
+    }
+
+    /// Checks that the policy accepts the caller and is fresh enough. Returns whether the caller is a user, and is
+    /// therefore restricted by roles.
+    fn validate_caller(&self, caller: &Caller, access: &AccessPolicy) -> Result<bool, Rejected> {
+        let is_user = match caller.user(access) {
+            Ok(user) => user.is_some(),
+            Err(refusal) if refusal.code == Code::NotServing => {
+                return Err((StatusCode::SERVICE_UNAVAILABLE, refusal));
+            }
+            Err(refusal) => return Err((StatusCode::UNAUTHORIZED, refusal)),
+        };
+
+        // The HTTP gateway forwards requests with the server's own identity, so no other server checks the user.
+        if is_user
+            && !self.info.grpc
+            && matches!(self.info.need, Some(RequiredAccess::Database(..)))
+            && let Some(reason) = self.guard.policy_freshness.isolation_reason()
+        {
+            return Err((StatusCode::SERVICE_UNAVAILABLE, Refusal::new(Code::NotServing, reason)));
+        }
+        Ok(is_user)
+    }
+
+    /// Buffers the body and returns its message. The service can still read the body afterwards.
+    async fn read_message(&mut self, caller: &Caller) -> Result<Option<audit::Message>, Rejected> {
         // The routes of OpenMLDB's tools have a lower limit than gRPC and the REST API.
-        let limit = if info.grpc || kind == Some("http") {
+        let limit = if self.info.grpc || self.info.label == Some("http") {
             MAX_ADMIN_BODY_BYTES
         } else {
             json_body::MAX_BODY_BYTES
         };
-        let account = account(guard, &info, Some(&caller), origin.as_ref());
-        let bytes = match read_body(body, limit, &account).await {
-            Ok(bytes) => bytes,
-            Err((status, refusal)) => return denied_response(&info, status, refusal),
-        };
-        message = audit::Message::from_body(head.uri.path(), &bytes, info.grpc);
-        body = Body::from(bytes);
+        let account = account(self.guard, self.info, Some(caller), self.origin);
+        let bytes = read_body(std::mem::take(&mut self.body), limit, &account).await?;
+
+        let message = audit::Message::from_body(self.head.uri.path(), &bytes, self.info.grpc);
+        self.body = Body::from(bytes);
+        Ok(message)
     }
-    let permission = info.permission(message.as_ref());
-    if is_user && let Err(refusal) = permission.check_user(&caller) {
-        if is_audited {
-            audit::record(&caller, origin.as_ref(), &head, message.as_ref(), Err(&refusal));
-        }
-        return denied_response(&info, StatusCode::FORBIDDEN, refusal);
+
+    fn wants_caller_name(&self) -> bool {
+        self.head.headers.contains_key(CALLER_HEADER)
     }
-    let name = wants_caller_name.then(|| HeaderValue::from_str(caller.name()).ok()).flatten();
-    head.extensions.insert(caller.clone());
-    let record = is_audited.then(|| head.clone());
-    let served = serve(guard, kind, &info, Request::from_parts(head, body), next);
-    let mut response = while_allowed(served, reads_rows.then_some(&caller), &info).await;
-    if let Some(head) = record {
-        response =
-            audit::record_response(&caller, origin.as_ref(), &head, message.as_ref(), response)
-                .await;
+
+    /// Passes the request to its service on behalf of `caller`, without any further check.
+    fn serve_as(mut self, caller: Caller) -> impl Future<Output = Response> {
+        self.head.extensions.insert(caller);
+        serve(self.guard, self.info, Request::from_parts(self.head, self.body), self.next)
     }
-    if let Some(name) = name {
-        response.headers_mut().insert(CALLER_HEADER, name);
-    }
-    if !is_streaming {
-        return response;
-    }
-    revocable::end_on_revocation(response, async move { permission.until_lost(&caller).await })
 }
 
 /// Waits for a response. If `caller` is given, the request is aborted when the caller loses permission.
@@ -440,6 +521,7 @@ async fn while_allowed(
         tokio::time::sleep(REAUTHORIZE_DELAY).await;
         info.permission(None).until_lost(caller).await;
     };
+
     tokio::select! {
         biased;
         response = served => response,
@@ -467,6 +549,7 @@ fn error_response(info: &RequestInfo, status: StatusCode, refusal: Refusal) -> R
         };
         return status.into_http::<Body>();
     }
+
     let mut response = match info.influx {
         Some(api) if refusal == login_required() => api.error(status, LOGIN_HINT),
         Some(api) => api.error(status, &refusal.text),
