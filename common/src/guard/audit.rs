@@ -60,6 +60,7 @@ fn method_descriptor(path: &str) -> Option<MethodDescriptor> {
 fn last_field_value(mut message: Bytes, number: u32) -> Option<(Bytes, usize)> {
     let mut last = Bytes::new();
     let mut count = 0;
+
     while !message.is_empty() {
         let (tag, kind) = decode_key(&mut message).ok()?;
         if tag == number && kind == WireType::LengthDelimited {
@@ -82,14 +83,15 @@ impl Message {
         if !grpc {
             return (!body.is_empty()).then(|| Self { content: body.clone(), method: None });
         }
+
         // Stela never sends compressed messages.
-        let plain = body.len() >= GRPC_PREFIX_BYTES && body[0] == 0;
-        plain.then(|| {
-            Some(Self {
-                content: body.slice(GRPC_PREFIX_BYTES..),
-                method: Some(method_descriptor(path)?),
-            })
-        })?
+        if body.len() < GRPC_PREFIX_BYTES || body[0] != 0 {
+            return None;
+        }
+        Some(Self {
+            content: body.slice(GRPC_PREFIX_BYTES..),
+            method: Some(method_descriptor(path)?),
+        })
     }
 
     fn is_streamed(&self) -> bool {
@@ -99,23 +101,32 @@ impl Message {
     /// Returns the database named by a field such as `table.db`. Returns `None` if the message is malformed or
     /// identifies the table by id.
     pub(super) fn database(&self, path: &str) -> Option<String> {
-        let (mut message, mut kind) = (self.content.clone(), self.method.as_ref()?.input());
+        let mut message = self.content.clone();
+        let mut descriptor = self.method.as_ref()?.input();
+
+        // Descend to the message that contains the field.
         let (outer, name) = path.rsplit_once('.').unwrap_or(("", path));
         for part in outer.split('.').filter(|part| !part.is_empty()) {
-            let inner = kind.get_field_by_name(part)?;
-            let (last, count) = last_field_value(message, inner.number())?;
+            let field = descriptor.get_field_by_name(part)?;
+            let (last, count) = last_field_value(message, field.number())?;
             // Protobuf merges repeated occurrences of a message, so the database could come from any of them.
-            message = if count > 1 { return None } else { last };
-            kind = inner.kind().as_message()?.clone();
+            if count > 1 {
+                return None;
+            }
+            message = last;
+            descriptor = field.kind().as_message()?.clone();
         }
-        if kind.name() == "TableName" {
+
+        // An id can refer to a table of any database, whichever one the message names.
+        if descriptor.name() == "TableName" {
             let table = TableName::decode(message.clone()).ok()?;
             if table.name.is_empty() && table.tid != 0 {
                 return None;
             }
         }
+
         // The last occurrence wins, as in protobuf decoding.
-        let (db, _) = last_field_value(message, kind.get_field_by_name(name)?.number())?;
+        let (db, _) = last_field_value(message, descriptor.get_field_by_name(name)?.number())?;
         String::from_utf8(db.to_vec()).ok()
     }
 
@@ -123,6 +134,7 @@ impl Message {
         if self.content.len() > MAX_DECODED_BYTES {
             return format!("{} bytes", self.content.len());
         }
+
         let unknown = || "a message that cannot be read".to_owned();
         let text = match &self.method {
             None => match serde_json::from_slice(&self.content) {
@@ -140,8 +152,9 @@ impl Message {
                 Err(_) => return unknown(),
             },
         };
+
         match text.char_indices().nth(MAX_LOGGED_CHARS) {
-            Some((at, _)) => format!("{}...", &text[..at]),
+            Some((end, _)) => format!("{}...", &text[..end]),
             None => text,
         }
     }
@@ -164,9 +177,15 @@ fn redact_json(value: &mut serde_json::Value) {
     match value {
         serde_json::Value::Object(fields) => {
             fields.retain(|name, _| !SECRET_FIELDS.contains(&name.as_str()));
-            fields.values_mut().for_each(redact_json);
+            for field in fields.values_mut() {
+                redact_json(field);
+            }
         }
-        serde_json::Value::Array(all) => all.iter_mut().for_each(redact_json),
+        serde_json::Value::Array(elements) => {
+            for element in elements {
+                redact_json(element);
+            }
+        }
         _ => {}
     }
 }
@@ -174,15 +193,19 @@ fn redact_json(value: &mut serde_json::Value) {
 /// Returns the identity that a request claims, without any secret.
 fn claimed_user(head: &Parts) -> String {
     let text = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let Some((kind, value)) = text.and_then(|text| text.split_once(' ')) else {
+    let Some((scheme, value)) = text.and_then(|text| text.split_once(' ')) else {
         return "nobody".into();
     };
-    if !kind.eq_ignore_ascii_case("basic") {
-        let known = ["Bearer", "Peer"].into_iter().find(|known| kind.eq_ignore_ascii_case(known));
-        return format!("with a {}", known.unwrap_or("scheme that is not supported"));
+
+    if !scheme.eq_ignore_ascii_case("basic") {
+        let supported_scheme = ["Bearer", "Peer"]
+            .into_iter()
+            .find(|supported_scheme| scheme.eq_ignore_ascii_case(supported_scheme));
+        return format!("with a {}", supported_scheme.unwrap_or("scheme that is not supported"));
     }
-    let decoded = STANDARD.decode(value.trim()).ok().and_then(|both| String::from_utf8(both).ok());
-    let name = decoded.as_deref().and_then(|both| both.split_once(':')).map(|(name, _)| name);
+
+    let decoded = STANDARD.decode(value.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
+    let name = decoded.as_deref().and_then(|pair| pair.split_once(':')).map(|(name, _)| name);
     mask_tokens(name.unwrap_or_default()).chars().take(64).collect()
 }
 
@@ -193,41 +216,50 @@ fn mask_tokens(text: &str) -> String {
     let mask = |word: &str| {
         let (name, end) = word.split_at(word.find(|c| !is_token_char(c)).unwrap_or(word.len()));
         match name.find(TOKEN_PREFIX) {
-            Some(at) if name.len() - at >= MIN_TOKEN_CHARS => {
-                format!("{}(a token){end}", &name[..at])
+            Some(start) if name.len() - start >= MIN_TOKEN_CHARS => {
+                format!("{}(a token){end}", &name[..start])
             }
             _ => word.to_owned(),
         }
     };
+
     text.split_inclusive(|c| !is_token_char(c)).map(mask).collect()
 }
 
 /// Logs a failed authentication attempt.
 pub(super) fn record_failed_login(origin: Option<&Origin>, head: &Parts, refusal: &Refusal) {
-    static LAST: Mutex<(u64, u32)> = Mutex::new((0, 0));
+    static FAILURES: Mutex<(u64, u32)> = Mutex::new((0, 0));
+
+    // The first failure of a new second reports those that the last counted second has suppressed.
     let second = Millis::now().0 / 1000;
-    let (before, now) = {
-        let mut last = LAST.lock();
-        let before = if last.0 == second {
-            0
-        } else {
-            last.1.saturating_sub(MAX_LOGGED_FAILURES_PER_SECOND)
-        };
-        *last = if last.0 == second { (second, last.1 + 1) } else { (second, 1) };
-        (before, last.1)
+    let mut suppressed = 0;
+    let failures = {
+        let (counted_second, count) = &mut *FAILURES.lock();
+        if *counted_second != second {
+            suppressed = count.saturating_sub(MAX_LOGGED_FAILURES_PER_SECOND);
+            *counted_second = second;
+            *count = 0;
+        }
+        *count += 1;
+        *count
     };
-    if before > 0 {
-        tracing::info!(target: "audit", failed_logins = before, "more failed logins were not recorded one by one");
+    if suppressed > 0 {
+        tracing::info!(target: "audit", failed_logins = suppressed, "more failed logins were not recorded one by one");
     }
-    if now <= MAX_LOGGED_FAILURES_PER_SECOND {
-        let (user, from, path) =
-            (claimed_user(head), remote_address(origin), mask_tokens(head.uri.path()));
+
+    if failures <= MAX_LOGGED_FAILURES_PER_SECOND {
+        let user = claimed_user(head);
+        let from = remote_address(origin);
+        let path = mask_tokens(head.uri.path());
         tracing::info!(target: "audit", user, from, action = "login", request = path, result = refusal.text);
     }
 }
 
 fn remote_address(origin: Option<&Origin>) -> String {
-    origin.and_then(|o| o.tcp.remote_addr()).map(|a| a.to_string()).unwrap_or_default()
+    origin
+        .and_then(|origin| origin.tcp.remote_addr())
+        .map(|address| address.to_string())
+        .unwrap_or_default()
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -246,8 +278,11 @@ pub(super) fn record(
 ) {
     let from = remote_address(origin);
     let path = head.uri.path();
-    let action = path.strip_prefix("/stela.").and_then(|p| p.split_once('/')).map_or(path, |p| p.1);
-    let action = if action == path { format!("{} {path}", head.method) } else { action.to_owned() };
+    let action = match path.strip_prefix("/stela.").and_then(|call| call.split_once('/')) {
+        Some((_, grpc_method)) => grpc_method.to_owned(),
+        None => format!("{} {path}", head.method),
+    };
+
     let request = message.map(Message::redacted_text).unwrap_or_default();
     let result = outcome.map_or_else(|refusal| refusal.text.clone(), |()| "done".to_owned());
     tracing::info!(target: "audit", user = caller.name(), %from, action, request, result);
@@ -268,11 +303,15 @@ pub(super) async fn record_response(
         record(caller, origin, head, message, outcome);
         return Response::from_parts(parts, body);
     }
+
     // Collecting the body is not expected to fail, because the unary response is already complete in memory.
     let Ok(collected) = body.collect().await else {
         return Response::from_parts(parts, Body::empty());
     };
-    let (trailers, bytes) = (collected.trailers().cloned(), collected.to_bytes());
+    let trailers = collected.trailers().cloned();
+    let bytes = collected.to_bytes();
+
+    // A call that fails at the gRPC level has no reply, and carries its error in a header.
     let reply = bytes.get(GRPC_PREFIX_BYTES..).and_then(|content| Outcome::decode(content).ok());
     let status = parts.headers.get("grpc-message").and_then(|text| text.to_str().ok());
     let outcome = match (reply, status) {
@@ -280,6 +319,7 @@ pub(super) async fn record_response(
         (reply, _) => crate::wire::outcome(reply.and_then(|reply| reply.status).as_ref()),
     };
     record(caller, origin, head, message, outcome.as_ref().copied());
+
     let body = Full::new(bytes).with_trailers(async move { trailers.map(Ok) });
     Response::from_parts(parts, Body::new(body))
 }

@@ -47,12 +47,16 @@ fn host_of(authority: &str) -> String {
 
 /// Returns whether `origin` is the same as the host that the request is addressed to.
 fn is_same_origin(origin: &HeaderValue, host: &str) -> bool {
-    let Some((scheme, from)) = origin.to_str().ok().and_then(|o| o.split_once("://")) else {
+    let Some((scheme, origin_host)) = origin.to_str().ok().and_then(|text| text.split_once("://"))
+    else {
         return false;
     };
+
     let default_port = if scheme == "https" { ":443" } else { ":80" };
-    let bare = |at: &str| at.strip_suffix(default_port).unwrap_or(at).to_ascii_lowercase();
-    bare(from) == bare(host)
+    let normalize = |authority: &str| {
+        authority.strip_suffix(default_port).unwrap_or(authority).to_ascii_lowercase()
+    };
+    normalize(origin_host) == normalize(host)
 }
 
 impl BrowserPolicy {
@@ -80,6 +84,7 @@ impl BrowserPolicy {
                 _ => Err(InvalidOrigin(page.clone())),
             }
         };
+
         let _ = self.origins.set(origins.iter().map(origin).collect::<Result<_, _>>()?);
         Ok(())
     }
@@ -93,12 +98,14 @@ impl BrowserPolicy {
     fn is_trusted_host(&self, host: &str) -> bool {
         let name = host_of(host);
         let is_page = |page: &HeaderValue| {
-            page.to_str()
-                .is_ok_and(|page| page.split_once("://").is_some_and(|p| host_of(p.1) == name))
+            page.to_str().is_ok_and(|page| {
+                page.split_once("://").is_some_and(|(_, authority)| host_of(authority) == name)
+            })
         };
+
         !name.contains('.')
             || name.parse::<IpAddr>().is_ok()
-            || PRIVATE_SUFFIXES.iter().any(|end| name.ends_with(end))
+            || PRIVATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || self.host_names.get().is_some_and(|names| names.contains(&name))
             || self.allowed_origins().iter().any(is_page)
     }
@@ -109,6 +116,7 @@ impl BrowserPolicy {
             |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let origin = head.headers.get(ORIGIN);
         let site = text("sec-fetch-site");
+
         let is_from_browser = origin.is_some() || site.is_some() || is_browser(&head.headers);
         if !is_from_browser || PROBE_PATHS.contains(&head.uri.path()) {
             return None;
@@ -116,7 +124,13 @@ impl BrowserPolicy {
         if origin.is_some_and(|origin| self.allowed_origins().contains(origin)) {
             return None;
         }
-        let host = head.uri.authority().map(|at| at.as_str()).or_else(|| text(HOST.as_str()));
+
+        // After DNS rebinding, a foreign page counts as same-origin, so the host name is checked even for reads.
+        let host = head
+            .uri
+            .authority()
+            .map(|authority| authority.as_str())
+            .or_else(|| text(HOST.as_str()));
         let host = host.unwrap_or_default();
         if !self.is_trusted_host(host) {
             let name = host_of(host);
@@ -124,6 +138,7 @@ impl BrowserPolicy {
                 "this server is not known as {name}: open it by its address, or start it with --cors=http://{host}"
             ));
         }
+
         let is_mutating = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
         // A proxy may replace the host that the browser used. A page cannot forge `Sec-Fetch-Site`, and a page of another
         // origin cannot add `X-Forwarded-Host` without a CORS preflight, which fails.
@@ -133,6 +148,7 @@ impl BrowserPolicy {
                 || is_same_origin(origin, host)
                 || forwarded.is_some_and(|host| is_same_origin(origin, host.trim()))
         };
+
         let is_cross_origin =
             site == Some("cross-site") || origin.is_some_and(|origin| !is_own(origin));
         (is_mutating && is_cross_origin).then(|| {

@@ -100,7 +100,9 @@ impl Caller {
         if user.may(role, db) {
             return Ok(());
         }
-        let (name, role) = (self.name(), role.name());
+
+        let name = self.name();
+        let role = role.name();
         let scope = match db {
             None => "all databases".to_owned(),
             Some("") => "tables without a database".to_owned(),
@@ -130,9 +132,12 @@ impl Caller {
             let text = "this cluster takes only encrypted connections: give --tls_ca";
             return Err(Refusal::new(Code::NotAllowed, text));
         }
+
         match &self.principal {
             _ if !access.on => Ok(None),
-            Principal::Peer(pass) => self.guard.check_peer_credential(pass).map(|()| None),
+            Principal::Peer(credential) => {
+                self.guard.check_peer_credential(credential).map(|()| None)
+            }
             Principal::Anonymous => Err(login_required()),
             Principal::User(name, credential) => {
                 if let Some(reason) = self.guard.policy_freshness.expiry_reason() {
@@ -141,8 +146,8 @@ impl Caller {
                 let user = access.users.get(name).filter(|user| match credential {
                     UserCredential::Password(hash) => user.password == *hash,
                     UserCredential::Token(hash) => has_valid_token(user, hash),
-                    UserCredential::Certificate(shown) => {
-                        self.guard.check_certificate(shown).is_ok()
+                    UserCredential::Certificate(certificate) => {
+                        self.guard.check_certificate(certificate).is_ok()
                     }
                 });
                 user.map(Some).ok_or_else(login_required)
@@ -160,10 +165,11 @@ impl Caller {
     pub(super) async fn until_denied(&self, check: impl Fn(&AccessPolicy) -> Result<(), Refusal>) {
         let mut access = self.guard.access.subscribe();
         loop {
-            let now = access.borrow_and_update().clone();
-            if now.is_some_and(|now| check(&now).is_err()) {
+            let policy = access.borrow_and_update().clone();
+            if policy.is_some_and(|policy| check(&policy).is_err()) {
                 return;
             }
+
             if let Ok(Err(_)) = timeout(AUTH_RECHECK_INTERVAL, access.changed()).await {
                 std::future::pending::<()>().await;
             }
@@ -219,10 +225,14 @@ impl SessionAuthorizer {
             self.is_restricted = access.as_ref().is_some_and(|access| access.on || access.tls);
             self.last_allowed = None;
         }
-        let is_last = |(of, may, until)| of == table && may == role && now < until;
+
+        let is_last = |(last_table, last_role, expires_at)| {
+            last_table == table && last_role == role && now < expires_at
+        };
         if !self.is_restricted || self.last_allowed.is_some_and(is_last) {
             return Ok(());
         }
+
         let Some(db) = db() else { return Ok(()) };
         self.caller.require_role(role, Some(&db))?;
         self.last_allowed = Some((table, role, now + AUTH_RECHECK_INTERVAL));
@@ -239,6 +249,24 @@ impl SessionAuthorizer {
 pub(super) fn login_required() -> Refusal {
     let text = "log in: give --user with --password_file, or --token_file";
     Refusal::new(Code::NotAllowed, text)
+}
+
+fn deny<T>(text: &str) -> Result<T, Refusal> {
+    Err(Refusal::new(Code::NotAllowed, text))
+}
+
+/// Authenticates a user by a bearer token.
+fn authenticate_token(access: &AccessPolicy, token: &str) -> Result<Principal, Refusal> {
+    let hash = token_hash(token.trim());
+    let is_valid_for =
+        |name: &String| access.users.get(name).is_some_and(|user| has_valid_token(user, &hash));
+
+    match access.tokens.get(&hash) {
+        Some(name) if is_valid_for(name) => {
+            Ok(Principal::User(name.clone(), UserCredential::Token(hash)))
+        }
+        _ => deny("the token is invalid or has expired"),
+    }
 }
 
 fn has_valid_token(user: &User, hash: &str) -> bool {
@@ -263,22 +291,24 @@ impl Guard {
         authorization: Option<&[u8]>,
     ) -> Result<Caller, Refusal> {
         let access = self.access();
-        let found = self.authenticate_with_policy(access.as_deref(), origin, authorization).await;
+        let outcome = self.authenticate_with_policy(access.as_deref(), origin, authorization).await;
         let is_server =
             || authorization.is_some_and(|text| text.to_ascii_lowercase().starts_with(b"peer "));
-        let is_denied = found.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
+        let is_denied = outcome.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
         if !is_denied || is_server() {
-            return found;
+            return outcome;
         }
+
+        // The user or token may have only just been added, so retry once if a new policy arrives soon.
         let mut policy_updates = self.access.subscribe();
-        let is_new = |now: &Option<Arc<AccessPolicy>>| {
-            now.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr)
+        let is_new = |policy: &Option<Arc<AccessPolicy>>| {
+            policy.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr)
         };
-        let new = match timeout(POLICY_UPDATE_WAIT, policy_updates.wait_for(is_new)).await {
-            Ok(Ok(now)) => now.clone(),
-            _ => return found,
+        let new_policy = match timeout(POLICY_UPDATE_WAIT, policy_updates.wait_for(is_new)).await {
+            Ok(Ok(policy)) => policy.clone(),
+            _ => return outcome,
         };
-        self.authenticate_with_policy(new.as_deref(), origin, authorization).await
+        self.authenticate_with_policy(new_policy.as_deref(), origin, authorization).await
     }
 
     async fn authenticate_with_policy(
@@ -287,111 +317,117 @@ impl Guard {
         origin: Option<&Origin>,
         authorization: Option<&[u8]>,
     ) -> Result<Caller, Refusal> {
-        let nothing = AccessPolicy::default();
-        let access = access.unwrap_or(&nothing);
+        let empty_policy = AccessPolicy::default();
+        let access = access.unwrap_or(&empty_policy);
         let encrypted = origin.is_some_and(Origin::is_encrypted);
-        let authenticated = |who| Ok(Caller { guard: self.clone(), principal: who, encrypted });
-        let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
-        let proven = origin.and_then(|origin| origin.auth.get());
-        if let Some(certificate_of_peer) = proven.and_then(|proven| proven.certificate.as_ref()) {
-            match &certificate_of_peer.identity {
-                Some(CertificateIdentity::Server) => {
-                    self.check_certificate(certificate_of_peer)?;
-                    return authenticated(Principal::Peer(PeerCredential::Certificate(
-                        certificate_of_peer.clone(),
-                    )));
-                }
-                Some(CertificateIdentity::User(name)) if authorization.is_none() => {
-                    self.check_certificate(certificate_of_peer)?;
-                    return authenticated(Principal::User(
-                        name.clone(),
-                        UserCredential::Certificate(certificate_of_peer.clone()),
-                    ));
-                }
-                _ => {}
+        let certificate = origin.and_then(|origin| origin.auth.get()?.certificate.as_ref());
+        let identity = certificate.and_then(|certificate| certificate.identity.as_ref());
+
+        // A server's certificate takes precedence over the header, and the header over all other credentials.
+        let principal = match (certificate.zip(identity), authorization) {
+            (Some((certificate, CertificateIdentity::Server)), _) => {
+                self.check_certificate(certificate)?;
+                Principal::Peer(PeerCredential::Certificate(certificate.clone()))
             }
-        }
-        let Some(authorization) = authorization else {
-            let Some(secret) = proven.and_then(|proven| proven.secret.as_ref()) else {
-                return authenticated(Principal::Anonymous);
-            };
-            let credential = PeerCredential::Secret(secret.clone());
-            return match self.check_peer_credential(&credential) {
-                Ok(()) => authenticated(Principal::Peer(credential)),
-                Err(refusal) => {
-                    // Close the connection, so that the peer reconnects and authenticates with another secret.
-                    origin.into_iter().for_each(|origin| origin.activity.close());
-                    Err(refusal)
-                }
-            };
+            (_, Some(header)) => self.authenticate_header(access, origin, header).await?,
+            (Some((certificate, CertificateIdentity::User(name))), None) => {
+                self.check_certificate(certificate)?;
+                Principal::User(name.clone(), UserCredential::Certificate(certificate.clone()))
+            }
+            (None, None) => self.authenticate_handshake_secret(origin)?,
         };
-        let text = std::str::from_utf8(authorization).unwrap_or_default();
-        let (kind, value) = text.split_once(' ').unwrap_or_default();
-        match kind.to_ascii_lowercase().as_str() {
+        Ok(Caller { guard: self.clone(), principal, encrypted })
+    }
+
+    /// Authenticates a server by the secret that its connection has proved. Without one, the caller is anonymous.
+    fn authenticate_handshake_secret(&self, origin: Option<&Origin>) -> Result<Principal, Refusal> {
+        let Some(origin) = origin else { return Ok(Principal::Anonymous) };
+        let Some(secret) = origin.auth.get().and_then(|auth| auth.secret.as_ref()) else {
+            return Ok(Principal::Anonymous);
+        };
+
+        let credential = PeerCredential::Secret(secret.clone());
+        if let Err(refusal) = self.check_peer_credential(&credential) {
+            // Close the connection, so that the peer reconnects and authenticates with another secret.
+            origin.activity.close();
+            return Err(refusal);
+        }
+        Ok(Principal::Peer(credential))
+    }
+
+    /// Authenticates a caller by its `Authorization` header.
+    async fn authenticate_header(
+        &self,
+        access: &AccessPolicy,
+        origin: Option<&Origin>,
+        header: &[u8],
+    ) -> Result<Principal, Refusal> {
+        let text = std::str::from_utf8(header).unwrap_or_default();
+        let (scheme, value) = text.split_once(' ').unwrap_or_default();
+
+        match scheme.to_ascii_lowercase().as_str() {
             // Clients may send credentials before authentication is enabled.
-            "bearer" | "basic" if !access.on => authenticated(Principal::Anonymous),
-            "peer" => {
-                let Some(secrets) = &self.secrets else {
-                    return deny("this server has no --peer_secrets to compare with");
-                };
-                let matches_value = |secret: &String| {
-                    verify_slices_are_equal(secret.as_bytes(), value.as_bytes()).is_ok()
-                };
-                // Compare against every secret, so that timing does not reveal which one matched.
-                if secrets.get().iter().filter(|secret| matches_value(secret)).count() == 0 {
-                    return deny("the peer's secret is not in this server's --peer_secrets");
-                }
-                authenticated(Principal::Peer(PeerCredential::Secret(value.into())))
-            }
-            "bearer" => {
-                let hash = token_hash(value.trim());
-                let user = |name: &String| {
-                    access.users.get(name).is_some_and(|u| has_valid_token(u, &hash))
-                };
-                match access.tokens.get(&hash).filter(|name| user(name)) {
-                    Some(name) => {
-                        authenticated(Principal::User(name.clone(), UserCredential::Token(hash)))
-                    }
-                    None => deny("the token is invalid or has expired"),
-                }
-            }
-            "basic" => {
-                let decoded =
-                    STANDARD.decode(value.trim()).ok().and_then(|b| String::from_utf8(b).ok());
-                let Some((name, password)) =
-                    decoded.as_deref().and_then(|both| both.split_once(':'))
-                else {
-                    return deny("malformed Basic credentials");
-                };
-                let (user, hash) = match access.users.get(name) {
-                    Some(user) => (name, user.password.as_str()),
-                    None => ("", ""),
-                };
-                let address = origin.and_then(|o| o.tcp.remote_addr()).map(|from| from.ip());
-                match self.passwords.verify(LoginSource::new(address, user), password, hash).await {
-                    Some(true) => {}
-                    Some(false) => return deny("the name or the password is wrong"),
-                    None => {
-                        let text = "too many concurrent logins; try again";
-                        return Err(Refusal::new(Code::Busy, text));
-                    }
-                }
-                authenticated(Principal::User(
-                    name.to_owned(),
-                    UserCredential::Password(hash.to_owned()),
-                ))
-            }
+            "bearer" | "basic" if !access.on => Ok(Principal::Anonymous),
+            "peer" => self.authenticate_header_secret(value),
+            "bearer" => authenticate_token(access, value),
+            "basic" => self.authenticate_password(access, origin, value).await,
             _ => deny("unsupported authorization scheme: use Basic or Bearer"),
         }
     }
+
+    /// Authenticates a server by a secret that it has sent in the header.
+    fn authenticate_header_secret(&self, value: &str) -> Result<Principal, Refusal> {
+        let Some(secrets) = &self.secrets else {
+            return deny("this server has no --peer_secrets to compare with");
+        };
+
+        // Compare against every secret, so that timing does not reveal which one matched.
+        let matches_value =
+            |secret: &String| verify_slices_are_equal(secret.as_bytes(), value.as_bytes()).is_ok();
+        if secrets.get().iter().filter(|secret| matches_value(secret)).count() == 0 {
+            return deny("the peer's secret is not in this server's --peer_secrets");
+        }
+        Ok(Principal::Peer(PeerCredential::Secret(value.into())))
+    }
+
+    /// Authenticates a user by `NAME:PASSWORD` in Base64.
+    async fn authenticate_password(
+        &self,
+        access: &AccessPolicy,
+        origin: Option<&Origin>,
+        encoded: &str,
+    ) -> Result<Principal, Refusal> {
+        let decoded =
+            STANDARD.decode(encoded.trim()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let Some((name, password)) = decoded.as_deref().and_then(|pair| pair.split_once(':'))
+        else {
+            return deny("malformed Basic credentials");
+        };
+
+        // An unknown user is verified too, so that timing does not reveal whether the user exists.
+        let (user, hash) = match access.users.get(name) {
+            Some(user) => (name, user.password.as_str()),
+            None => ("", ""),
+        };
+        let address = origin.and_then(|origin| origin.tcp.remote_addr()).map(|from| from.ip());
+
+        match self.passwords.verify(LoginSource::new(address, user), password, hash).await {
+            Some(true) => {
+                Ok(Principal::User(name.to_owned(), UserCredential::Password(hash.to_owned())))
+            }
+            Some(false) => deny("the name or the password is wrong"),
+            None => Err(Refusal::new(Code::Busy, "too many concurrent logins; try again")),
+        }
+    }
+
     /// Rejects a revoked certificate or an expired user certificate, even on a connection that is already open.
     fn check_certificate(&self, certificate: &PeerCertificate) -> Result<(), Refusal> {
-        let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
         if matches!(certificate.identity, Some(CertificateIdentity::User(_)))
             && !certificate.is_valid()
         {
             return deny("the certificate has expired: use a new one");
         }
+
         match &self.revoked {
             Some(revoked) if revoked.get().revokes(certificate) => {
                 deny("the certificate was revoked")
@@ -402,12 +438,15 @@ impl Guard {
 
     /// Rejects a peer whose secret has been removed or whose certificate has been revoked.
     fn check_peer_credential(&self, credential: &PeerCredential) -> Result<(), Refusal> {
-        let known = |secret: &str| {
-            self.secrets.as_ref().is_some_and(|known| known.get().iter().any(|own| own == secret))
+        let is_current = |secret: &str| {
+            self.secrets
+                .as_ref()
+                .is_some_and(|secrets| secrets.get().iter().any(|own| own == secret))
         };
+
         match credential {
-            PeerCredential::Certificate(shown) => self.check_certificate(shown),
-            PeerCredential::Secret(secret) if known(secret) => Ok(()),
+            PeerCredential::Certificate(certificate) => self.check_certificate(certificate),
+            PeerCredential::Secret(secret) if is_current(secret) => Ok(()),
             PeerCredential::Secret(_) => {
                 let text = "the secret with which this connection began was removed";
                 Err(Refusal::new(Code::NotAllowed, text))

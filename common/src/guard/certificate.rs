@@ -65,26 +65,30 @@ impl PeerCertificate {
         cluster: &str,
     ) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+
+        // The first URI that names a server or a user of this cluster is the identity.
         let names = parsed.subject_alternative_name().ok().flatten();
-        let user = user_uri(cluster, "");
+        let user_prefix = user_uri(cluster, "");
         let identity = names.and_then(|names| {
             names.value.general_names.iter().find_map(|name| match name {
                 GeneralName::URI(uri) if *uri == server_uri(cluster) => {
                     Some(CertificateIdentity::Server)
                 }
                 GeneralName::URI(uri) => {
-                    let name = uri.strip_prefix(user.as_str())?;
+                    let name = uri.strip_prefix(user_prefix.as_str())?;
                     (!name.is_empty()).then(|| CertificateIdentity::User(name.to_owned()))
                 }
                 _ => None,
             })
         });
-        let until = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
+
+        let expires_at_seconds =
+            u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
         let authorities =
             authorities.into_iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
         Some(Self {
             identity,
-            expires_at_ms: until.saturating_mul(1000),
+            expires_at_ms: expires_at_seconds.saturating_mul(1000),
             chain: chain_ids(parsed, authorities.collect()),
         })
     }
@@ -100,7 +104,8 @@ fn chain_ids<'a>(
     certificate: X509Certificate<'a>,
     mut candidates: Vec<X509Certificate<'a>>,
 ) -> Vec<CertificateId> {
-    let (mut pending, mut ids) = (vec![certificate], Vec::new());
+    let mut pending = vec![certificate];
+    let mut ids = Vec::new();
     while let Some(next) = pending.pop() {
         pending.extend(candidates.extract_if(.., |candidate| has_issued(candidate, &next)));
         ids.push((next.issuer().as_raw().to_vec(), next.raw_serial().to_vec()));
@@ -136,14 +141,15 @@ impl RevocationList {
         if lists.is_empty() {
             return Err(CrlError::Empty);
         }
-        let mut all = HashSet::new();
+
+        let mut revoked_ids = HashSet::new();
         for list in &lists {
             let (_, list) = CertificateRevocationList::from_der(list).map_err(CrlError::Der)?;
             let issuer = list.issuer().as_raw();
-            let numbers = list.iter_revoked_certificates().map(|one| one.raw_serial().to_vec());
-            all.extend(numbers.map(|number| (issuer.to_vec(), number)));
+            let serials = list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec());
+            revoked_ids.extend(serials.map(|serial| (issuer.to_vec(), serial)));
         }
-        Ok(Self(all))
+        Ok(Self(revoked_ids))
     }
 
     /// Returns whether the certificate or a CA above it is revoked (RFC 5280, 6.1.3). rustls would check this only

@@ -43,32 +43,13 @@ impl Guard {
     pub(crate) async fn handshake(
         &self,
         tcp: TcpStream,
-        proven: &OnceLock<ConnectionAuth>,
+        shared_auth: &OnceLock<ConnectionAuth>,
     ) -> io::Result<(Wire, Vec<u8>)> {
         let local = canonical(tcp.local_addr()?);
-        let mut first = [0];
-        let tls = self.tls();
-        let speaks_tls =
-            tls.is_some() && tcp.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE_BYTE;
         let mut auth = ConnectionAuth::default();
-        let mut wire = match tls.filter(|_| speaks_tls) {
-            None => Wire::from(tcp),
-            Some(tls) => {
-                let tls_stream = TlsAcceptor::from(tls)
-                    .accept(tcp)
-                    .await
-                    .inspect_err(|error| tracing::debug!(%error, "TLS handshake failed"))?;
-                let state = tls_stream.get_ref().1;
-                let server_tls = self.tls.as_ref().map(|tls| tls.get());
-                let trusted = server_tls.iter().flat_map(|server_tls| &server_tls.authorities);
-                let presented = state.peer_certificates().and_then(<[_]>::split_first);
-                auth.encrypted = true;
-                auth.certificate = presented.and_then(|(own, sent)| {
-                    PeerCertificate::read(own, sent.iter().chain(trusted), &self.cluster)
-                });
-                Wire::from(tls_stream)
-            }
-        };
+        let mut wire = self.accept_tls_if_requested(tcp, &mut auth).await?;
+
+        // The proof of a secret is bound to the TLS session, or else to this server's address, so it cannot be relayed.
         let keys = match &wire {
             Wire::Plain(_) => None,
             Wire::Tls(tls) => Some(Binding::of_tls(tls)?),
@@ -83,14 +64,45 @@ impl Guard {
                 endpoint = self.endpoint()
             )),
         };
+
         let accepted =
             peer::accept_handshake(&mut wire, || self.secrets(), bind).await.inspect_err(
                 |error| tracing::debug!(%error, "a connection ended before its first request"),
             )?;
         auth.secret = accepted.secret.map(Into::into);
+
         // This is the only place that sets it.
-        let _ = proven.set(auth);
+        let _ = shared_auth.set(auth);
         Ok((wire, accepted.rest))
+    }
+
+    /// Runs the TLS handshake if the client starts one and this server has a certificate. Records the result in `auth`.
+    async fn accept_tls_if_requested(
+        &self,
+        tcp: TcpStream,
+        auth: &mut ConnectionAuth,
+    ) -> io::Result<Wire> {
+        let Some(config) = self.tls() else { return Ok(Wire::from(tcp)) };
+        let mut first_byte = [0];
+        if tcp.peek(&mut first_byte).await? != 1 || first_byte[0] != TLS_HANDSHAKE_BYTE {
+            return Ok(Wire::from(tcp));
+        }
+
+        let tls_stream = TlsAcceptor::from(config)
+            .accept(tcp)
+            .await
+            .inspect_err(|error| tracing::debug!(%error, "TLS handshake failed"))?;
+        auth.encrypted = true;
+
+        // Revocation applies to the whole chain, including the trusted CAs that the client has not sent.
+        let (_, session) = tls_stream.get_ref();
+        let server_tls = self.tls.as_ref().map(|tls| tls.get());
+        let trusted_cas = server_tls.iter().flat_map(|server_tls| &server_tls.authorities);
+        let chain = session.peer_certificates().and_then(<[_]>::split_first);
+        auth.certificate = chain.and_then(|(leaf, sent_cas)| {
+            PeerCertificate::read(leaf, sent_cas.iter().chain(trusted_cas), &self.cluster)
+        });
+        Ok(Wire::from(tls_stream))
     }
 
     /// Returns the secrets that a handshake accepts: those of this cluster's servers, and the replication secrets.
@@ -101,7 +113,8 @@ impl Guard {
 
     /// Returns whether this server's advertised endpoint resolves to `to`.
     async fn is_own_address(&self, to: SocketAddr) -> bool {
-        let found = resolve(self.endpoint()).await;
-        found.is_ok_and(|found| found.into_iter().any(|own| canonical(own) == to))
+        let addresses = resolve(self.endpoint()).await;
+        addresses
+            .is_ok_and(|addresses| addresses.into_iter().any(|address| canonical(address) == to))
     }
 }

@@ -113,8 +113,10 @@ impl PolicyFreshness {
     /// Returns the reason for rejecting users if the policy has exceeded its maximum age. Also logs a warning each time
     /// the age doubles.
     pub(super) fn expiry_reason(&self) -> Option<String> {
-        let (age, max_age_ms) = (self.age(), self.max_age_ms.load(Ordering::Relaxed));
+        let age = self.age();
+        let max_age_ms = self.max_age_ms.load(Ordering::Relaxed);
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+
         if age_ms >= STALE_WARNING_AGE_MS
             && age_ms >= 2 * self.warned_age_ms.load(Ordering::Relaxed)
         {
@@ -125,6 +127,7 @@ impl PolicyFreshness {
                 "the nameservers have not confirmed the access policy; user changes may not apply on this server"
             );
         }
+
         (max_age_ms > 0 && age_ms > max_age_ms).then(|| {
             format!(
                 "this server has not heard from the nameservers for {} s, longer than --access_policy_max_age",
@@ -138,24 +141,26 @@ impl PolicyFreshness {
         let is_nameserver = self.open_probe.get().is_some();
         let outage_confirmed_at = Millis(self.outage_confirmed_at_ms.load(Ordering::Relaxed));
         let silence = self.age().min(Millis::now().since(outage_confirmed_at));
-        let silent = !self.is_confirmed() || silence > GROUP_CONTACT_TIMEOUT;
-        (is_nameserver && silent).then(|| {
+        let is_isolated = !self.is_confirmed() || silence > GROUP_CONTACT_TIMEOUT;
+        (is_nameserver && is_isolated).then(|| {
             "this nameserver has no connection to its group: ask another server".to_owned()
         })
     }
 
     async fn peers_report_open(&self) -> bool {
         let Some(probe) = self.open_probe.get() else { return false };
-        let (answer, last_probe) = (probe(), self.last_probe.clone());
+        let answer = probe();
+        let last_probe = self.last_probe.clone();
+
         // Spawn a task, so that the result is cached even if the caller stops waiting.
         let task = tokio::spawn(async move {
             let mut last_probe = last_probe.lock().await;
             match *last_probe {
-                Some((at, open)) if at.elapsed() < OPEN_PROBE_CACHE_TTL => open,
+                Some((probed_at, is_open)) if probed_at.elapsed() < OPEN_PROBE_CACHE_TTL => is_open,
                 _ => {
-                    let open = answer.await;
-                    *last_probe = Some((Instant::now(), open));
-                    open
+                    let is_open = answer.await;
+                    *last_probe = Some((Instant::now(), is_open));
+                    is_open
                 }
             }
         });
@@ -167,8 +172,8 @@ impl Guard {
     /// Applies the policy from this nameserver's local metadata, which may be stale. Returns whether the policy
     /// changed.
     pub fn apply_local_policy(&self, access: &Access) -> bool {
-        let may_be_old = !self.policy_freshness.is_confirmed() && self.has_peer_credentials();
-        if may_be_old && !access.on && !access.tls && self.access().is_none() {
+        let may_be_stale = !self.policy_freshness.is_confirmed() && self.has_peer_credentials();
+        if may_be_stale && !access.on && !access.tls && self.access().is_none() {
             return false;
         }
         self.update_policy(access)
@@ -181,8 +186,9 @@ impl Guard {
         {
             return false;
         }
+
         // A server without peer credentials has no permissions elsewhere that an attacker could abuse.
-        let open = self.access().is_some_and(|known| !known.on && !known.tls);
-        (open && !self.has_peer_credentials()) || self.policy_freshness.peers_report_open().await
+        let is_open = self.access().is_some_and(|policy| !policy.on && !policy.tls);
+        (is_open && !self.has_peer_credentials()) || self.policy_freshness.peers_report_open().await
     }
 }

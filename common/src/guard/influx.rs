@@ -56,16 +56,16 @@ impl InfluxApi {
     /// and the parameters `u` and `p`.
     pub(super) fn normalize_credentials(head: &mut request::Parts) {
         let basic = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
+        let from_token_scheme = |header: &HeaderValue| {
+            let (scheme, token) = str::from_utf8(header.as_bytes()).ok()?.split_once(' ')?;
+            if !scheme.eq_ignore_ascii_case("token") {
+                return None;
+            }
+            Some(if token.contains(':') { basic(token) } else { format!("Bearer {token}") })
+        };
+
         let standard = match head.headers.get(AUTHORIZATION) {
-            Some(header) => str::from_utf8(header.as_bytes())
-                .ok()
-                .and_then(|text| text.split_once(' '))
-                .and_then(|(scheme, token)| {
-                    let convert = || {
-                        if token.contains(':') { basic(token) } else { format!("Bearer {token}") }
-                    };
-                    scheme.eq_ignore_ascii_case("token").then(convert)
-                }),
+            Some(header) => from_token_scheme(header),
             None => parameter(&head.uri, "u")
                 .zip(parameter(&head.uri, "p"))
                 .map(|(user, password)| basic(&format!("{user}:{password}"))),
@@ -87,6 +87,7 @@ impl InfluxApi {
             500.. => "unavailable",
             _ => "invalid",
         };
+
         let body = if self == Self::V1 {
             json!({"error": message})
         } else {

@@ -12,19 +12,22 @@ impl Guard {
     /// # Errors
     /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.
     pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
-        let found = self.authenticate(Some(origin), None).await;
-        let open = self.access().is_some_and(|access| !access.on && !access.tls);
-        let is_server = found.as_ref().is_ok_and(Caller::is_peer);
+        let login = self.authenticate(Some(origin), None).await;
+        let is_open = self.access().is_some_and(|access| !access.on && !access.tls);
+        let is_server = login.as_ref().is_ok_and(Caller::is_peer);
+
         let caller = if is_server {
-            found?
-        } else if open {
+            login?
+        } else if is_open {
             self.anonymous_caller(Some(origin))
         } else if self.accepts_unauthenticated_peers().await {
             origin.activity.admit();
             return Ok(self.anonymous_caller(Some(origin)));
         } else {
-            found?
+            login?
         };
+
+        // Users never open links. Until the policy is known, neither do anonymous callers.
         match self.access() {
             Some(access) if caller.user(&access)?.is_some() => {
                 let text = "only servers of the cluster may do this";
@@ -36,6 +39,7 @@ impl Guard {
             }
             _ => {}
         }
+
         origin.activity.admit();
         Ok(caller)
     }

@@ -55,22 +55,28 @@ impl Scheduler {
 
     fn enqueue(&mut self, source: &LoginSource) -> Option<oneshot::Receiver<()>> {
         let (grant, granted) = oneshot::channel();
-        let own = self.queues.iter().position(|(owner, _)| owner == source);
+        let own_index = self.queues.iter().position(|(owner, _)| owner == source);
+
         // Drop cancelled waiters, so that they do not count toward the limit.
-        own.into_iter().for_each(|at| self.queues[at].1.retain(|grant| !grant.is_closed()));
-        let length = own.map_or(0, |at| self.queues[at].1.len());
+        if let Some(index) = own_index {
+            self.queues[index].1.retain(|grant| !grant.is_closed());
+        }
+        let length = own_index.map_or(0, |index| self.queues[index].1.len());
         if length >= MAX_QUEUE_LEN {
             return None;
         }
+
+        // At the total limit, only a queue that is longer than this one would become has to make room.
         if self.waiting() >= MAX_TOTAL_WAITING {
-            let longest = self.queues.iter_mut().max_by_key(|(_, line)| line.len())?;
-            if longest.1.len() <= length + 1 {
+            let (_, longest) = self.queues.iter_mut().max_by_key(|(_, queue)| queue.len())?;
+            if longest.len() <= length + 1 {
                 return None;
             }
-            longest.1.pop_back();
+            longest.pop_back();
         }
-        match own {
-            Some(at) => self.queues[at].1.push_back(grant),
+
+        match own_index {
+            Some(index) => self.queues[index].1.push_back(grant),
             None => self.queues.push_back((source.clone(), [grant].into())),
         }
         self.grant_permits();
@@ -79,13 +85,17 @@ impl Scheduler {
 
     fn grant_permits(&mut self) {
         while self.running < MAX_CONCURRENT_CHECKS {
-            let free = |(source, _): &(LoginSource, WaiterQueue)| !self.busy.contains(source);
-            let Some(at) = self.queues.iter().position(free) else { return };
-            let Some((source, mut queue)) = self.queues.remove(at) else { return };
+            let is_idle = |(source, _): &(LoginSource, WaiterQueue)| !self.busy.contains(source);
+            let Some(index) = self.queues.iter().position(is_idle) else { return };
+            let Some((source, mut queue)) = self.queues.remove(index) else { return };
+
+            // The source moves to the back, which gives the round-robin order.
             let grant = queue.pop_front();
             if !queue.is_empty() {
                 self.queues.push_back((source.clone(), queue));
             }
+
+            // A cancelled waiter takes no slot.
             if grant.is_some_and(|grant| grant.send(()).is_ok()) {
                 self.running += 1;
                 self.busy.insert(source);
@@ -128,10 +138,11 @@ struct PendingPermit<'a>(&'a LoginQueue, Option<(LoginSource, oneshot::Receiver<
 
 impl Drop for PendingPermit<'_> {
     fn drop(&mut self) {
-        if let Some((source, mut granted)) = self.1.take()
-            // Close the channel first, so that no permit can be granted afterwards.
-            && { granted.close(); granted.try_recv().is_ok() }
-        {
+        let Some((source, mut granted)) = self.1.take() else { return };
+
+        // Close the channel first, so that no permit can be granted afterwards.
+        granted.close();
+        if granted.try_recv().is_ok() {
             drop(self.0.new_permit(source));
         }
     }

@@ -28,13 +28,15 @@ pub fn label(path: &str) -> Option<&'static str> {
     let names = NAMES.get_or_init(|| {
         let pool =
             prost_reflect::DescriptorPool::decode(stela_proto::DESCRIPTOR).unwrap_or_default();
-        let methods = pool.services().flat_map(|s| s.methods().collect::<Vec<_>>());
-        let path = |m: prost_reflect::MethodDescriptor| {
-            let name: &'static str = m.name().to_owned().leak();
-            (format!("/{}/{name}", m.parent_service().full_name()), name)
+        let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        let path = |method: prost_reflect::MethodDescriptor| {
+            let name: &'static str = method.name().to_owned().leak();
+            (format!("/{}/{name}", method.parent_service().full_name()), name)
         };
         methods.map(path).collect()
     });
+
+    // HTTP paths contain names that users choose, so they share a few fixed labels.
     let name = match names.get(path) {
         Some(name) => name,
         None => match path.split('/').nth(1).unwrap_or_default() {

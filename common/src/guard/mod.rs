@@ -8,7 +8,7 @@
 //! * A server proves that it belongs to the cluster with a certificate or a secret, and then has all permissions.
 //! * Permissions are not cached per session. Each call is authorized again, and a streaming response ends when its
 //!   permission is revoked.
-//! * A server whose cluster may require authentication admits only other servers until it has received the access
+//! * A server whose cluster may require authentication accepts only other servers until it has received the access
 //!   policy.
 //! * Password guessing is slow, and cannot exhaust the CPU or memory or delay other users.
 
@@ -134,7 +134,7 @@ struct ServerTls {
     authorities: Vec<CertificateDer<'static>>,
 }
 
-/// A server's authentication and authorization state. By default it admits everyone, until the access policy requires
+/// A server's authentication and authorization state. By default it accepts everyone, until the access policy requires
 /// authentication.
 pub struct Guard {
     cluster: String,
@@ -206,16 +206,17 @@ impl Guard {
     /// # Errors
     /// Fails if a file is unreadable or invalid. The message names the file.
     pub fn new(cluster: &str, files: &SecurityFiles) -> Result<Self, GuardError> {
-        let secrets = |path: &PathBuf| {
+        let load_secrets = |path: &PathBuf| {
             Reloaded::load(vec![path.clone()], |files| Ok(secure::secrets(&files[0])?))
         };
-        let revoked = |path: &PathBuf| {
+        let load_revocations = |path: &PathBuf| {
             Reloaded::load(vec![path.clone()], |files| Ok(RevocationList::read(&files[0])?))
         };
         if files.tls_crl.is_some() && files.tls_ca.is_none() {
             return Err(GuardError::CrlWithoutCa);
         }
-        let this = Self {
+
+        let guard = Self {
             cluster: cluster.to_owned(),
             tls: files
                 .tls
@@ -223,18 +224,20 @@ impl Guard {
                 .map(|own| load_server_tls(cluster, own, files.tls_ca.as_ref()))
                 .transpose()?,
             verifies_client_certificates: files.tls.is_some() && files.tls_ca.is_some(),
-            revoked: files.tls_crl.as_ref().map(revoked).transpose()?,
-            secrets: files.peer_secrets.as_ref().map(secrets).transpose()?,
+            revoked: files.tls_crl.as_ref().map(load_revocations).transpose()?,
+            secrets: files.peer_secrets.as_ref().map(load_secrets).transpose()?,
             other_clusters: OtherClusters::new(
                 files,
-                files.replication_secrets.as_ref().map(secrets).transpose()?,
+                files.replication_secrets.as_ref().map(load_secrets).transpose()?,
             )?,
             ..Self::default()
         };
-        if this.has_peer_credentials() {
-            this.clear_policy();
+
+        // The cluster may require authentication, so the open default policy must not apply.
+        if guard.has_peer_credentials() {
+            guard.clear_policy();
         }
-        Ok(this)
+        Ok(guard)
     }
 
     /// Discards the access policy. Until it is set again, callers that might need to authenticate are rejected.
@@ -264,9 +267,9 @@ impl Guard {
 
     /// Returns whether a request names the ID of another cluster. Released clients send no ID.
     fn is_for_another_cluster(&self, headers: &HeaderMap) -> bool {
-        headers.get(secure::CLUSTER_ID_HEADER).is_some_and(|wanted| {
-            let own = self.cluster_id.read();
-            !own.is_empty() && wanted != own.as_str()
+        headers.get(secure::CLUSTER_ID_HEADER).is_some_and(|requested_id| {
+            let own_id = self.cluster_id.read();
+            !own_id.is_empty() && requested_id != own_id.as_str()
         })
     }
 
@@ -303,16 +306,16 @@ impl Guard {
 
     /// Applies the access policy from the metadata. Returns whether it changed.
     pub fn update_policy(&self, access: &Access) -> bool {
-        self.access.send_if_modified(|known| {
-            let new = known.as_ref().is_none_or(|known| known.access != *access);
-            if new {
+        self.access.send_if_modified(|policy| {
+            let has_changed = policy.as_ref().is_none_or(|policy| policy.access != *access);
+            if has_changed {
                 let security = secure::Security::process_default();
                 security.allow_plain(!access.needs_tls());
                 security.require_peer_auth(access.on);
                 self.other_clusters.security.allow_plain(!access.needs_tls());
-                *known = Some(Arc::new(access.into()));
+                *policy = Some(Arc::new(access.into()));
             }
-            new
+            has_changed
         })
     }
 
@@ -329,6 +332,7 @@ impl Guard {
     }
 }
 
+/// Loads the TLS configuration, which is rebuilt whenever its files change.
 fn load_server_tls(
     cluster: &str,
     (cert, key): &(PathBuf, PathBuf),
@@ -336,7 +340,10 @@ fn load_server_tls(
 ) -> Result<Reloaded<ServerTls>, FileError> {
     let ca_file = ca.filter(|ca| ca.as_os_str() != secure::SYSTEM);
     let paths = [cert, key].into_iter().chain(ca_file).cloned().collect();
-    let (ca, cluster) = (ca.cloned(), cluster.to_owned());
+    let ca = ca.cloned();
+    let cluster = cluster.to_owned();
+
+    // The files arrive in the order of `paths`: the certificate, the key, and the CA if it has a file.
     Reloaded::load(paths, move |files| {
         let provider = secure::provider();
 
@@ -354,20 +361,18 @@ fn load_server_tls(
             ),
             None => builder.with_no_client_auth(),
         };
+
         let chain = secure::certificates(&files[0])?;
-        let ends = certificate::earliest_expiry(&chain);
+        let expires_at = certificate::earliest_expiry(&chain);
         let leaf =
             chain.first().and_then(|der| certificate::PeerCertificate::read(der, [], &cluster));
-        let proves = leaf.is_some_and(|leaf| leaf.identity == Some(CertificateIdentity::Server));
+        let identifies_peer =
+            leaf.is_some_and(|leaf| leaf.identity == Some(CertificateIdentity::Server));
+
         let mut config = builder.with_single_cert(chain, secure::key(&files[1])?)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities =
             files.get(2).map(|ca| secure::certificates(ca)).transpose()?.unwrap_or_default();
-        Ok(ServerTls {
-            config: Arc::new(config),
-            expires_at: ends,
-            identifies_peer: proves,
-            authorities,
-        })
+        Ok(ServerTls { config: Arc::new(config), expires_at, identifies_peer, authorities })
     })
 }

@@ -84,6 +84,7 @@ impl Guard {
         let causes =
             std::iter::successors(std::error::Error::source(status), |cause| cause.source());
         let cause = causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+
         let handshake = self.other_clusters.security.peer_handshake_failure(address);
         match handshake.filter(|reason| cause.ends_with(reason)) {
             Some(reason) if reason.contains("--peer_secrets") => {
@@ -107,20 +108,25 @@ impl Guard {
                 "this cluster requires TLS: start the other cluster's servers with a --tls_ca that trusts this one",
             );
         }
-        let proven = origin.and_then(|origin| origin.auth.get()?.secret.clone());
+
+        let proven_secret = origin.and_then(|origin| origin.auth.get()?.secret.clone());
         match &self.other_clusters.secrets {
-            Some(known)
-                if known.get().iter().any(|secret| Some(&**secret) == proven.as_deref()) =>
+            Some(secrets)
+                if secrets
+                    .get()
+                    .iter()
+                    .any(|secret| Some(&**secret) == proven_secret.as_deref()) =>
             {
                 Ok(())
             }
             None if !access.on => Ok(()),
             _ => {
                 // The next connection may prove another secret.
-                origin
-                    .filter(|_| proven.is_some())
-                    .into_iter()
-                    .for_each(|origin| origin.activity.close());
+                if let Some(origin) = origin
+                    && proven_secret.is_some()
+                {
+                    origin.activity.close();
+                }
                 deny(
                     "this cluster requires a replication secret: start all servers of both clusters with the same --replication_secrets",
                 )

@@ -98,6 +98,7 @@ impl PasswordChecker {
         password: &str,
         hash: &str,
     ) -> Option<bool> {
+        // The key covers the stored hash, so changing a password invalidates its cache entry.
         let mut cache_key = hmac::Context::with_key(&self.key);
         cache_key.update(hash.as_bytes());
         cache_key.update(&[0]);
@@ -106,14 +107,17 @@ impl PasswordChecker {
         if self.verified.lock().contains(&cache_key) {
             return Some(true);
         }
+
         let mut permit = self.queue.acquire(source).await?;
         // The same client may have logged in on another connection in the meantime.
         if self.verified.lock().contains(&cache_key) {
             return Some(true);
         }
-        let (password, hash) = (password.to_owned(), hash.to_owned());
+
+        let password = password.to_owned();
+        let hash = hash.to_owned();
         // Spawn a task, so that the permit is held until hashing finishes even if the request is cancelled.
-        let verified = tokio::spawn(async move {
+        let verification = tokio::spawn(async move {
             let is_match = tokio::task::spawn_blocking(move || {
                 if hash.is_empty() || password.len() > MAX_PASSWORD_BYTES {
                     // Hash anyway, so that timing does not reveal whether the user exists.
@@ -123,6 +127,7 @@ impl PasswordChecker {
                 Argon2::default().verify_password(password.as_bytes(), hash.as_str()).is_ok()
             });
             let is_match = is_match.await.unwrap_or(false);
+
             // Release the slot first, so that the delay holds up only this source's queue.
             permit.release_slot();
             if !is_match {
@@ -130,13 +135,14 @@ impl PasswordChecker {
             }
             is_match
         });
-        let is_match = verified.await.unwrap_or(false);
+        let is_match = verification.await.unwrap_or(false);
+
         if is_match {
-            let mut known = self.verified.lock();
-            if known.len() >= MAX_CACHED_PASSWORDS {
-                known.clear();
+            let mut cache = self.verified.lock();
+            if cache.len() >= MAX_CACHED_PASSWORDS {
+                cache.clear();
             }
-            known.insert(cache_key);
+            cache.insert(cache_key);
         }
         Some(is_match)
     }
@@ -176,7 +182,8 @@ mod tests {
 
     #[test]
     fn tokens_are_long_and_different() {
-        let (one, other) = (new_token(), new_token());
+        let one = new_token();
+        let other = new_token();
         assert!(one.len() > 40 && one != other);
         assert_eq!(token_hash("abc").len(), 64);
         assert!(token_hash("abc").starts_with("ba7816bf"));

@@ -30,7 +30,7 @@ impl http_body::Body for RevocableBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, axum::Error>>> {
         let this = self.get_mut();
-        if this.revoked.as_mut().is_none_or(|over| over.as_mut().poll(cx).is_ready()) {
+        if this.revoked.as_mut().is_none_or(|revocation| revocation.as_mut().poll(cx).is_ready()) {
             this.revoked = None;
             this.body = Body::empty();
             return Poll::Ready(None);

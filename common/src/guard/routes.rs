@@ -160,12 +160,14 @@ pub(super) fn requirement(method: &Method, path: &str) -> Option<Requirement> {
         .iter()
         .filter(|route| route.paths().any(|pattern| matches(pattern, path)))
         .peekable();
+
     // If no route has the method, the router answers 405. Callers who may use the first route of the path get that answer.
     let first = *routes.peek()?;
     let need = routes.find(|route| route.method() == method).unwrap_or(first).need();
     if !matches!(need, RequiredAccess::Database(..)) {
         return Some(Requirement { need, db: None });
     }
+
     let mut segments = segments(path);
     let db = if segments.next() == Some("dbs") {
         percent_decode(segments.next()?)?
@@ -193,8 +195,9 @@ fn percent_decode(part: &str) -> Option<String> {
     let mut rest = part.bytes();
     while let Some(byte) = rest.next() {
         if byte == b'%' {
-            let digit = |d: Option<u8>| char::from(d?).to_digit(16);
-            let (high, low) = (digit(rest.next())?, digit(rest.next())?);
+            let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
+            let high = digit(rest.next())?;
+            let low = digit(rest.next())?;
             bytes.push(u8::try_from(high * 16 + low).ok()?);
         } else {
             bytes.push(byte);

@@ -41,7 +41,8 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -143,8 +144,10 @@ async fn get_log(
 
 #[tokio::test]
 async fn only_valid_certificates_connect_and_authenticate() {
-    let (ours, other) = (Authority::new(), Authority::new());
-    let (server, user) = (server_uri(CLUSTER), user_uri(CLUSTER, "ann"));
+    let ours = Authority::new();
+    let other = Authority::new();
+    let server = server_uri(CLUSTER);
+    let user = user_uri(CLUSTER, "ann");
     let good = ours.sign("good", Some("127.0.0.1"), &server, 2100);
     let guarded = |own| {
         let files =
@@ -239,7 +242,8 @@ async fn new_token_is_accepted_immediately() {
     let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
     let security = Security::new(&credentials).unwrap();
     let rows = "/dbs/d/tables/t/rows?key=k";
-    let (stranger, there) = (security.clone(), at.clone());
+    let stranger = security.clone();
+    let there = at.clone();
     let reading = tokio::spawn(async move { stranger.get(&there, rows).await });
     let asked = tokio::spawn(async move { security.get(&at, "/log").await });
     // Wait until the requests have arrived, before the server knows the token.
@@ -264,7 +268,8 @@ async fn long_read_is_aborted_when_permission_is_revoked() {
     let token = new_token();
     let with = |db: &str| {
         let known = Token { hash: token_hash(&token), made: 0, until: 0 };
-        let (roles, tokens) = ([(db.to_owned(), Role::Reader)], [("ci".to_owned(), known)]);
+        let roles = [(db.to_owned(), Role::Reader)];
+        let tokens = [("ci".to_owned(), known)];
         let user = User { roles: roles.into(), tokens: tokens.into(), ..User::default() };
         Access { on: true, users: [("ann".to_owned(), user)].into(), ..Access::default() }
     };
@@ -319,7 +324,8 @@ async fn peer_secret_authenticates_until_it_is_removed() {
         let peer_secrets = Some(file(secret, secret));
         Security::new(&Credentials { peer_secrets, ..Default::default() }).unwrap()
     };
-    let (first, other) = (server("the first secret"), server("the third secret"));
+    let first = server("the first secret");
+    let other = server("the third secret");
     first.get(&at, "/log").await.unwrap();
     assert!(
         other.get(&at, "/log").await.unwrap_err().contains("has not received the access policy")
