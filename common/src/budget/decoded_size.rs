@@ -52,12 +52,13 @@ struct Layouts {
 
 static LAYOUTS: LazyLock<Layouts> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR).unwrap_or_default();
-    let all: Vec<MessageDescriptor> = pool.all_messages().collect();
-    let number_of =
-        |message: &MessageDescriptor| all.iter().position(|it| it == message).unwrap_or(0);
+    let messages: Vec<MessageDescriptor> = pool.all_messages().collect();
+    let number_of = |message: &MessageDescriptor| {
+        messages.iter().position(|candidate| candidate == message).unwrap_or(0)
+    };
 
     let mut layouts = Layouts::default();
-    for message in &all {
+    for message in &messages {
         let last_number = message.fields().map(|field| field.number()).max().unwrap_or(0);
         let mut fields = vec![UNKNOWN_FIELD; last_number as usize + 1];
         for field in message.fields() {
@@ -101,6 +102,7 @@ fn value_bytes(kind: &Kind) -> usize {
         true => HANDLE_BYTES,
         false => value_bytes(&field.kind()),
     };
+
     match kind {
         Kind::Message(message) => {
             let plain = message.fields().filter(|field| field.containing_oneof().is_none());
@@ -172,6 +174,7 @@ impl DecodedSize {
                 continue;
             }
 
+            // Everything else is a varint: seven bits per byte, until a byte without the high bit.
             data = rest;
             self.position += 1;
             self.varint |= u64::from(byte & 0x7f).checked_shl(self.varint_bits).unwrap_or(0);
@@ -203,11 +206,15 @@ impl DecodedSize {
     }
 
     fn after_key(&mut self, number: u64, wire_type: u64) -> Expected {
+        // The key belongs to the innermost message that has not ended before it.
         while self.open.pop_if(|message| message.end < self.position).is_some() {}
         let Some(message) = self.open.last_mut() else { return Expected::Opaque(usize::MAX) };
+
         let fields = &LAYOUTS.messages[message.layout];
-        let field =
-            usize::try_from(number).ok().and_then(|at| fields.get(at)).unwrap_or(&UNKNOWN_FIELD);
+        let field = usize::try_from(number)
+            .ok()
+            .and_then(|index| fields.get(index))
+            .unwrap_or(&UNKNOWN_FIELD);
 
         if field.element_bytes > 0 {
             let begins_vector = std::mem::replace(&mut message.last_repeated, number) != number;

@@ -145,12 +145,14 @@ impl Budget {
     #[must_use]
     pub fn account(self: &Arc<Self>, user: &str, connection: Option<Arc<Activity>>) -> Account {
         allocator::restore_threshold_if_idle();
+
         let mut users = self.users.lock();
         let user = users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            // Remove unused entries only when the map would otherwise grow.
             if users.len() == users.capacity() {
                 users.retain(|_, user| user.strong_count() > 0);
             }
-            let new = Arc::new(User {
+            let new_user = Arc::new(User {
                 name: user.to_owned(),
                 budget: self.clone(),
                 used: AtomicUsize::new(0),
@@ -158,9 +160,10 @@ impl Budget {
                 queues: Default::default(),
                 lanes: Mutex::default(),
             });
-            users.insert(user.to_owned(), Arc::downgrade(&new));
-            new
+            users.insert(user.to_owned(), Arc::downgrade(&new_user));
+            new_user
         });
+
         Account { user, large_reads: None, connection, lane: None, class: Class::Grpc }
     }
 
@@ -184,13 +187,21 @@ impl Budget {
             }
             *last = Some(now);
         }
+
+        // A stalled connection is closed only if a request on another connection is waiting.
         let connections: Vec<_> =
             self.connections.lock().iter().filter_map(Weak::upgrade).collect();
         let waiting = self.waiting.load(SeqCst);
-        let stalled = connections.iter().filter(|connection| {
-            connection.stalled_for(now) > STALL_TIMEOUT && connection.waiting.load(SeqCst) < waiting
-        });
-        let closed = stalled.map(|connection| connection.close()).count();
+        let mut closed = 0_usize;
+        for connection in &connections {
+            if connection.stalled_for(now) > STALL_TIMEOUT
+                && connection.waiting.load(SeqCst) < waiting
+            {
+                connection.close();
+                closed += 1;
+            }
+        }
+
         if closed > 0 {
             self.closed.fetch_add(closed as u64, Relaxed);
             tracing::warn!(
@@ -300,26 +311,31 @@ impl Account {
     pub fn has_capacity(&self, bytes: usize) -> bool {
         let budget = &self.user.budget;
         let limit = budget.limit();
-        let own = self.user.used.load(SeqCst);
-        let of_class = budget.used_by_class[self.class as usize].load(SeqCst);
-        if self.class == Class::WaitingCalls && !fits_in_share(bytes, own, of_class, limit / 8 * 3)
+        let user_bytes = self.user.used.load(SeqCst);
+        let class_bytes = budget.used_by_class[self.class as usize].load(SeqCst);
+
+        // Waiting calls must leave room for their replies.
+        if self.class == Class::WaitingCalls
+            && !fits_in_share(bytes, user_bytes, class_bytes, limit / 8 * 3)
         {
             return false;
         }
 
         let used = budget.used.load(SeqCst);
-        if fits_in_share(bytes, own, used.saturating_sub(budget.excess.load(SeqCst)), limit) {
+        if fits_in_share(bytes, user_bytes, used.saturating_sub(budget.excess.load(SeqCst)), limit)
+        {
             return true;
         }
 
         // Two users whose responses exceed their shares would otherwise block everybody.
-        if own + bytes <= SMALL_BYTES && budget.first_bytes.load(SeqCst) < limit / 8 {
+        if user_bytes + bytes <= SMALL_BYTES && budget.first_bytes.load(SeqCst) < limit / 8 {
             return true;
         }
 
+        // HTTP requests wait for gRPC calls, which therefore have a small budget of their own.
         self.class != Class::Http
             && bytes <= GRPC_MIN_BYTES
-            && fits_in_share(bytes, own, of_class, limit.min(GRPC_MIN_BYTES))
+            && fits_in_share(bytes, user_bytes, class_bytes, limit.min(GRPC_MIN_BYTES))
     }
 
     /// Waits for capacity and charges the bytes.
@@ -327,10 +343,12 @@ impl Account {
     /// # Errors
     /// Returns [`Code::Busy`] if there is no capacity within 20 s.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
+        // A large reservation must not overtake those that are already waiting.
         let queue = &self.user.queues[usize::from(bytes > SMALL_BYTES)];
         if self.has_capacity(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
             return Ok(self.charge(bytes));
         }
+
         self.wait(async {
             let _first_in_lane = match self.lane.as_ref().filter(|_| bytes > SMALL_BYTES) {
                 Some(lane) => Some(self.user.lane_queue(lane).lock_owned().await),
@@ -345,7 +363,7 @@ impl Account {
     /// Waits until `attempt` succeeds, for at most the timeout of a reservation.
     async fn wait_until<T>(&self, attempt: impl Fn() -> Option<T>) -> Result<T, Refusal> {
         match attempt() {
-            Some(done) => Ok(done),
+            Some(value) => Ok(value),
             None => self.wait(self.retry_on_release(attempt)).await,
         }
     }
@@ -379,9 +397,10 @@ impl Account {
         let budget = &self.user.budget;
         loop {
             let released = budget.released.notified();
-            if let Some(done) = attempt() {
-                return done;
+            if let Some(value) = attempt() {
+                return value;
             }
+
             budget.close_stalled_connections();
             // The timeout only schedules the next check for stalled connections.
             let _ = timeout(STALL_CHECK_INTERVAL, released).await;
@@ -425,12 +444,12 @@ impl Account {
     }
 }
 
-/// Returns whether a user that holds `own` bytes may hold `bytes` more, while all users hold `all` of `limit` bytes.
-fn fits_in_share(bytes: usize, own: usize, all: usize, limit: usize) -> bool {
+/// Returns whether a user that holds `user_bytes` may hold `bytes` more, while all users hold `total_bytes` of `limit`.
+fn fits_in_share(bytes: usize, user_bytes: usize, total_bytes: usize, limit: usize) -> bool {
     let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
     // Favor a user that holds almost nothing, because another user's large request may depend on it.
-    let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
-    is_first || own + all + 2 * bytes.min(limit / 4) < available
+    let is_first = user_bytes <= SMALL_BYTES && total_bytes < limit / 8 * 5;
+    is_first || user_bytes + total_bytes + 2 * bytes.min(limit / 4) < available
 }
 
 /// Counts a request as waiting until this guard is dropped.
@@ -440,7 +459,9 @@ impl<'a> WaitGuard<'a> {
     fn begin(account: &'a Account) -> Self {
         allocator::note_wait();
         let waiting = Self(account);
-        waiting.counters().for_each(|counter| _ = counter.fetch_add(1, SeqCst));
+        for counter in waiting.counters() {
+            counter.fetch_add(1, SeqCst);
+        }
         waiting
     }
 
@@ -452,7 +473,9 @@ impl<'a> WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.counters().for_each(|counter| _ = counter.fetch_sub(1, SeqCst));
+        for counter in self.counters() {
+            counter.fetch_sub(1, SeqCst);
+        }
     }
 }
 
@@ -483,23 +506,32 @@ impl Charge {
         if before == bytes {
             return;
         }
+
         // Atomic additions wrap, so this also subtracts.
-        let (change, user) = (bytes.wrapping_sub(before), &self.account.user);
-        let held = user.used.fetch_add(change, SeqCst);
-        let [old, new] = [held, held.wrapping_add(change)]
-            .map(|held| held.saturating_sub(user.budget.limit() / 2));
-        if old != new {
-            user.budget.excess.fetch_add(new.wrapping_sub(old), SeqCst);
+        let change = bytes.wrapping_sub(before);
+        let user = &self.account.user;
+        let old_usage = user.used.fetch_add(change, SeqCst);
+        let new_usage = old_usage.wrapping_add(change);
+
+        // The budget also sums what each user holds beyond half of the limit, and up to `SMALL_BYTES`.
+        let half_limit = user.budget.limit() / 2;
+        let old_excess = old_usage.saturating_sub(half_limit);
+        let excess_change = new_usage.saturating_sub(half_limit).wrapping_sub(old_excess);
+        if excess_change != 0 {
+            user.budget.excess.fetch_add(excess_change, SeqCst);
         }
-        let [old, new] = [held, held.wrapping_add(change)].map(|held| held.min(SMALL_BYTES));
-        if old != new {
-            user.budget.first_bytes.fetch_add(new.wrapping_sub(old), SeqCst);
+        let first_bytes_change =
+            new_usage.min(SMALL_BYTES).wrapping_sub(old_usage.min(SMALL_BYTES));
+        if first_bytes_change != 0 {
+            user.budget.first_bytes.fetch_add(first_bytes_change, SeqCst);
         }
+
         user.budget.used.fetch_add(change, SeqCst);
         user.budget.used_by_class[self.account.class as usize].fetch_add(change, SeqCst);
         if self.is_in_transfer {
             self.account.add_in_transfer(change);
         }
+
         allocator::note_release(before.saturating_sub(bytes));
         if bytes < before && user.budget.waiting.load(SeqCst) > 0 {
             user.budget.released.notify_waiters();

@@ -67,52 +67,61 @@ pub async fn collect(
     copies: usize,
     extra: impl FnOnce(&[u8]) -> usize,
 ) -> Result<Bytes, BodyError> {
-    let failed = |text: String| BodyError::Failed(Refusal::new(Code::Malformed, text));
     let declared = usize::try_from(body.size_hint().lower()).ok().filter(|length| *length <= limit);
     let declared = declared.ok_or(BodyError::TooLong)?;
     let mut charge =
         account.reserve(declared * copies).await.map_err(BodyError::Failed)?.in_transfer(true);
+
     let mut deadline = Instant::now() + BODY_TIMEOUT;
-    let mut all = Vec::with_capacity(declared);
-    loop {
-        let timed_out = |_| {
-            failed(format!(
-                "{NOT_ARRIVED}: it made too little progress for {} s",
-                BODY_TIMEOUT.as_secs()
-            ))
-        };
-        let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(timed_out)? else {
-            break;
-        };
-        let data =
-            frame.map_err(|e| failed(format!("{CUT_OFF}: {e}")))?.into_data().unwrap_or_default();
-        let length = all.len() + data.len();
+    let mut buffer = Vec::with_capacity(declared);
+    while let Some(data) = next_data(&mut body, deadline).await? {
+        let length = buffer.len() + data.len();
         if length > limit {
             return Err(BodyError::TooLong);
         }
+
         // The length was not declared. Double the reservation while there is capacity, and otherwise wait for a
         // reservation of the full limit.
         let doubled = (2 * length).min(limit) * copies;
         if length * copies > charge.bytes() && account.has_capacity(doubled) {
             charge.resize(doubled);
         } else if length * copies > charge.bytes() {
-            let wanted = if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
+            let reserved_bytes =
+                if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
             charge.resize(0);
-            charge = account.reserve(wanted).await.map_err(BodyError::Failed)?.in_transfer(true);
+            charge =
+                account.reserve(reserved_bytes).await.map_err(BodyError::Failed)?.in_transfer(true);
             deadline = Instant::now() + BODY_TIMEOUT;
         }
-        let earned = Duration::from_millis(data.len() as u64 * 1000 / MIN_BYTES_PER_SECOND);
-        deadline = (deadline + earned).min(Instant::now() + BODY_TIMEOUT);
-        all.extend_from_slice(&data);
+
+        // Each byte extends the deadline by the time that it would take at the minimum rate.
+        let extension = Duration::from_millis(data.len() as u64 * 1000 / MIN_BYTES_PER_SECOND);
+        deadline = (deadline + extension).min(Instant::now() + BODY_TIMEOUT);
+        buffer.extend_from_slice(&data);
     }
-    let (mut charge, total) = (charge.in_transfer(false), all.len() * copies + extra(&all));
+
+    let mut charge = charge.in_transfer(false);
+    let total = buffer.len() * copies + extra(&buffer);
     if total > charge.bytes() && !account.has_capacity(total - charge.bytes()) {
         // Nothing is held during the wait, so bodies never wait for each other.
         charge.resize(0);
         charge = account.reserve(total).await.map_err(BodyError::Failed)?;
     }
     charge.resize(total);
-    Ok(charge.attach(all.into()))
+    Ok(charge.attach(buffer.into()))
+}
+
+/// Returns the data of the next frame, which is empty for trailers, or `None` at the end of the body.
+async fn next_data(body: &mut Body, deadline: Instant) -> Result<Option<Bytes>, BodyError> {
+    let text = match timeout_at(deadline, body.frame()).await {
+        Ok(None) => return Ok(None),
+        Ok(Some(Ok(frame))) => return Ok(Some(frame.into_data().unwrap_or_default())),
+        Ok(Some(Err(error))) => format!("{CUT_OFF}: {error}"),
+        Err(_) => {
+            format!("{NOT_ARRIVED}: it made too little progress for {} s", BODY_TIMEOUT.as_secs())
+        }
+    };
+    Err(BodyError::Failed(Refusal::new(Code::Malformed, text)))
 }
 
 /// Finds the messages in a gRPC stream, and estimates the memory in which the large ones are decoded.
@@ -142,11 +151,14 @@ impl Framing {
         loop {
             let (contents, rest) = data.split_at(self.missing.min(data.len()));
             self.missing -= contents.len();
-            self.decoded.iter_mut().for_each(|decoded| decoded.feed(contents));
+            if let Some(decoded) = &mut self.decoded {
+                decoded.feed(contents);
+            }
             if let Some(decoded) = self.decoded.take_if(|_| self.missing == 0) {
                 needed.decoded = needed.decoded.saturating_add(decoded.bytes());
             }
 
+            // The prefix of the next message may be split across frames.
             let (prefix, rest) =
                 rest.split_at((GRPC_PREFIX_BYTES - self.prefix.len()).min(rest.len()));
             self.prefix.extend_from_slice(prefix);
@@ -192,6 +204,7 @@ impl From<Charge> for RequestMemory {
 
 impl ChargedMessages {
     async fn next_frame(&mut self) -> Option<Result<Frame<Bytes>, axum::Error>> {
+        // The service asks for more, so it has finished with the last complete message.
         self.decoded = None;
         if self.framing.missing == 0 {
             self.encoded.resize(0);
@@ -205,12 +218,17 @@ impl ChargedMessages {
             return Some(Err(axum::Error::new(status)));
         }
 
-        if let Some(holder) = self.holder.as_ref().filter(|_| self.framing.missing == 0) {
-            self.bulk_work.take().into_iter().for_each(BulkWork::keep);
-            let mut held = holder.lock();
-            let total = held.charge.bytes() + self.encoded.bytes();
-            held.charge.resize(total);
-            held.decoded = self.decoded.take().or(held.decoded.take());
+        // A unary call keeps the memory of its complete message until it returns.
+        if let Some(holder) = &self.holder
+            && self.framing.missing == 0
+        {
+            if let Some(bulk_work) = self.bulk_work.take() {
+                bulk_work.keep();
+            }
+            let mut memory = holder.lock();
+            let total = memory.charge.bytes() + self.encoded.bytes();
+            memory.charge.resize(total);
+            memory.decoded = self.decoded.take().or(memory.decoded.take());
             self.encoded.resize(0);
         }
         Some(frame)
@@ -305,7 +323,9 @@ impl http_body::Body for Watched {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.connection.take_if(|_| frame.is_none());
+        if frame.is_none() {
+            self.connection = None;
+        }
         Poll::Ready(frame)
     }
 
@@ -320,7 +340,9 @@ impl http_body::Body for Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        self.connection.iter().for_each(|connection| connection.linger());
+        if let Some(connection) = &self.connection {
+            connection.linger();
+        }
     }
 }
 

@@ -74,18 +74,19 @@ impl Overdraft {
                 preempted: reservation.preempted.clone(),
             });
         }
+
         queue.owner.as_ref().is_some_and(|owner| owner.id == reservation.id)
     }
 
     /// Preempts an owner of another user whose time is up, and puts the waiting reservation first.
     fn preempt_for(&self, reservation: &Reservation) {
         let mut queue = self.queue.lock();
-        let is_due = |owner: &&Owner| {
+        let is_preemptible = |owner: &&Owner| {
             owner.since.elapsed() >= PREEMPTION_DELAY
                 && !owner.preempted.is_cancelled()
                 && !Arc::ptr_eq(&owner.user, &reservation.account.user)
         };
-        let Some(owner) = queue.owner.as_ref().filter(is_due) else { return };
+        let Some(owner) = queue.owner.as_ref().filter(is_preemptible) else { return };
 
         owner.preempted.cancel();
         queue.waiters.sort_by_key(|(id, _)| *id != reservation.id);
@@ -106,12 +107,12 @@ pub struct Reservation {
     id: u64,
     stage: Stage,
     account: Account,
-    held: Mutex<Held>,
+    usage: Mutex<Usage>,
     preempted: CancellationToken,
 }
 
 #[derive(Debug)]
-struct Held {
+struct Usage {
     charge: Charge,
     /// The bytes beyond the budget, or `None` if the reservation does not have the overdraft.
     overdrawn: Option<usize>,
@@ -122,12 +123,12 @@ impl Account {
     #[must_use]
     pub fn reservation(&self, stage: Stage) -> Reservation {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let held = Mutex::new(Held { charge: self.charge(0), overdrawn: None });
+        let usage = Mutex::new(Usage { charge: self.charge(0), overdrawn: None });
         Reservation {
             id: NEXT_ID.fetch_add(1, Relaxed),
             stage,
             account: self.clone(),
-            held,
+            usage,
             preempted: CancellationToken::new(),
         }
     }
@@ -148,14 +149,14 @@ impl Reservation {
     /// Returns the number of reserved bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let held = self.held.lock();
-        held.charge.bytes() + held.overdrawn.unwrap_or(0)
+        let usage = self.usage.lock();
+        usage.charge.bytes() + usage.overdrawn.unwrap_or(0)
     }
 
     /// Returns whether the reservation has the overdraft, for which other requests may be waiting.
     #[must_use]
     pub fn is_overdrawn(&self) -> bool {
-        self.held.lock().overdrawn.is_some()
+        self.usage.lock().overdrawn.is_some()
     }
 
     /// Waits until another user needs the overdraft of this reservation, and returns the error for its request. A request
@@ -171,16 +172,17 @@ impl Reservation {
     /// Grows the reservation to at least `total` bytes, if that needs no wait.
     #[must_use]
     pub fn try_grow_to(&self, total: usize) -> bool {
-        let mut held = self.held.lock();
-        let beyond_charge = total.saturating_sub(held.charge.bytes());
-        match held.overdrawn {
+        let mut usage = self.usage.lock();
+        let beyond_charge = total.saturating_sub(usage.charge.bytes());
+
+        match usage.overdrawn {
             _ if beyond_charge == 0 => {}
             Some(_) if beyond_charge > MAX_OVERDRAFT_BYTES => return false,
             Some(overdrawn) => {
-                held.overdrawn = Some(overdrawn.max(beyond_charge));
+                usage.overdrawn = Some(overdrawn.max(beyond_charge));
                 self.overdraft().bytes.fetch_max(beyond_charge, SeqCst);
             }
-            None if self.account.may_grow(beyond_charge, total) => held.charge.resize(total),
+            None if self.account.may_grow(beyond_charge, total) => usage.charge.resize(total),
             None => return false,
         }
         true
@@ -200,14 +202,16 @@ impl Reservation {
             if self.try_grow_to(total) {
                 return Some(Ok(()));
             }
-            let missing = total.saturating_sub(self.held.lock().charge.bytes());
+
+            let missing = total.saturating_sub(self.usage.lock().charge.bytes());
             if missing > MAX_OVERDRAFT_BYTES {
                 return Some(Err(too_large_error()));
             }
 
+            // Only a user that needs a moderate amount may preempt the owner of the overdraft.
             let user = &self.account.user;
             if self.overdraft().try_acquire(self) {
-                self.held.lock().overdrawn.get_or_insert(0);
+                self.usage.lock().overdrawn.get_or_insert(0);
             } else if user.used.load(SeqCst) + missing <= user.budget.limit() / 4 {
                 self.overdraft().preempt_for(self);
             }
@@ -219,7 +223,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if let Some(overdrawn) = self.held.get_mut().overdrawn {
+        if let Some(overdrawn) = self.usage.get_mut().overdrawn {
             allocator::note_release(overdrawn);
             self.overdraft().release(&self.account.user);
             self.account.user.budget.released.notify_waiters();

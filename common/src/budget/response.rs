@@ -39,6 +39,7 @@ impl Charged {
         let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(rest).poll_frame(cx));
         self.rest.take_if(|rest| !matches!(frame, Some(Ok(_))) || rest.is_end_stream());
+
         let charge = |data: Bytes| self.account.charge(data.len()).in_transfer(true).attach(data);
         Poll::Ready(frame.map(|frame| Ok(frame?.map_data(charge))))
     }
@@ -63,9 +64,12 @@ impl http_body::Body for Charged {
         let ready = self.ready.iter().flatten().filter_map(Frame::data_ref);
         let ready: u64 = ready.map(|data| data.len() as u64).sum();
         let rest = self.rest.as_ref().map_or(Some(0), |rest| rest.size_hint().exact());
+
         // A length would make a gRPC response end without its trailers.
         let has_trailers = self.ready.iter().flatten().any(Frame::is_trailers);
-        rest.filter(|_| !has_trailers)
-            .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(ready + rest))
+        match rest {
+            Some(rest) if !has_trailers => SizeHint::with_exact(ready + rest),
+            _ => SizeHint::default(),
+        }
     }
 }

@@ -36,7 +36,8 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
 #[tokio::test(start_paused = true)]
 async fn lanes_take_turns() {
     let account = budget().account("ada", None);
-    let (held, order) = (exhaust(&account), Mutex::new(Vec::new()));
+    let held = exhaust(&account);
+    let order = Mutex::new(Vec::new());
     let reserve = async |lane| {
         let _charge = account.clone().in_lane(lane).reserve(MIB).await.unwrap();
         order.lock().push(lane);
@@ -105,7 +106,8 @@ async fn a_response_is_charged_before_it_is_polled_and_until_it_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_body_is_read_as_long_as_it_makes_progress() {
-    let (budget, pause) = (budget(), Duration::from_secs(10));
+    let budget = budget();
+    let pause = Duration::from_secs(10);
     let account = budget.account("ada", None);
     let body = |bytes: usize| {
         Body::from_stream(futures::stream::unfold(0, move |sent| async move {
