@@ -117,21 +117,42 @@ fn log_if_new(problem: &str, previous: Option<&str>) {
     }
 }
 
+/// The ways in which TLS prevents a connection to another server.
+enum TlsFailure {
+    /// The connecting side has rejected the server's certificate.
+    ServerCertificate,
+    /// The server has rejected the connecting side's certificate.
+    ClientCertificate,
+    /// The server does not use TLS.
+    Plaintext,
+}
+
+impl TlsFailure {
+    /// Recognizes a TLS error by its text, because the HTTP/2 layer does not preserve its type.
+    fn from_cause(cause: &str) -> Option<Self> {
+        if cause.contains(INVALID_CERTIFICATE) {
+            Some(Self::ServerCertificate)
+        } else if cause.contains("received fatal alert") {
+            Some(Self::ClientCertificate)
+        } else if cause.contains("speak TLS") || cause.contains("spoke TLS") {
+            Some(Self::Plaintext)
+        } else {
+            None
+        }
+    }
+}
+
 /// Returns the problem and the remedy if `cause` shows that TLS prevents connections to another server.
 #[must_use]
 pub fn explain_tls_failure(cause: &str) -> Option<String> {
-    Some(if cause.contains(INVALID_CERTIFICATE) {
-        format!(
+    Some(match TlsFailure::from_cause(cause)? {
+        TlsFailure::ServerCertificate => format!(
             "its TLS certificate is not accepted ({cause}): give its --tls_cert a current certificate for that host from the cluster's CA"
-        )
-    } else if cause.contains("received fatal alert") {
-        format!(
+        ),
+        TlsFailure::ClientCertificate => format!(
             "it rejects the TLS certificates of other servers ({cause}): its --tls_ca must contain the cluster's CA"
-        )
-    } else if cause.contains("speak TLS") || cause.contains("spoke TLS") {
-        "its port does not speak TLS: start it with a certificate in --tls_cert and --tls_key, or correct its --endpoint".into()
-    } else {
-        return None;
+        ),
+        TlsFailure::Plaintext => "its port does not speak TLS: start it with a certificate in --tls_cert and --tls_key, or correct its --endpoint".into(),
     })
 }
 
@@ -142,24 +163,24 @@ pub fn root_cause(status: &Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-/// Returns the cause and the remedy if a call has failed because of credentials. TLS errors are recognized by their
-/// text, because the HTTP/2 layer does not preserve their type.
+/// Returns the cause and the remedy if a call has failed because of credentials.
 fn explain(status: &Status, handshake_failure: Option<&str>) -> Option<String> {
     let cause = root_cause(status);
+    if let Some(failure) = TlsFailure::from_cause(&cause) {
+        return Some(match failure {
+            TlsFailure::ServerCertificate => format!(
+                "this server does not accept its certificate ({cause}): --tls_ca must contain the cluster's CA, and the nameserver needs a current certificate for that host"
+            ),
+            TlsFailure::ClientCertificate => format!(
+                "it rejects this server's certificate ({cause}): give --tls_cert a current certificate from the cluster's CA"
+            ),
+            TlsFailure::Plaintext => cause,
+        });
+    }
+
     let is_denied = matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
     let rejected_secret = handshake_failure.filter(|reason| is_denied || cause.ends_with(reason));
-
-    Some(if cause.contains(INVALID_CERTIFICATE) {
-        format!(
-            "this server does not accept its certificate ({cause}): --tls_ca must contain the cluster's CA, and the nameserver needs a current certificate for that host"
-        )
-    } else if cause.contains("received fatal alert") {
-        format!(
-            "it rejects this server's certificate ({cause}): give --tls_cert a current certificate from the cluster's CA"
-        )
-    } else if cause.contains("speak TLS") || cause.contains("spoke TLS") {
-        cause
-    } else if is_denied && cause.contains("encrypted") {
+    Some(if is_denied && cause.contains("encrypted") {
         MISSING_CA.into()
     } else if let Some(reason) = rejected_secret {
         format!("it did not accept the secret in --peer_secrets: {reason}")
