@@ -46,19 +46,20 @@ pub(crate) async fn run_aside_while<T: Send + 'static>(
     is_bulk: impl Fn() -> bool + Clone + Send + Sync + 'static,
 ) -> T {
     loop {
-        if let Some(done) = run_while(work.as_mut(), || !is_bulk()).await {
-            return done;
+        if let Some(output) = run_while(work.as_mut(), || !is_bulk()).await {
+            return output;
         }
         let Some(runtime) = runtime.as_ref() else { return work.await };
 
         let is_bulk = is_bulk.clone();
-        let moved = runtime.spawn(async move {
-            let done = run_while(work.as_mut(), is_bulk).await;
-            done.ok_or(work)
+        let task = runtime.spawn(async move {
+            let output = run_while(work.as_mut(), is_bulk).await;
+            output.ok_or(work)
         });
+
         // The runtime is never shut down, so only a panic fails the task.
-        match AbortOnDropHandle::new(moved).await {
-            Ok(Ok(done)) => return done,
+        match AbortOnDropHandle::new(task).await {
+            Ok(Ok(output)) => return output,
             Ok(Err(unfinished)) => work = unfinished,
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
@@ -71,7 +72,7 @@ async fn run_while<T>(
     belongs_here: impl Fn() -> bool,
 ) -> Option<T> {
     std::future::poll_fn(|context| match work.as_mut().poll(context) {
-        Poll::Ready(done) => Poll::Ready(Some(done)),
+        Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending if belongs_here() => Poll::Pending,
         Poll::Pending => Poll::Ready(None),
     })

@@ -11,7 +11,8 @@ pub fn attach(routes: &mut RoutesBuilder, name: &'static str) {
     // The empty service name, which stands for the whole server, is `Serving` by default.
     tokio::spawn(async move { reporter.set_service_status(name, ServingStatus::Serving).await });
     routes.add_service(health);
-    let described = || {
+
+    let reflection = || {
         Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTOR)
             .with_service_name(name)
@@ -19,7 +20,9 @@ pub fn attach(routes: &mut RoutesBuilder, name: &'static str) {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     // The descriptors are compiled in, so building cannot fail at run time. A test checks this.
-    if let (Ok(v1), Ok(v1alpha)) = (described().build_v1(), described().build_v1alpha()) {
+    if let Ok(v1) = reflection().build_v1()
+        && let Ok(v1alpha) = reflection().build_v1alpha()
+    {
         routes.add_service(v1).add_service(v1alpha);
     }
 }

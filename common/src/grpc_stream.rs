@@ -94,6 +94,7 @@ impl IncomingMessages {
         let [0, a, b, c, d] = self.partial[..] else {
             return Err(Status::unimplemented("compressed messages are not supported"));
         };
+
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if length > self.max_bytes {
             return Err(Status::out_of_range(format!(
@@ -109,6 +110,7 @@ impl IncomingMessages {
 pub fn respond(
     messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
 ) -> Response {
+    // The state becomes `None` after the trailers, which ends the stream.
     let frames = stream::unfold(Some(messages), async |messages| {
         let mut messages = messages?;
         Some(match messages.next().await {

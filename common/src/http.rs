@@ -91,22 +91,24 @@ fn log_routes() -> ApiRouter {
         .route(Route::PostLogFilter, set)
 }
 
-/// Merges `own` with the gRPC routes, adds a fallback for all other paths, and puts every request behind `guard`.
-pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
+/// Merges `api` with the gRPC routes, adds a fallback for all other paths, and puts every request behind `guard`.
+pub fn attach(routes: &mut RoutesBuilder, api: ApiRouter, guard: Arc<Guard>) {
     let grpc = std::mem::take(routes).routes().into_axum_router();
-    // A router has only one fallback, so `own` must have the default one.
-    let all = grpc
-        .merge(own.merge(log_routes()).into_axum())
+    // A router has only one fallback, so `api` must have the default one.
+    let router = grpc
+        .merge(api.merge(log_routes()).into_axum())
         // axum's extractors would read a body without the budget, so they reject every body.
         .layer(DefaultBodyLimit::max(0))
         .fallback(not_found)
         .method_not_allowed_fallback(async |request: Request| method_not_allowed(&request))
         .layer(from_fn_with_state(guard.clone(), guard::check));
-    let all = match guard.browsers.allowed_origins() {
-        [] => all,
-        pages => all.layer(cors_layer(pages)),
+
+    // CORS is the outer layer, because a browser's preflight request carries no credentials.
+    let router = match guard.browsers.allowed_origins() {
+        [] => router,
+        origins => router.layer(cors_layer(origins)),
     };
-    *routes = RoutesBuilder::from(Routes::from(all));
+    *routes = RoutesBuilder::from(Routes::from(router));
 }
 
 /// Returns the CORS layer that lets these origins send requests and read the responses.
@@ -128,11 +130,14 @@ pub fn readiness(ready: Result<(), &str>) -> Response {
 }
 
 async fn not_found(request: Request) -> Response {
-    let kind = request.headers().get(CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    if content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
+    {
         let status = tonic::Status::unimplemented("").into_http::<Body>();
         return status.map(|_| Body::empty());
     }
+
     let text = format!("there is no {}", request.uri().path());
     rejected((StatusCode::NOT_FOUND, Refusal::new(Code::InvalidParameter, text)))
 }

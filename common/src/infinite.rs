@@ -36,16 +36,19 @@ impl<R: Read> NonFiniteQuoter<R> {
 
     fn push_byte(&mut self, byte: u8) {
         use LexerState::{Escape, Minus, Number, Outside, Text};
-        let begins = matches!(byte, b'N' | b'I');
+        let starts_number = matches!(byte, b'N' | b'I');
+
+        // Continue the pending token, or finish it if this byte does not belong to it.
         match self.state {
             Number(_) if byte.is_ascii_alphabetic() => return self.output.push(byte),
-            Minus if begins => {
+            Minus if starts_number => {
                 self.state = Number(self.output.len());
                 return self.output.extend([b'-', byte]);
             }
             Number(_) | Minus => self.finish_token(),
             _ => {}
         }
+
         self.state = match (self.state, byte) {
             // A line break ends any string, so that a malformed line does not affect the next one.
             (_, b'\n' | b'\r') => Outside,
@@ -57,7 +60,7 @@ impl<R: Read> NonFiniteQuoter<R> {
                 self.state = Minus;
                 return;
             }
-            _ if begins => Number(self.output.len()),
+            _ if starts_number => Number(self.output.len()),
             _ => Outside,
         };
         self.output.push(byte);
@@ -66,14 +69,15 @@ impl<R: Read> NonFiniteQuoter<R> {
     /// Outputs the pending non-finite number or minus sign.
     fn finish_token(&mut self) {
         match std::mem::replace(&mut self.state, LexerState::Outside) {
-            LexerState::Number(begin) => {
-                let name = match &self.output[begin..] {
+            LexerState::Number(start) => {
+                let name = match &self.output[start..] {
                     b"Inf" => b"Infinity".to_vec(),
                     b"-Inf" => b"-Infinity".to_vec(),
                     b"-NaN" => b"NaN".to_vec(),
                     name => name.to_vec(),
                 };
-                self.output.truncate(begin);
+
+                self.output.truncate(start);
                 self.output.push(b'"');
                 self.output.extend(name);
                 self.output.push(b'"');
@@ -87,16 +91,18 @@ impl<R: Read> NonFiniteQuoter<R> {
 impl<R: Read> Read for NonFiniteQuoter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // A non-finite number is held back until it is complete.
-        let ready = |this: &Self| match this.state {
-            LexerState::Number(begin) => begin,
+        let ready_end = |this: &Self| match this.state {
+            LexerState::Number(start) => start,
             _ => this.output.len(),
         };
-        while self.consumed == ready(self) {
+
+        while self.consumed == ready_end(self) {
             self.output.drain(..self.consumed);
-            if let LexerState::Number(begin) = &mut self.state {
-                *begin = 0;
+            if let LexerState::Number(start) = &mut self.state {
+                *start = 0;
             }
             self.consumed = 0;
+
             let read = self.inner.read(&mut self.chunk)?;
             if read == 0 {
                 self.finish_token();
@@ -104,11 +110,12 @@ impl<R: Read> Read for NonFiniteQuoter<R> {
                     return Ok(0);
                 }
             }
-            for at in 0..read {
-                self.push_byte(self.chunk[at]);
+            for i in 0..read {
+                self.push_byte(self.chunk[i]);
             }
         }
-        let length = buffer.len().min(ready(self) - self.consumed);
+
+        let length = buffer.len().min(ready_end(self) - self.consumed);
         buffer[..length].copy_from_slice(&self.output[self.consumed..self.consumed + length]);
         self.consumed += length;
         Ok(length)

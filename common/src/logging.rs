@@ -46,6 +46,7 @@ pub(crate) fn filter() -> String {
 pub(crate) async fn set_filter(body: Body) -> Result<(), Refusal> {
     let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
     let control = CONTROL.get().ok_or_else(|| invalid("this process has no log".into()))?;
+
     let body = to_bytes(body, MAX_FILTER_BYTES).await;
     let body =
         body.map_err(|_| invalid(format!("a filter must have at most {MAX_FILTER_BYTES} bytes")))?;
@@ -72,6 +73,7 @@ impl RateLimit {
             *suppressed += 1;
             return None;
         }
+
         *last = Some(tokio::time::Instant::now());
         Some(std::mem::take(suppressed))
     }

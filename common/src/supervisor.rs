@@ -62,8 +62,8 @@ impl Supervisor {
     /// Parses the result of [`name`](Self::name).
     #[must_use]
     pub fn from_name(name: &str) -> Self {
-        let known = [Self::Kubernetes, Self::Systemd, Self::Scripts];
-        known.into_iter().find(|supervisor| supervisor.name() == name).unwrap_or(Self::Other)
+        let supervisors = [Self::Kubernetes, Self::Systemd, Self::Scripts];
+        supervisors.into_iter().find(|supervisor| supervisor.name() == name).unwrap_or(Self::Other)
     }
 }
 

@@ -54,6 +54,8 @@ impl Activity {
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         let transferred = self.received_bytes() + self.sent.load(Ordering::Relaxed);
         let mut last = self.last_progress.lock();
+
+        // Only time spent waiting for the client counts, not the server's own delays.
         let awaits_data = self.awaits_read.load(Ordering::Relaxed)
             && self.lagging_bodies.load(Ordering::Relaxed) == 0;
         let awaits_client = awaits_data || self.awaits_write.load(Ordering::Relaxed);
@@ -64,6 +66,8 @@ impl Activity {
             *last = None;
             return Duration::ZERO;
         }
+
+        // Progress restarts the measurement.
         last.take_if(|(before, _)| transferred - *before >= MIN_PROGRESS_BYTES);
         now - last.get_or_insert((transferred, now)).1
     }

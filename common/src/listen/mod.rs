@@ -24,7 +24,7 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit};
 use stela_client::secure::{Wire, respond_to_link_request};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
@@ -65,14 +65,15 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
     let mut has_warned = false;
     loop {
         let resolve_error = match tokio::net::lookup_host(address).await {
-            Ok(found) => {
-                let mut found: Vec<SocketAddr> = found.collect();
+            Ok(addresses) => {
+                let mut addresses: Vec<SocketAddr> = addresses.collect();
                 // Prefer IPv4, which every client supports.
-                found.sort_by_key(SocketAddr::is_ipv6);
-                return TcpListener::bind(&found[..]).await;
+                addresses.sort_by_key(SocketAddr::is_ipv6);
+                return TcpListener::bind(&addresses[..]).await;
             }
             Err(resolve_error) => resolve_error,
         };
+
         if Instant::now() >= deadline {
             return Err(io::Error::new(
                 io::ErrorKind::AddrNotAvailable,
@@ -115,8 +116,8 @@ impl Link {
         serve: impl FnOnce(Wire) -> F,
     ) {
         let Self { mut wire, origin, slot: _slot } = self;
-        let admitted = guard.admit_link(&origin).await;
-        let refusal = admitted.as_ref().err().map(|refusal| refusal.text.as_str());
+        let authorization = guard.admit_link(&origin).await;
+        let refusal = authorization.as_ref().err().map(|refusal| refusal.text.as_str());
         if let Some(reason) = refusal {
             let from = origin.tcp.remote_addr().map(|from| from.to_string()).unwrap_or_default();
             static WARNINGS: RateLimit = RateLimit::new();
@@ -124,9 +125,13 @@ impl Link {
                 tracing::warn!(from, why = reason, suppressed, "rejected a link");
             }
         }
+
+        // A rejected peer gets a response too, which gives the reason.
         let answered =
             timeout(FIRST_REQUEST_TIMEOUT, respond_to_link_request(&mut wire, refusal)).await;
-        let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
+        let Ok(caller) = authorization else { return };
+        let Ok(Ok(())) = answered else { return };
+
         tokio::select! {
             () = serve(wire) => {}
             () = caller.until_revoked() => tracing::warn!("closing a link because its peer is no longer authorized"),
@@ -162,12 +167,12 @@ fn incoming_with_limit(
         slots: Arc::new(Semaphore::new(max_connections)),
         max_connections,
         first_request_timeout,
-
         unauthenticated: VecDeque::new(),
         last_warning: None,
         guard,
         links,
     };
+
     futures::stream::unfold(acceptor, |mut acceptor| async move {
         let connection = acceptor.accept_next().await;
         Some((Ok(connection), acceptor))
@@ -193,43 +198,17 @@ impl Acceptor {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let slot = self.acquire_slot().await;
-                    let _ = stream.set_nodelay(true); // otherwise small responses would be delayed
-
-                    let (activity, proven) =
-                        (self.guard.budget.register_connection(), Arc::default());
-                    self.unauthenticated.push_back(Arc::downgrade(&activity));
-                    let (tcp, links) = (stream.connect_info(), self.links.clone());
-                    let stream_auth = Arc::clone(&proven);
-                    return Connection {
-                        tcp,
-                        activity,
-                        stream: Stream::new(
-                            stream,
-                            self.guard.clone(),
-                            stream_auth,
-                            links.is_some(),
-                        ),
-                        auth: proven,
-                        read_since_yield: 0,
-                        links,
-                        opening: Some(Opening {
-                            bytes_read: 0,
-                            timer: Box::pin(sleep(self.first_request_timeout)),
-                            timed_out: false,
-                        }),
-                        slot: Some(slot),
-                        linger: None,
-                    };
+                    return self.register(stream, slot);
                 }
                 // The client has already closed the connection. Accept the next one immediately.
-                Err(e)
+                Err(error)
                     if matches!(
-                        e.kind(),
+                        error.kind(),
                         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
                     ) => {}
-                Err(e) => {
+                Err(error) => {
                     self.warn_rate_limited(&format!(
-                        "cannot accept connections: {e}; raise the limit of open files (ulimit -n)"
+                        "cannot accept connections: {error}; raise the limit of open files (ulimit -n)"
                     ));
                     sleep(RETRY_DELAY).await;
                 }
@@ -237,19 +216,50 @@ impl Acceptor {
         }
     }
 
+    /// Wraps an accepted socket. The connection is a candidate for eviction until it authenticates.
+    fn register(&mut self, socket: TcpStream, slot: OwnedSemaphorePermit) -> Connection {
+        // Small responses would otherwise be delayed.
+        let _ = socket.set_nodelay(true);
+
+        let activity = self.guard.budget.register_connection();
+        self.unauthenticated.push_back(Arc::downgrade(&activity));
+
+        let auth = Arc::default();
+        let tcp = socket.connect_info();
+        let links = self.links.clone();
+        let stream = Stream::new(socket, self.guard.clone(), Arc::clone(&auth), links.is_some());
+        let timer = Box::pin(sleep(self.first_request_timeout));
+        let opening = Some(Opening { bytes_read: 0, timer, timed_out: false });
+        Connection {
+            stream,
+            tcp,
+            activity,
+            auth,
+            opening,
+            links,
+            slot: Some(slot),
+            linger: None,
+            read_since_yield: 0,
+        }
+    }
+
     /// Waits for a connection slot. At the limit, evicts the oldest unauthenticated connection.
     async fn acquire_slot(&mut self) -> OwnedSemaphorePermit {
-        let is_unauthenticated =
-            |activity: &Weak<Activity>| activity.upgrade().is_some_and(|t| t.is_unauthenticated());
+        // Forget candidates that have authenticated or closed. A full scan is needed only to bound the queue.
+        let is_unauthenticated = |activity: &Weak<Activity>| {
+            activity.upgrade().is_some_and(|activity| activity.is_unauthenticated())
+        };
         while self.unauthenticated.front().is_some_and(|activity| !is_unauthenticated(activity)) {
             self.unauthenticated.pop_front();
         }
         if self.unauthenticated.len() > 2 * self.max_connections {
             self.unauthenticated.retain(is_unauthenticated);
         }
+
         if let Ok(slot) = self.slots.clone().try_acquire_owned() {
             return slot;
         }
+
         let limit = self.max_connections;
         self.warn_rate_limited(&format!(
             "{limit} connections are open, the most that the limit of open files allows: idle ones are closed; raise the limit (ulimit -n)"
@@ -276,7 +286,7 @@ impl Acceptor {
     }
 
     fn warn_rate_limited(&mut self, message: &str) {
-        if self.last_warning.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+        if self.last_warning.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL) {
             self.last_warning = Some(Instant::now());
             tracing::warn!("{message}");
         }
@@ -313,8 +323,7 @@ impl Connected for Connection {
     type ConnectInfo = Origin;
 
     fn connect_info(&self) -> Origin {
-        let (tcp, activity) = (self.tcp.clone(), self.activity.clone());
-        Origin { tcp, auth: self.auth.clone(), activity }
+        Origin { tcp: self.tcp.clone(), auth: self.auth.clone(), activity: self.activity.clone() }
     }
 }
 
@@ -342,16 +351,20 @@ impl AsyncRead for Connection {
         };
         this.activity.awaits_read.store(read.is_pending(), std::sync::atomic::Ordering::Relaxed);
         this.activity.add_received(buf.filled().len() - before);
+
+        // A new connection may become a link. It is then handed over, and HTTP sees the end of the stream.
         let Some(opening) = &mut this.opening else { return read };
         if let Some(wire) = this.stream.take_link() {
             this.opening = None;
-            let (origin, slot) = (this.connect_info(), this.slot.take());
+            let origin = this.connect_info();
+            let slot = this.slot.take();
             if let Some(links) = this.links.take() {
                 // The server may be stopping.
                 let _ = links.send(Link { wire, origin, slot });
             }
             return Poll::Ready(Ok(()));
         }
+
         if read.is_pending() {
             // On timeout, report end of stream, as if the client had closed the connection.
             if !opening.timed_out {
@@ -360,6 +373,7 @@ impl AsyncRead for Connection {
             }
             return Poll::Ready(Ok(()));
         }
+
         opening.bytes_read += buf.filled().len() - before;
         if opening.bytes_read >= PREFACE_BYTES {
             this.opening = None;
@@ -389,6 +403,7 @@ impl AsyncWrite for Connection {
                 return Poll::Ready(Ok(()));
             }
         }
+
         if !this.activity.is_closed(cx) {
             ready!(this.linger.get_or_insert_with(Linger::new).poll(&mut this.stream, cx));
         }
@@ -405,6 +420,7 @@ impl AsyncWrite for Connection {
         if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         let written = this.stream.poll_write(cx, bufs);
         this.activity
             .awaits_write
@@ -423,7 +439,6 @@ impl AsyncWrite for Connection {
 mod tests {
     use futures::StreamExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpStream;
 
     use super::*;
 

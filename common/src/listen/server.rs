@@ -43,6 +43,7 @@ impl ServerOptions {
             .max_local_error_reset_streams(None)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.ping_timeout);
+
         if self.large_windows {
             builder
                 .http2()
@@ -65,12 +66,14 @@ pub async fn serve(
     options: ServerOptions,
     shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (builder, open) = (options.builder(), GracefulShutdown::new());
+    let builder = options.builder();
+    let open_connections = GracefulShutdown::new();
     let routes = routes.prepare();
+
     let accept = async {
         let mut connections = pin!(connections);
         while let Some(connection) = connections.next().await {
-            spawn_connection(connection?, &builder, routes.clone(), &open);
+            spawn_connection(connection?, &builder, routes.clone(), &open_connections);
         }
         Err(io::Error::other("the listener has closed"))
     };
@@ -78,7 +81,8 @@ pub async fn serve(
         failed = accept => return failed,
         () = shutdown => {}
     }
-    open.shutdown().await;
+
+    open_connections.shutdown().await;
     Ok(())
 }
 
@@ -86,16 +90,19 @@ fn spawn_connection(
     connection: Connection,
     builder: &Builder<TokioExecutor>,
     routes: Routes,
-    open: &GracefulShutdown,
+    open_connections: &GracefulShutdown,
 ) {
-    let (origin, routes) = (connection.connect_info(), TowerToHyperService::new(routes));
+    let origin = connection.connect_info();
+    let routes = TowerToHyperService::new(routes);
     let placement = ConnectionPlacement::default();
     let request_placement = placement.clone();
+
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
         let must_move = request_placement.on_request(&request);
         let response = routes.call(request);
         async move {
+            // A connection changes threads only while it waits.
             if must_move {
                 tokio::task::yield_now().await;
             }
@@ -103,8 +110,8 @@ fn spawn_connection(
         }
     });
 
-    let served =
-        open.watch(builder.serve_connection(TokioIo::new(connection), service).into_owned());
+    let served = open_connections
+        .watch(builder.serve_connection(TokioIo::new(connection), service).into_owned());
     tokio::spawn(async move {
         if let Err(error) = placement.run(served).await {
             tracing::debug!(%error, "a connection failed");

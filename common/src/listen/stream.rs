@@ -17,8 +17,15 @@ use crate::guard::{ConnectionAuth, Guard};
 /// The most that a connection reads before it yields to the others. Storing it in new memory takes about 0.25 ms.
 pub(super) const READ_QUANTUM_BYTES: usize = 128 << 10;
 
+/// The result of a successful handshake.
+pub(super) struct Handshake {
+    wire: Wire,
+    read_ahead: Vec<u8>,
+    is_link: bool,
+}
+
 pub(super) enum Stream {
-    Handshaking(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
+    Handshaking(BoxFuture<'static, io::Result<Handshake>>),
     /// The open connection, with the unconsumed bytes that the handshake read ahead.
     Open(Wire, Vec<u8>),
     /// The client requested a link, so the connection is over as far as HTTP is concerned.
@@ -27,17 +34,17 @@ pub(super) enum Stream {
 }
 
 impl Stream {
-    /// Starts the handshake. If `links` is set, the client may request a link instead of HTTP.
+    /// Starts the handshake. If `accepts_links` is set, the client may request a link instead of HTTP.
     pub(super) fn new(
         tcp: TcpStream,
         guard: Arc<Guard>,
-        proven: Arc<OnceLock<ConnectionAuth>>,
-        links: bool,
+        auth: Arc<OnceLock<ConnectionAuth>>,
+        accepts_links: bool,
     ) -> Self {
         Self::Handshaking(Box::pin(async move {
-            let (mut wire, mut read) = guard.handshake(tcp, &proven).await?;
-            let is_link = links && is_link_request(&mut wire, &mut read).await?;
-            Ok((wire, read, is_link))
+            let (mut wire, mut read_ahead) = guard.handshake(tcp, &auth).await?;
+            let is_link = accepts_links && is_link_request(&mut wire, &mut read_ahead).await?;
+            Ok(Handshake { wire, read_ahead, is_link })
         }))
     }
 
@@ -57,11 +64,12 @@ impl Stream {
         if let Self::Handshaking(pending) = self {
             let result = ready!(pending.as_mut().poll(cx));
             *self = Self::Failed;
-            let (wire, read, is_link) = result?;
-            *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read) };
+            let Handshake { wire, read_ahead, is_link } = result?;
+            *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read_ahead) };
         }
+
         Poll::Ready(match self {
-            Self::Open(wire, read) => Ok((wire, read)),
+            Self::Open(wire, read_ahead) => Ok((wire, read_ahead)),
             _ => Err(io::ErrorKind::NotConnected.into()),
         })
     }
@@ -71,15 +79,17 @@ impl Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (wire, read) = ready!(self.poll_open(cx))?;
-        if read.is_empty() {
+        let (wire, read_ahead) = ready!(self.poll_open(cx))?;
+        if read_ahead.is_empty() {
             return Pin::new(&mut wire.take(READ_QUANTUM_BYTES as u64)).poll_read(cx, buf);
         }
-        let count = read.len().min(buf.remaining());
-        buf.put_slice(&read[..count]);
-        read.drain(..count);
-        if read.is_empty() {
-            *read = Vec::new();
+
+        // The bytes that the handshake has read ahead come first. Their buffer is freed once it is empty.
+        let count = read_ahead.len().min(buf.remaining());
+        buf.put_slice(&read_ahead[..count]);
+        read_ahead.drain(..count);
+        if read_ahead.is_empty() {
+            *read_ahead = Vec::new();
         }
         Poll::Ready(Ok(()))
     }

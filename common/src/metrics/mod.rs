@@ -35,7 +35,7 @@ impl MetricsText {
         let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
         Self {
             text: String::new(),
-            is_openmetrics: accepted.into_iter().any(|a| a.contains("openmetrics")),
+            is_openmetrics: accepted.into_iter().any(|types| types.contains("openmetrics")),
         }
     }
 
@@ -59,6 +59,7 @@ impl MetricsText {
                 labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value)));
             let _ = write!(self.text, "{{{}}}", labels.collect::<Vec<_>>().join(","));
         }
+
         let _ = match value {
             f64::INFINITY => writeln!(self.text, " +Inf"),
             _ => writeln!(self.text, " {value}"),
@@ -78,7 +79,9 @@ impl MetricsText {
         values: impl IntoIterator<Item = (Labels<'a>, f64)>,
     ) {
         self.write_header(name, "gauge", help);
-        values.into_iter().for_each(|(labels, value)| self.write_sample(name, labels, value));
+        for (labels, value) in values {
+            self.write_sample(name, labels, value);
+        }
     }
 
     /// Adds a counter. Its name must end with `_total`.
@@ -99,10 +102,10 @@ impl MetricsText {
         name: &str,
         help: &str,
         label: &str,
-        all: impl IntoIterator<Item = (&'a str, Histogram)>,
+        histograms: impl IntoIterator<Item = (&'a str, Histogram)>,
     ) {
         self.write_header(name, "histogram", help);
-        for (value, histogram) in all {
+        for (value, histogram) in histograms {
             histogram.write(name, &format!("{label}=\"{value}\""), &mut self.text);
         }
     }
@@ -122,6 +125,7 @@ impl MetricsText {
         if self.is_openmetrics {
             self.text += "# EOF\n";
         }
+
         let mut response = self.text.into_response();
         let kind = HeaderValue::from_static(if self.is_openmetrics {
             OPENMETRICS_CONTENT_TYPE
