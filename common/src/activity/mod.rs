@@ -31,7 +31,7 @@ pub struct Activity {
     pub(crate) awaits_write: AtomicBool,
     /// The number of request bodies whose data [waits for the server](read_lag).
     lagging_bodies: AtomicUsize,
-    is_admitted: AtomicBool,
+    is_authenticated: AtomicBool,
     lingers: AtomicBool,
     closed: AtomicBool,
     waker: AtomicWaker,
@@ -73,13 +73,13 @@ impl Activity {
     }
 
     /// Records that a request has passed authentication, or needed none.
-    pub(crate) fn admit(&self) {
-        self.is_admitted.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the connection is open and has sent only health checks and failed logins so far.
     pub(crate) fn is_unauthenticated(&self) -> bool {
-        !self.is_admitted.load(Ordering::Relaxed) && !self.closed.load(Ordering::Relaxed)
+        !self.is_authenticated.load(Ordering::Relaxed) && !self.closed.load(Ordering::Relaxed)
     }
 
     /// Records that the client may still be sending a request that has been answered.

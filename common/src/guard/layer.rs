@@ -217,7 +217,7 @@ fn account(
 /// Runs the service for an authorized request.
 async fn serve(guard: &Guard, info: &RequestInfo, request: Request, next: Next) -> Response {
     if let Some(origin) = request.extensions().get::<Origin>() {
-        origin.activity.admit();
+        origin.activity.mark_authenticated();
     }
 
     if matches!(info.need, Some(RequiredAccess::Peer | RequiredAccess::OtherCluster)) {

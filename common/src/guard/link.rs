@@ -11,7 +11,7 @@ impl Guard {
     ///
     /// # Errors
     /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.
-    pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
+    pub async fn authorize_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
         let login = self.authenticate(Some(origin), None).await;
         let is_open = self.access().is_some_and(|access| !access.on && !access.tls);
         let is_server = login.as_ref().is_ok_and(Caller::is_peer);
@@ -21,7 +21,7 @@ impl Guard {
         } else if is_open {
             self.anonymous_caller(Some(origin))
         } else if self.accepts_unauthenticated_peers().await {
-            origin.activity.admit();
+            origin.activity.mark_authenticated();
             return Ok(self.anonymous_caller(Some(origin)));
         } else {
             login?
@@ -40,7 +40,7 @@ impl Guard {
             _ => {}
         }
 
-        origin.activity.admit();
+        origin.activity.mark_authenticated();
         Ok(caller)
     }
 }

@@ -116,7 +116,7 @@ impl Link {
         serve: impl FnOnce(Wire) -> F,
     ) {
         let Self { mut wire, origin, slot: _slot } = self;
-        let authorization = guard.admit_link(&origin).await;
+        let authorization = guard.authorize_link(&origin).await;
         let refusal = authorization.as_ref().err().map(|refusal| refusal.text.as_str());
         if let Some(reason) = refusal {
             let from = origin.tcp.remote_addr().map(|from| from.to_string()).unwrap_or_default();
@@ -478,7 +478,7 @@ mod tests {
         let mut first = incoming.next().await.unwrap().unwrap();
         let mut opening = [0; PREFACE_BYTES];
         first.read_exact(&mut opening).await.unwrap();
-        first.activity.admit();
+        first.activity.mark_authenticated();
         let first = served(first);
         let mut silent = TcpStream::connect(at).await.unwrap();
         let second = served(incoming.next().await.unwrap().unwrap());
