@@ -19,6 +19,7 @@
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
 mod allocator;
+mod charge;
 mod decoded_size;
 mod request;
 mod reservation;
@@ -31,11 +32,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::Seq
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use axum::body::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+pub use self::charge::Charge;
 pub use self::request::{BodyError, collect, is_incomplete_body};
 pub(crate) use self::request::{RequestMemory, charge_messages, watch_for_abandonment};
 use self::reservation::Overdraft;
@@ -415,26 +416,10 @@ impl Account {
         if self.has_capacity(0) { Ok(()) } else { self.reserve(0).await.map(drop) }
     }
 
-    /// Charges bytes that are already buffered, even if the user has no capacity.
-    #[must_use]
-    pub fn charge(&self, bytes: usize) -> Charge {
-        let mut charge = Charge { account: self.clone(), bytes: 0, is_in_transfer: false };
-        charge.resize(bytes);
-        charge
-    }
-
     /// Returns the time for which one read over HTTP may run.
     #[must_use]
     pub fn query_timeout(&self) -> Duration {
         *self.user.budget.query_timeout.lock()
-    }
-
-    /// Adds to the bytes in transfer. Atomic additions wrap, so this also subtracts.
-    fn add_in_transfer(&self, change: usize) {
-        self.user.in_transfer.fetch_add(change, Relaxed);
-        if let Some(connection) = &self.connection {
-            connection.in_transfer.fetch_add(change, Relaxed);
-        }
     }
 
     /// Returns the number of bytes that the connection has received.
@@ -476,94 +461,5 @@ impl Drop for WaitGuard<'_> {
         for counter in self.counters() {
             counter.fetch_sub(1, SeqCst);
         }
-    }
-}
-
-/// Bytes charged to an account, which are released on drop.
-#[derive(Debug)]
-pub struct Charge {
-    account: Account,
-    bytes: usize,
-    is_in_transfer: bool,
-}
-
-impl Charge {
-    /// Returns the number of charged bytes.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Returns the charged account.
-    #[must_use]
-    pub fn account(&self) -> &Account {
-        &self.account
-    }
-
-    /// Changes the number of charged bytes, even if the user has no capacity.
-    pub fn resize(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        if before == bytes {
-            return;
-        }
-
-        // Atomic additions wrap, so this also subtracts.
-        let change = bytes.wrapping_sub(before);
-        let user = &self.account.user;
-        let old_usage = user.used.fetch_add(change, SeqCst);
-        let new_usage = old_usage.wrapping_add(change);
-
-        // The budget also sums what each user holds beyond half of the limit, and up to `SMALL_BYTES`.
-        let half_limit = user.budget.limit() / 2;
-        let old_excess = old_usage.saturating_sub(half_limit);
-        let excess_change = new_usage.saturating_sub(half_limit).wrapping_sub(old_excess);
-        if excess_change != 0 {
-            user.budget.excess.fetch_add(excess_change, SeqCst);
-        }
-        let first_bytes_change =
-            new_usage.min(SMALL_BYTES).wrapping_sub(old_usage.min(SMALL_BYTES));
-        if first_bytes_change != 0 {
-            user.budget.first_bytes.fetch_add(first_bytes_change, SeqCst);
-        }
-
-        user.budget.used.fetch_add(change, SeqCst);
-        user.budget.used_by_class[self.account.class as usize].fetch_add(change, SeqCst);
-        if self.is_in_transfer {
-            self.account.add_in_transfer(change);
-        }
-
-        allocator::note_release(before.saturating_sub(bytes));
-        if bytes < before && user.budget.waiting.load(SeqCst) > 0 {
-            user.budget.released.notify_waiters();
-        }
-    }
-
-    /// Marks whether the bytes are waiting for the client to read or send them. Only such bytes can make a connection
-    /// count as stalled.
-    #[must_use]
-    pub fn in_transfer(mut self, is_in_transfer: bool) -> Self {
-        if std::mem::replace(&mut self.is_in_transfer, is_in_transfer) != is_in_transfer {
-            let change = if is_in_transfer { self.bytes } else { self.bytes.wrapping_neg() };
-            self.account.add_in_transfer(change);
-        }
-        self
-    }
-
-    /// Ties the charge to a buffer, until its last slice is dropped.
-    #[must_use]
-    pub fn attach(self, bytes: Bytes) -> Bytes {
-        struct Charged(Bytes, #[expect(dead_code, reason = "it is held for its Drop")] Charge);
-        impl AsRef<[u8]> for Charged {
-            fn as_ref(&self) -> &[u8] {
-                &self.0
-            }
-        }
-        Bytes::from_owner(Charged(bytes, self))
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.resize(0);
     }
 }

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, Method, StatusCode, Version, request};
+use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode, Version, request};
 use axum::middleware::Next;
 use axum::response::Response;
 use parking_lot::Mutex;
@@ -17,13 +17,13 @@ use super::caller::{ANONYMOUS, login_required};
 use super::connection::ConnectionAuth;
 use super::influx::{InfluxApi, LOGIN_HINT};
 use super::methods::{self, RequiredAccess};
-use super::{AccessPolicy, Caller, Guard, audit, revocable, routes};
+use super::request_info::RequestInfo;
+use super::{AccessPolicy, Caller, Guard, audit, revocable};
 use crate::activity::Activity;
 use crate::budget::{self, Account, BodyError, Charge, RequestMemory};
 use crate::bulk_threads;
 use crate::code::{Code, Refusal};
 use crate::json_body::{self, Rejected, rejected};
-use stela_types::access::Role;
 
 /// If a request has this header, the response has it too, with the name under which the caller was authenticated.
 pub const CALLER_HEADER: &str = "stela-who";
@@ -54,118 +54,6 @@ pub struct Origin {
 impl Origin {
     pub(super) fn is_encrypted(&self) -> bool {
         self.auth.get().is_some_and(|auth| auth.encrypted)
-    }
-}
-
-/// The properties of a request that determine how it is authorized.
-struct RequestInfo {
-    /// The label of the latency metric, or `None` for a stream.
-    label: Option<&'static str>,
-    need: Option<RequiredAccess>,
-    /// The database, if it is in the path.
-    db: Option<String>,
-    grpc: bool,
-    /// Whether this is a discovery call, which servers and clients send first to identify the server.
-    is_discovery: bool,
-    /// The API of InfluxDB to which the request belongs.
-    influx: Option<InfluxApi>,
-}
-
-/// The permission that a request requires, with its database resolved.
-enum Permission {
-    Login,
-    Server,
-    /// A role in any database. The service checks the specific database.
-    AnyDatabase(Role),
-    /// A role in the given database, or in all databases if it is `None`.
-    Database(Role, Option<String>),
-    /// The request is not listed, so no user may send it.
-    Unlisted,
-}
-
-impl RequestInfo {
-    fn new(head: &request::Parts, label: Option<&'static str>) -> Self {
-        // The path of a gRPC call has the form `/package.Service/Method`.
-        let path = head.uri.path();
-        let call = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-        if let Some((service, method)) = call.filter(|(service, _)| service.contains('.')) {
-            let need = methods::grpc_requirement(service, method);
-            let is_discovery =
-                need == Some(RequiredAccess::Login) && matches!(method, "Identity" | "Cluster");
-            return Self { label, need, db: None, grpc: true, is_discovery, influx: None };
-        }
-
-        let requirement = routes::requirement(&head.method, path);
-        let content_type = head.headers.get(CONTENT_TYPE);
-        let grpc = content_type
-            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
-        let need = requirement.as_ref().map(|requirement| requirement.need);
-        let db = requirement.and_then(|requirement| requirement.db);
-
-        // InfluxDB names the database in the query string.
-        let influx = InfluxApi::of(path);
-        let db = influx.map(|api| api.database(&head.uri)).or(db);
-        Self { label, need, db, grpc, is_discovery: false, influx }
-    }
-
-    fn is_audited(&self) -> bool {
-        self.need.is_some_and(RequiredAccess::is_administrative)
-    }
-
-    /// Returns whether the response is a stream that must end when its permission is revoked. Sessions are exempt,
-    /// because they authorize each call.
-    fn is_streaming(&self) -> bool {
-        self.label.is_none() && !matches!(self.need, Some(RequiredAccess::Table(_)))
-    }
-
-    /// Returns whether the HTTP gateway reads rows for this request. It does so with the server's own identity, and a
-    /// query can run indefinitely, so the caller must be re-checked meanwhile.
-    fn reads_rows(&self, method: &Method) -> bool {
-        self.label == Some("http")
-            && ([Method::GET, Method::HEAD].contains(method)
-                || self.need == Some(RequiredAccess::Database(Role::Reader, "")))
-    }
-
-    fn has_database_in_message(&self) -> bool {
-        self.grpc
-            && matches!(self.need, Some(RequiredAccess::Database(_, field)) if !field.is_empty())
-    }
-
-    fn permission(&self, message: Option<&audit::Message>) -> Permission {
-        match self.need {
-            Some(RequiredAccess::Nothing | RequiredAccess::Login) => Permission::Login,
-            Some(RequiredAccess::Peer | RequiredAccess::OtherCluster) => Permission::Server,
-            Some(RequiredAccess::Table(role)) => Permission::AnyDatabase(role),
-            Some(RequiredAccess::Cluster(role)) => Permission::Database(role, None),
-            Some(RequiredAccess::Database(role, "")) => Permission::Database(role, self.db.clone()),
-            Some(RequiredAccess::Database(role, field)) => {
-                Permission::Database(role, message.and_then(|message| message.database(field)))
-            }
-            None => Permission::Unlisted,
-        }
-    }
-}
-
-impl Permission {
-    /// Waits until the caller loses this permission.
-    async fn until_lost(&self, caller: &Caller) {
-        let check = |access: &AccessPolicy| match caller.user(access)? {
-            Some(_) => self.check_user(caller),
-            None => Ok(()),
-        };
-        caller.until_denied(check).await;
-    }
-
-    /// Checks that a user has this permission.
-    fn check_user(&self, caller: &Caller) -> Result<(), Refusal> {
-        let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
-        match self {
-            Self::Login => Ok(()),
-            Self::Server => deny("only servers of the cluster may do this"),
-            Self::AnyDatabase(role) => caller.require_role_in_any_database(*role),
-            Self::Database(role, db) => caller.require_role(*role, db.as_deref()),
-            Self::Unlisted => deny("users cannot access this path or method"),
-        }
     }
 }
 

@@ -26,6 +26,7 @@ mod login_queue;
 pub mod methods;
 mod other_clusters;
 mod passwords;
+mod request_info;
 mod revocable;
 mod routes;
 #[cfg(test)]
