@@ -1,1 +1,0 @@
-../../../tests/console/chromium.py
