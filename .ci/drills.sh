@@ -12,10 +12,10 @@ step "compiling the release build"
 build_release
 
 part target/release/stela-tests placement --seeds 500
-part target/release/stela-tests sites
+part target/release/stela-tests standby-sim
 part in_memory target/release/stela-tests suite
 
-for script in rolling-restart kill-and-return all-down-and-up manual-mode switchover; do
+for script in rolling-restart kill-tablets kill-all manual-failover switchover; do
     part in_memory "deploy/drills/$script.sh" 1
 done
 check_parts

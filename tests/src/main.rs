@@ -3,6 +3,7 @@
 
 mod check;
 mod cluster;
+mod comparison_load;
 mod crash;
 mod drills;
 mod faults;
@@ -10,12 +11,11 @@ mod fleet;
 mod history;
 mod net;
 mod nightly;
-mod peers;
 mod placement;
-mod put;
+mod put_cost;
 mod released;
 mod sim;
-mod sites;
+mod standby_sim;
 mod stopped;
 mod suite;
 mod terminal;
@@ -79,19 +79,21 @@ enum Command {
     /// Simulate the placement of replicas and leaders in random clusters by running the real controller
     Placement(placement::Args),
     /// Simulate replication, switchovers and failovers between clusters
-    Sites(sites::Args),
+    #[command(alias = "sites")]
+    StandbySim(standby_sim::Args),
     /// Run the short form of every drill, timed and one at a time, including upgrades from each release
     Suite(suite::Args),
     /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
     Nightly(nightly::Args),
     /// Run puts through the leader and follower code in one thread, without a network, for tests/bench/cost
-    Put {
+    #[command(alias = "put")]
+    PutCost {
         /// Number of puts
         puts: u64,
     },
-    /// Generate load on Redis or etcd for tests/bench/compare, and print the requests per second
-    #[command(subcommand)]
-    Peer(peers::Peer),
+    /// Generate load on Redis or etcd for tests/bench/throughput, and print the requests per second
+    #[command(subcommand, alias = "peer")]
+    ComparisonLoad(comparison_load::System),
 }
 
 fn main() -> ExitCode {
@@ -159,13 +161,30 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         }
         Command::Sim(args) => sim::run_command(&args),
         Command::Placement(args) => Ok(placement::run_command(&args)),
-        Command::Sites(args) => Ok(sites::run_command(&args)),
+        Command::StandbySim(args) => Ok(standby_sim::run_command(&args)),
         Command::Suite(args) => suite::run(&args),
         Command::Nightly(args) => nightly::run(&args),
-        Command::Put { puts } => put::run(puts).map(|()| Outcome::Pass),
-        Command::Peer(peer) => {
+        Command::PutCost { puts } => put_cost::run(puts).map(|()| Outcome::Pass),
+        Command::ComparisonLoad(system) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(peers::run(peer)).map(|()| Outcome::Pass)
+            runtime.block_on(comparison_load::run(system)).map(|()| Outcome::Pass)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::Command;
+
+    #[test]
+    fn former_names_select_the_same_subcommands() {
+        let command = Command::command();
+        for (former, current) in
+            [("peer", "comparison-load"), ("put", "put-cost"), ("sites", "standby-sim")]
+        {
+            assert_eq!(command.find_subcommand(former).map(clap::Command::get_name), Some(current));
         }
     }
 }

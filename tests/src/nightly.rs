@@ -62,7 +62,8 @@ impl SeedResult {
     /// Parses a line of the results file. Returns `None` if the line is incomplete.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split('\t');
-        let (part, seed) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?);
+        let part = current_name(fields.next()?);
+        let seed = fields.next()?.parse().ok()?;
         let outcome = match fields.next()? {
             "PASS" => Outcome::Pass,
             "FAIL" => Outcome::Fail,
@@ -80,10 +81,12 @@ impl SeedResult {
 pub fn run(args: &Args) -> Result<Outcome> {
     let drills = Drill::value_variants().iter().map(Drill::to_string);
     let all: Vec<String> = drills.chain([SIM.to_owned()]).collect();
-    if let Some(unknown) = args.parts.iter().find(|part| !all.contains(part)) {
+    let selected: Vec<String> = args.parts.iter().map(|part| current_name(part)).collect();
+    if let Some(unknown) = selected.iter().find(|part| !all.contains(part)) {
         anyhow::bail!("there is no '{unknown}': give sim, or a drill that `drill --help` lists");
     }
-    let wanted = |part: &&String| args.parts.is_empty() || args.parts.contains(part);
+    let wanted = |part: &&String| selected.is_empty() || selected.contains(part);
+
     fs::create_dir_all(&Disk::real(), &args.dir)?;
     let results = args.dir.join(RESULTS);
     let known = if args.again || !fs::exists(&results) {
@@ -107,6 +110,11 @@ pub fn run(args: &Args) -> Result<Outcome> {
     ended.retain(|it| wanted(&&it.part) && it.seed <= args.seeds);
     println!("{}", table(&ended, &args.dir));
     Ok(ended.iter().map(|it| it.outcome).max().unwrap_or(Outcome::Unknown))
+}
+
+/// Translates the former name of a drill, and returns any other name unchanged.
+fn current_name(name: &str) -> String {
+    Drill::from_str(name, false).map_or_else(|_| name.to_owned(), |drill| drill.to_string())
 }
 
 fn log(dir: &Path, part: &str, seed: u64) -> PathBuf {
@@ -179,6 +187,21 @@ mod tests {
             ["", "sim", "sim\t1\tPA", "sim\t1\tPASS"].map(SeedResult::parse),
             [const { None }; 4]
         );
+    }
+
+    #[test]
+    fn former_name_selects_and_resumes_its_drill() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(RESULTS), ended("old-image", 1, Outcome::Pass).line()).unwrap();
+
+        let args = Args {
+            parts: vec!["old-image".into()],
+            seeds: 1,
+            seconds: 1,
+            dir: dir.path().into(),
+            again: false,
+        };
+        assert_eq!(run(&args).unwrap(), Outcome::Pass);
     }
 
     #[test]

@@ -36,19 +36,28 @@ fn short_form(drill: Drill) -> Option<&'static str> {
     Some(match drill {
         SlowCopy => "--copied-mb 150",
         // This drill runs for ten minutes and occupies every core.
-        BusyMachine => return None,
-        Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
-        OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
-        Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",
-        SlowLink | Unread | BackupRuns | Stall | TwoSites | Standbys | StandbyUpgrade => "",
-        Suspicion | SecondFailures | Procedures | StandbyDisasters | LongDistance => "",
+        CpuOverload => return None,
+        Membership | QuorumLoss | MetadataLoss | AddressChange | OpenmldbAcceptance
+        | IndexBackfill | RowReplacement => "",
+        OpenmldbImport | OpenmldbFaults | NameserverLatency | EnableSecurity | Authorization
+        | AuthorizationMixed => "",
+        HostileClients
+        | Alerts
+        | Runbook
+        | CommandOutput
+        | OpenmldbTool
+        | OpenmldbTranscript
+        | BackwardCompatibility
+        | RollingRestart => "",
+        SlowLink | UnreadResponses | IncrementalBackup | WriteStalls | StandbyOverWan
+        | Standbys | StandbyUpgrade => "",
+        FailureDetector | SecondFailures | ManualRecovery | StandbyDisasters | WanLatency => "",
         KillDuringOperations => "--rounds 9",
         KillLeader | KillNameserver | KillBothLeaders | DiskFaults | ToggleFailover => "--rounds 3",
-        PowerLoss | KillAll | DiskLoss | OldImage | KillDuringSnapshots => "--rounds 2",
-        MassFailure | TwoReplicas | OneReplica | Applications | RoundTrip | Everything => {
-            "--rounds 2"
-        }
-        SwizzleClog | HalfOpenConnections | SlowFollower | FailoverSwitch | Questions => {
+        PowerLoss | KillAll | DiskLoss | StaleDisk | KillDuringSnapshots => "--rounds 2",
+        MassFailure | TwoReplicas | OneReplica | ClientFailover | DataRoundTrip
+        | CombinedFaults => "--rounds 2",
+        SwizzleClog | HalfOpenConnections | SlowFollower | FailoverSetting | AggregateQueries => {
             "--rounds 1"
         }
         ZoneLoss | LeadersTogether => "--rounds 1",
@@ -61,16 +70,16 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         DiskCorruption => "--rounds 4",
         ClockSkew => "--rounds 5",
         OpenmldbHistory => "--rounds 24",
-        Switch => "--rounds 16",
-        Installs => "--rounds 20",
-        RandomCommands | MoveIn => "--seconds 10",
+        LeaderTransfer => "--rounds 16",
+        SnapshotInstalls => "--rounds 20",
+        RandomCommands | OpenmldbFollow => "--seconds 10",
         CrashConsistency => "--rounds 1000",
         SteadyState => "--seconds 100",
         WorstRequests => "--seconds 2",
-        Scale => "--rounds 200",
-        Starts => "--rounds 100",
-        Larger => "--longest 128",
-        Rewrites => "--stored-mb 1000 --log-keep-mb 64",
+        ManyTables => "--rounds 200",
+        StartupTime => "--rounds 100",
+        LargerThanMemory => "--longest 128",
+        WriteAmplification => "--stored-mb 1000 --log-keep-mb 64",
         // These drills compare throughputs, which a run of a few seconds cannot measure. `nightly` checks their
         // results.
         BackupSpeed => "--stored-mb 100 --untimed",

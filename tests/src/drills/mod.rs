@@ -30,7 +30,8 @@ pub use crate::check::Outcome;
 use crate::history::History;
 use crate::truthfulness;
 
-/// The available drills. Each variant's doc comment is its `--help` text.
+/// The available drills. Each variant's doc comment is its `--help` text. The aliases are former names, which the
+/// help omits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Drill {
     /// repeated kill -9 of the tablet that leads the most partitions
@@ -44,7 +45,8 @@ pub enum Drill {
     /// SIGSTOP of the tablet that leads the most partitions
     PauseLeader,
     /// a table change waits for the lease of a suspected tablet; a false suspicion doubles the silence timeout
-    Suspicion,
+    #[value(alias = "suspicion")]
+    FailureDetector,
     /// with min_insync=2, the last tablet in sync fails too, or a nameserver and a tablet fail together
     SecondFailures,
     /// the leading tablet and half of the clients are repeatedly isolated and reconnected
@@ -58,9 +60,11 @@ pub enum Drill {
     /// three zones: after scaleout, scalein and a replacement, each zone is cut off, and one is destroyed
     ZoneLoss,
     /// a primary and a standby across a slow, lossy link: kills, cuts, ten switchovers and a failover; needs ip
-    TwoSites,
+    #[value(alias = "two-sites")]
+    StandbyOverWan,
     /// clients, servers and a standby at a round-trip time of 300 ms, with and without TLS; needs ip
-    LongDistance,
+    #[value(alias = "long-distance")]
+    WanLatency,
     /// standbys are added, misconfigured, stopped, restored and removed, with both sets of commands
     Standbys,
     /// a primary loses a partition or is rolled back, and gets its rows back from a standby
@@ -80,13 +84,15 @@ pub enum Drill {
     /// a large replica is copied over 100 Mbit/s links, which must not delay writes to another table
     SlowCopy,
     /// full load while every core is oversubscribed, which must cause at most one failover
-    BusyMachine,
+    #[value(alias = "busy-machine")]
+    CpuOverload,
     /// corrupted bytes on the disk of one server
     DiskCorruption,
     /// a tablet loses its disk
     DiskLoss,
     /// a tablet restarts from a disk snapshot that is a few seconds old, in some rounds before any other tablet
-    OldImage,
+    #[value(alias = "old-image")]
+    StaleDisk,
     /// the clock of one server is skewed
     ClockSkew,
     /// rolling restart; with STELA_OTHER, a rolling upgrade from that version, a rollback, and a second upgrade
@@ -98,7 +104,8 @@ pub enum Drill {
     /// auto_failover is toggled continuously
     ToggleFailover,
     /// the manual recovery procedures run while a copy, a scalein or an index backfill is open
-    Procedures,
+    #[value(alias = "procedures")]
+    ManualRecovery,
     /// random operator commands under load
     RandomCommands,
     /// servers are killed during snapshots and log compaction
@@ -107,54 +114,68 @@ pub enum Drill {
     MassFailure,
     /// a peer disappears without closing its connections
     HalfOpenConnections,
-    /// two replicas on two tablets: one tablet is killed and restarted (alias two)
+    /// two replicas on two tablets: one tablet is killed and restarted
     #[value(alias = "two")]
     TwoReplicas,
-    /// one replica: its tablet is killed and restarted (alias one)
+    /// one replica: its tablet is killed and restarted
     #[value(alias = "one")]
     OneReplica,
     /// repeated planned leader switches on every partition
-    Switch,
+    #[value(alias = "switch")]
+    LeaderTransfer,
     /// the disks of two of three nameservers are lost
     QuorumLoss,
     /// the disks of all nameservers are lost
     MetadataLoss,
     /// every server moves to a new address, first all together and then one by one
-    Move,
+    #[value(alias = "move")]
+    AddressChange,
     /// a table is migrated from a running OpenMLDB, while its leaders change and the command is killed
-    MoveIn,
+    #[value(alias = "move-in")]
+    OpenmldbFollow,
     /// all six processes are killed and restarted in any order
     KillAll,
     /// `confset auto_failover false` survives a crash of all nameservers
-    FailoverSwitch,
+    #[value(alias = "failover-switch")]
+    FailoverSetting,
     /// `confset leaders_together true` gathers the leaders of an idle cluster, and sheds some under load
     LeadersTogether,
     /// storage and write rate quotas are enforced, also after a nameserver failover and a restart
     Quotas,
     /// the acceptance checks in appendix D of the nameserver's description; --rounds N runs only item N
-    Appendix,
+    #[value(alias = "appendix")]
+    OpenmldbAcceptance,
     /// 1,000 tables; a tablet that leads a third of the partitions is killed
-    Scale,
+    #[value(alias = "scale")]
+    ManyTables,
     /// 12,000 partitions of wide tables on three tablets; each tablet is stopped, killed and restarted
-    Starts,
+    #[value(alias = "starts")]
+    StartupTime,
     /// a table four times as large as its tablet's memory limit
-    Larger,
+    #[value(alias = "larger")]
+    LargerThanMemory,
     /// large operations run alongside a light load, and must not stall it
-    Stall,
+    #[value(alias = "stall")]
+    WriteStalls,
     /// a bulk load on one table, or a table at the memory limit, must not starve a small table
     NoisyNeighbor,
     /// write amplification: the bytes that a tablet writes for each byte that it stores
-    Rewrites,
+    #[value(alias = "rewrites")]
+    WriteAmplification,
     /// a constant load for ten times the TTL, under which rows, disk space, heap and memory maps must level off
     SteadyState,
     /// an index is added to a table under load, and servers are killed during the backfill
-    Index,
+    #[value(alias = "index")]
+    IndexBackfill,
     /// several clients correct readings in a table with replace=time, while servers fail and an index is added
-    Corrections,
+    #[value(alias = "corrections")]
+    RowReplacement,
     /// rows with every column type make a round trip through every write, import and export path
-    RoundTrip,
+    #[value(alias = "round-trip")]
+    DataRoundTrip,
     /// aggregate queries run while tablets are killed, and are compared with reference results
-    Questions,
+    #[value(alias = "questions")]
+    AggregateQueries,
     /// a table follows an OpenMLDB that restarts, loses log tails and is truncated; --rounds is the number of seeds
     OpenmldbHistory,
     /// an OpenMLDB table is imported from its files, while the import and tablets are killed
@@ -162,15 +183,20 @@ pub enum Drill {
     /// the speed and memory use of an OpenMLDB import, compared with importing the same rows from Parquet
     OpenmldbSpeed,
     /// an OpenMLDB import is disrupted by missing permissions, a full disk, a dropped table or old servers
-    OpenmldbTroubles,
+    #[value(alias = "openmldb-troubles")]
+    OpenmldbFaults,
     /// the nameservers are 220 ms apart, and need different timing settings
-    FarApart,
+    #[value(alias = "far-apart")]
+    NameserverLatency,
     /// a nameserver is killed at every step of a snapshot install, and restarted
-    Installs,
+    #[value(alias = "installs")]
+    SnapshotInstalls,
     /// Rust and HTTP clients write, watch and increment counters while leaders are killed
-    Applications,
+    #[value(alias = "applications")]
+    ClientFailover,
     /// five tablets under overlapping faults, operations, backups and upgrades, with all kinds of clients
-    Everything,
+    #[value(alias = "everything")]
+    CombinedFaults,
     /// backups under load while servers are killed, then a point-in-time restore into a new cluster
     Backup,
     /// the drill `backup` with an S3 bucket with object lock; needs moto
@@ -178,20 +204,26 @@ pub enum Drill {
     /// the drill `backup` with an Azure container; needs Azurite
     BackupAzure,
     /// successive backups share their runs, which survive the deletion of the older backup
-    BackupRuns,
+    #[value(alias = "backup-runs")]
+    IncrementalBackup,
     /// backup and restore throughput, compared with that of the disk
     BackupSpeed,
     /// authentication, TLS and peer secrets are enabled under load; secrets and certificates are rotated; a user is
     /// removed
-    Secure,
+    #[value(alias = "secure")]
+    EnableSecurity,
     /// authorization of RPCs and HTTP routes, for every kind of caller and server state
-    Closed,
-    /// the drill `closed` with one nameserver of format level 2
-    ClosedMixed,
+    #[value(alias = "closed")]
+    Authorization,
+    /// the drill `authorization` with one nameserver of format level 2
+    #[value(alias = "closed-mixed")]
+    AuthorizationMixed,
     /// idle connections, floods and calls from unauthorized clients
-    Hostile,
+    #[value(alias = "hostile")]
+    HostileClients,
     /// a reader requests large responses on 500 connections and reads none of them
-    Unread,
+    #[value(alias = "unread")]
+    UnreadResponses,
     /// the most expensive request of every HTTP route and gRPC method, alone and 64 at once, beside another user's gets
     WorstRequests,
     /// every shipped alert is triggered by the problem that it reports; needs prometheus
@@ -199,13 +231,17 @@ pub enum Drill {
     /// the problems that the manual lists are caused, and fixed with the commands that stela doctor prints
     Runbook,
     /// every command of both clients, each success and each error, compared with golden files
-    Golden,
+    #[value(alias = "golden")]
+    CommandOutput,
     /// every call made by OpenMLDB's operations tool
-    Tool,
+    #[value(alias = "tool")]
+    OpenmldbTool,
     /// the operators' document is replayed as a session, and compared with a golden file
-    Transcript,
+    #[value(alias = "transcript")]
+    OpenmldbTranscript,
     /// data from released versions is opened, and an application written for them is run
-    Released,
+    #[value(alias = "released")]
+    BackwardCompatibility,
 }
 
 /// The settings of one run of a drill.
@@ -270,10 +306,10 @@ impl Drill {
     pub fn needs_disk(self) -> bool {
         matches!(
             self,
-            Self::Rewrites
+            Self::WriteAmplification
                 | Self::BackupSpeed
-                | Self::Larger
-                | Self::Stall
+                | Self::LargerThanMemory
+                | Self::WriteStalls
                 | Self::NoisyNeighbor
                 | Self::SlowCopy
         )
@@ -297,22 +333,22 @@ impl Drill {
             Self::KillBothLeaders => faults::kill_both_leaders::run(plan).await?,
             Self::StopBothLeaders => faults::stop_both_leaders::run(plan).await?,
             Self::PauseLeader => faults::pause_leader::run(plan).await?,
-            Self::Suspicion => faults::suspicion::run(plan).await?,
+            Self::FailureDetector => faults::failure_detector::run(plan).await?,
             Self::SecondFailures => faults::second_failures::run(plan).await?,
             Self::IsolateLeader => faults::isolate_leader::run(plan).await?,
             Self::IsolateNameservers => faults::isolate_nameservers::run(plan).await?,
             Self::PartialPartitions => faults::partial_partitions::run(plan).await?,
             Self::SwizzleClog => faults::swizzle_clog::run(plan).await?,
             Self::ZoneLoss => faults::zone_loss::run(plan).await?,
-            Self::TwoSites => faults::two_sites::run(plan).await?,
-            Self::LongDistance => faults::long_distance::run(plan).await?,
+            Self::StandbyOverWan => faults::standby_over_wan::run(plan).await?,
+            Self::WanLatency => faults::wan_latency::run(plan).await?,
             Self::StandbyDisasters => operations::standby_disasters::run(plan).await?,
             Self::Standbys => operations::standbys::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,
-            Self::Move => operations::address_change::run(plan).await?,
-            Self::MoveIn => compatibility::openmldb_follow::run(plan).await?,
+            Self::AddressChange => operations::address_change::run(plan).await?,
+            Self::OpenmldbFollow => compatibility::openmldb_follow::run(plan).await?,
             Self::OpenmldbHistory => compatibility::openmldb_history::run(plan).await?,
             Self::CrashConsistency => faults::crash_consistency::run(plan).await?,
             Self::PowerLoss => faults::power_loss::run(plan).await?,
@@ -320,63 +356,63 @@ impl Drill {
             Self::DiskCorruption => faults::disk_corruption::run(plan).await?,
             Self::DiskLoss => faults::disk_loss::run(plan).await?,
             Self::SlowFollower => faults::slow_follower::run(plan).await?,
-            Self::OldImage => faults::stale_disk::run(plan).await?,
+            Self::StaleDisk => faults::stale_disk::run(plan).await?,
             Self::ClockSkew => faults::clock_skew::run(plan).await?,
             Self::RollingRestart => compatibility::rolling_restart::run(plan).await?,
             Self::StandbyUpgrade => compatibility::upgrade::standbys::run(plan).await?,
             Self::KillDuringOperations => faults::kill_during_operations::run(plan).await?,
             Self::ToggleFailover => operations::toggle_failover::run(plan).await?,
-            Self::Procedures => operations::procedures::run(plan).await?,
+            Self::ManualRecovery => operations::manual_recovery::run(plan).await?,
             Self::RandomCommands => operations::random_commands::run(plan).await?,
             Self::KillDuringSnapshots => faults::kill_during_snapshots::run(plan).await?,
             Self::MassFailure => scale::mass_failure::run(plan).await?,
             Self::HalfOpenConnections => faults::half_open_connections::run(plan).await?,
             Self::TwoReplicas => faults::few_replicas::run(plan, 2).await?,
             Self::OneReplica => faults::few_replicas::run(plan, 1).await?,
-            Self::Switch => operations::switch::run(plan).await?,
+            Self::LeaderTransfer => operations::leader_transfer::run(plan).await?,
             Self::KillAll => faults::kill_all::run(plan).await?,
-            Self::FailoverSwitch => operations::failover_switch::run(plan).await?,
+            Self::FailoverSetting => operations::failover_setting::run(plan).await?,
             Self::LeadersTogether => operations::leaders_together::run(plan).await?,
             Self::Quotas => operations::quotas::run(plan).await?,
-            Self::Appendix => compatibility::appendix::run(plan).await?,
-            Self::Scale => scale::many_tables::run(plan).await?,
-            Self::Starts => scale::startup::run(plan).await?,
-            Self::Larger => scale::larger_than_memory::run(plan).await?,
-            Self::Stall => scale::stall::run(plan).await?,
+            Self::OpenmldbAcceptance => compatibility::openmldb_acceptance::run(plan).await?,
+            Self::ManyTables => scale::many_tables::run(plan).await?,
+            Self::StartupTime => scale::startup_time::run(plan).await?,
+            Self::LargerThanMemory => scale::larger_than_memory::run(plan).await?,
+            Self::WriteStalls => scale::write_stalls::run(plan).await?,
             Self::NoisyNeighbor => scale::noisy_neighbor::run(plan).await?,
-            Self::Rewrites => scale::rewrites::run(plan).await?,
-            Self::Index => operations::index::run(plan).await?,
-            Self::Corrections => faults::corrections::run(plan).await?,
-            Self::RoundTrip => operations::round_trip::run(plan).await?,
-            Self::Questions => faults::queries::run(plan).await?,
+            Self::WriteAmplification => scale::write_amplification::run(plan).await?,
+            Self::IndexBackfill => operations::index_backfill::run(plan).await?,
+            Self::RowReplacement => faults::row_replacement::run(plan).await?,
+            Self::DataRoundTrip => operations::data_round_trip::run(plan).await?,
+            Self::AggregateQueries => faults::aggregate_queries::run(plan).await?,
             Self::OpenmldbImport => compatibility::openmldb_import::run(plan).await?,
             Self::OpenmldbSpeed => scale::openmldb_speed::run(plan).await?,
-            Self::OpenmldbTroubles => compatibility::openmldb_faults::run(plan).await?,
-            Self::FarApart => faults::high_latency::run(plan).await?,
+            Self::OpenmldbFaults => compatibility::openmldb_faults::run(plan).await?,
+            Self::NameserverLatency => faults::nameserver_latency::run(plan).await?,
             Self::SlowCopy => faults::slow_copy::run(plan).await?,
-            Self::BusyMachine => faults::busy_machine::run(plan).await?,
+            Self::CpuOverload => faults::cpu_overload::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,
             Self::SteadyState => scale::steady_state::run(plan).await?,
             Self::WorstRequests => scale::worst_requests::run(plan).await?,
-            Self::Unread => scale::unread::run(plan).await?,
-            Self::Installs => faults::snapshot_installs::run(plan).await?,
-            Self::Applications => faults::applications::run(plan).await?,
-            Self::Everything => faults::everything::run(plan).await?,
+            Self::UnreadResponses => scale::unread_responses::run(plan).await?,
+            Self::SnapshotInstalls => faults::snapshot_installs::run(plan).await?,
+            Self::ClientFailover => faults::client_failover::run(plan).await?,
+            Self::CombinedFaults => faults::combined_faults::run(plan).await?,
             Self::Backup => operations::backup::run(plan).await?,
             Self::BackupS3 => operations::backup::run_with_s3(plan).await?,
             Self::BackupAzure => operations::backup::run_with_azure(plan).await?,
-            Self::BackupRuns => operations::backup_runs::run(plan).await?,
+            Self::IncrementalBackup => operations::incremental_backup::run(plan).await?,
             Self::BackupSpeed => scale::backup_speed::run(plan).await?,
-            Self::Secure => operations::secure::run(plan).await?,
-            Self::Closed => operations::authorization::run(plan).await?,
-            Self::ClosedMixed => operations::authorization::run_mixed(plan).await?,
-            Self::Hostile => faults::hostile::run(plan).await?,
+            Self::EnableSecurity => operations::enable_security::run(plan).await?,
+            Self::Authorization => operations::authorization::run(plan).await?,
+            Self::AuthorizationMixed => operations::authorization::run_mixed(plan).await?,
+            Self::HostileClients => faults::hostile_clients::run(plan).await?,
             Self::Alerts => operations::alerts::run(plan).await?,
             Self::Runbook => operations::runbook::run(plan).await?,
-            Self::Golden => compatibility::golden::run(plan).await?,
-            Self::Tool => compatibility::tool::run(plan).await?,
-            Self::Transcript => compatibility::transcript::run(plan).await?,
-            Self::Released => {
+            Self::CommandOutput => compatibility::command_output::run(plan).await?,
+            Self::OpenmldbTool => compatibility::openmldb_tool::run(plan).await?,
+            Self::OpenmldbTranscript => compatibility::openmldb_transcript::run(plan).await?,
+            Self::BackwardCompatibility => {
                 truthfulness::allow_broken_ends(
                     "the drill replays recordings, some without their tablets",
                 );
@@ -388,21 +424,70 @@ impl Drill {
 
 #[cfg(test)]
 mod tests {
-    use clap::ValueEnum as _;
+    use clap::Parser as _;
 
-    use super::Drill;
+    use crate::Command;
 
-    /// The help lists the old name of each drill, and the command line accepts it.
+    /// Each former name of a drill, with its current name.
+    const RENAMED: &[(&str, &str)] = &[
+        ("appendix", "openmldb-acceptance"),
+        ("applications", "client-failover"),
+        ("backup-runs", "incremental-backup"),
+        ("busy-machine", "cpu-overload"),
+        ("closed", "authorization"),
+        ("closed-mixed", "authorization-mixed"),
+        ("corrections", "row-replacement"),
+        ("everything", "combined-faults"),
+        ("failover-switch", "failover-setting"),
+        ("far-apart", "nameserver-latency"),
+        ("golden", "command-output"),
+        ("hostile", "hostile-clients"),
+        ("index", "index-backfill"),
+        ("installs", "snapshot-installs"),
+        ("larger", "larger-than-memory"),
+        ("long-distance", "wan-latency"),
+        ("move", "address-change"),
+        ("move-in", "openmldb-follow"),
+        ("old-image", "stale-disk"),
+        ("one", "one-replica"),
+        ("openmldb-troubles", "openmldb-faults"),
+        ("procedures", "manual-recovery"),
+        ("questions", "aggregate-queries"),
+        ("released", "backward-compatibility"),
+        ("rewrites", "write-amplification"),
+        ("round-trip", "data-round-trip"),
+        ("scale", "many-tables"),
+        ("secure", "enable-security"),
+        ("stall", "write-stalls"),
+        ("starts", "startup-time"),
+        ("suspicion", "failure-detector"),
+        ("switch", "leader-transfer"),
+        ("tool", "openmldb-tool"),
+        ("transcript", "openmldb-transcript"),
+        ("two", "two-replicas"),
+        ("two-sites", "standby-over-wan"),
+        ("unread", "unread-responses"),
+    ];
+
     #[test]
-    fn old_names_are_listed_and_accepted() {
-        for drill in Drill::value_variants() {
-            let value = drill.to_possible_value().unwrap();
-            let help = value.get_help().unwrap().to_string();
-            let listed = help.rsplit_once(" (alias ").map(|(_, alias)| alias.trim_end_matches(')'));
-            assert_eq!(listed, value.get_name_and_aliases().nth(1), "{drill}");
-            for name in value.get_name_and_aliases() {
-                assert_eq!(Drill::from_str(name, false), Ok(*drill));
-            }
+    fn former_names_select_the_same_drills() {
+        for &(former, current) in RENAMED {
+            let command = Command::try_parse_from(["stela-tests", "drill", former]);
+            assert!(
+                matches!(command, Ok(Command::Drill { drill, .. }) if drill.to_string() == current),
+                "{former}"
+            );
+            assert!(Command::try_parse_from(["stela-tests", "suite", former]).is_ok(), "{former}");
+        }
+    }
+
+    #[test]
+    fn help_lists_only_current_names() {
+        let help =
+            Command::try_parse_from(["stela-tests", "drill", "--help"]).err().unwrap().to_string();
+        for (former, current) in RENAMED {
+            assert!(help.contains(&format!("- {current}:")), "{current}");
+            assert!(!help.contains(&format!("- {former}:")), "{former}");
         }
     }
 }

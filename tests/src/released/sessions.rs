@@ -3,8 +3,9 @@
 //! A session is a transcript of commands (`> ...`) and their results. Commands may be added, but existing ones must
 //! keep their results, except for the corrected bugs in [`CORRECTED_RESULTS`]. JSON objects may gain fields.
 //!
-//! The drills `golden` and `transcript` compare the sessions in `tests/golden` with the output of this version, and
-//! this module compares them with those of each release. The drill `released` produces the other sessions.
+//! The drills `command-output` and `openmldb-transcript` compare the sessions in `tests/golden` with the output of this
+//! version, and this module compares them with those of each release. The drill `backward-compatibility` produces the
+//! other sessions.
 
 use std::iter::zip;
 

@@ -32,7 +32,7 @@ fn has_passed(output: &Output) -> bool {
 pub(crate) fn drill(args: &[&str]) {
     let _slots = ClusterSlots::acquire(match args[0] {
         // These drills run several clusters concurrently.
-        "released" | "standbys" => 2,
+        "backward-compatibility" | "standbys" => 2,
         _ => 1,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
@@ -86,13 +86,13 @@ fn an_isolated_leader_rejects_writes_and_serves_no_stale_read() {
 /// Guarantee 5.
 #[test]
 fn a_missing_directory_is_never_served_as_empty() {
-    drill(&["appendix", "--rounds", "29"]);
+    drill(&["openmldb-acceptance", "--rounds", "29"]);
 }
 
 /// Guarantee 6.
 #[test]
 fn a_migration_interrupted_by_failover_deletes_no_needed_replica() {
-    drill(&["appendix", "--rounds", "17"]);
+    drill(&["openmldb-acceptance", "--rounds", "17"]);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn the_nameservers_recover_from_the_loss_of_their_quorum() {
 
 #[test]
 fn every_call_is_denied_to_users_without_its_role() {
-    drill(&["closed"]);
+    drill(&["authorization"]);
 }
 
 #[test]
@@ -122,13 +122,13 @@ fn a_backup_is_restored_to_a_point_in_time() {
 
 #[test]
 fn a_backup_copies_each_run_once() {
-    drill(&["backup-runs"]);
+    drill(&["incremental-backup"]);
 }
 
 /// Runs the recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
 #[test]
 fn the_recovery_procedures_print_the_golden_transcripts() {
-    drill(&["transcript"]);
+    drill(&["openmldb-transcript"]);
 }
 
 #[test]

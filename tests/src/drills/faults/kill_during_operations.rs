@@ -81,7 +81,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     for operation in OPERATIONS {
         harness.run_round(operation).await?;
         let mut passed = points::passed(&harness.failpoint_dir);
-        // The storage failpoints of Raft belong to no operation. The `installs` drill covers them.
+        // The storage failpoints of Raft belong to no operation. The `snapshot-installs` drill covers them.
         passed.retain(|name| !name.starts_with("raft."));
         let new: Vec<String> = passed.difference(&known).cloned().collect();
         println!("{operation:?}: {} failpoints: {}", new.len(), new.join(" "));

@@ -3,7 +3,7 @@
 # for offlineendpoint and recoverendpoint. Then all tablets are killed, and every partition is recovered as in "Manual
 # data recovery": updatetablealive, loadtable, gettablestatus, recovertable.
 #
-#   manual-mode.sh [ROUNDS]
+#   manual-failover.sh [ROUNDS]
 set -euo pipefail
 # shellcheck source=lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

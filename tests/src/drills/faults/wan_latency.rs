@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use stela_common::fs;
 use tokio::process::Command;
 
-use super::two_sites::wan::{self, LinkQuality, Wan};
+use super::standby_over_wan::wan::{self, LinkQuality, Wan};
 use crate::cluster::{Cluster, Role, Setup, isolated_command};
 use crate::drills::promise::Promise;
 use crate::drills::site::{self, await_standbys};

@@ -2,7 +2,7 @@
 # Kills all nameservers and tablets simultaneously (kill -9) while a writer runs, then runs start-all.sh, which ends
 # with recoverdata.sh. No acknowledged row may be lost.
 #
-#   all-down-and-up.sh [ROUNDS]
+#   kill-all.sh [ROUNDS]
 set -euo pipefail
 # shellcheck source=lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

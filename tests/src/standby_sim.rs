@@ -1,10 +1,10 @@
-//! The `sites` command: simulates replication between clusters.
+//! The `standby-sim` command: simulates replication between clusters.
 
 use stela_sim::sites::{Mistake, run_batch, trace};
 
 use crate::check::Outcome;
 
-/// The arguments of `sites`.
+/// The arguments of `standby-sim`.
 #[derive(clap::Args)]
 pub struct Args {
     /// The first seed

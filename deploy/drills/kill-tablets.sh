@@ -3,7 +3,7 @@
 # and writes must work again within 10 s. With all three down a read must return an error, never an empty result. After
 # a restart of all three, every replica must recover without a command.
 #
-#   kill-and-return.sh [ROUNDS]
+#   kill-tablets.sh [ROUNDS]
 set -euo pipefail
 # shellcheck source=lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -1,5 +1,5 @@
-//! Load generators for the systems that `tests/bench/compare` compares with Stela, where their own tools cannot produce
-//! the workload: Redis with replica acknowledgements, and etcd.
+//! Load generators for the systems that `tests/bench/throughput` compares with Stela, where their own tools cannot
+//! produce the workload: Redis with replica acknowledgements, and etcd.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tonic::transport::Endpoint;
 
 /// The system to benchmark, and its address.
 #[derive(clap::Subcommand)]
-pub enum Peer {
+pub enum System {
     /// Redis: SET, and WAIT until the replicas have it
     RedisWait {
         /// The port of the master on 127.0.0.1
@@ -58,20 +58,20 @@ impl Load {
 }
 
 /// Runs the load and prints the throughput in requests per second.
-pub async fn run(peer: Peer) -> Result<()> {
+pub async fn run(system: System) -> Result<()> {
     let mut callers = JoinSet::new();
-    let load = match &peer {
-        Peer::RedisWait { load, .. } | Peer::Etcd { load, .. } => load.clone(),
+    let load = match &system {
+        System::RedisWait { load, .. } | System::Etcd { load, .. } => load.clone(),
     };
     let started = Instant::now();
     let end = started + Duration::from_secs(load.seconds);
-    match peer {
-        Peer::RedisWait { port, replicas, load } => {
+    match system {
+        System::RedisWait { port, replicas, load } => {
             for _ in 0..load.callers {
                 callers.spawn(redis(port, replicas, load.clone(), end));
             }
         }
-        Peer::Etcd { members, load } => {
+        System::Etcd { members, load } => {
             let mut channels = Vec::new();
             for member in members {
                 let endpoint = Endpoint::from_shared(member)?.tcp_nodelay(true);
