@@ -3,7 +3,10 @@
 //! The servers are unoptimized and share the machine, so durations are not checked here. `stela-tests suite` runs every
 //! drill with its time limits.
 
+use std::path::Path;
 use std::process::{Command, Output};
+
+use stela_common::fs;
 
 use super::slots::ClusterSlots;
 
@@ -134,4 +137,21 @@ fn the_recovery_procedures_print_the_golden_transcripts() {
 #[test]
 fn a_migration_from_openmldb_is_exact_or_reports_its_loss() {
     drill(&["openmldb-history", "--rounds", "4"]);
+}
+
+#[test]
+fn former_paths_of_drills_and_benchmarks_lead_to_the_same_scripts() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    for (dir, former, current) in [
+        ("deploy/drills", "all-down-and-up.sh", "kill-all.sh"),
+        ("deploy/drills", "kill-and-return.sh", "kill-tablets.sh"),
+        ("deploy/drills", "manual-mode.sh", "manual-failover.sh"),
+        ("tests/bench", "compare", "throughput"),
+        ("tests/bench", "growth", "scalability"),
+        ("tests/bench", "questions", "aggregates"),
+        ("tests/bench", "secured", "security_overhead"),
+    ] {
+        let read = |name| fs::read_to_string(root.join(dir).join(name)).unwrap();
+        assert_eq!(read(former), read(current), "{dir}/{former}");
+    }
 }
