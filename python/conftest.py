@@ -6,11 +6,9 @@ The tests in ``released`` never change, so the fixtures and helpers that they us
 import contextlib
 import json
 import os
-import random
 import re
 import signal
 import subprocess
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -19,14 +17,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
+import harness
 import stela
 
 STELA = os.environ.get("STELA", str(Path(__file__).parents[1] / "target" / "debug" / "stela"))
 
-# No command may find the user's own cluster, in the environment or in the cluster.conf of the Debian package.
-os.environ["STELA_CLUSTER_CONF"] = ""
-os.environ.pop("STELA_NAMESERVERS", None)
-os.environ.pop("STELA_ZK_CLUSTER", None)
+harness.ignore_configured_cluster()
 
 # The tests of released/level_4/test_http_formats.py that assert a fault of that release. tests/ has their corrections.
 CORRECTED_RESULTS = {
@@ -71,27 +67,16 @@ def ns_client(nameservers: str, command: str) -> str:
 
 def wait_until(condition: Callable[[], bool]) -> None:
     """Wait until the condition holds. An error of the cluster counts as not yet."""
-    deadline = time.monotonic() + 60
-    while True:
-        with contextlib.suppress(stela.Error):
-            if condition():
-                return
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    harness.wait_until("the condition holds", condition, retry_on=(stela.Error,))
 
 
 @contextlib.contextmanager
 def small_cluster(home: Path, *flags: str) -> Iterator[str]:
     """Run one nameserver and one tablet with these flags in a new directory, and yield the nameserver's address."""
-    host = f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{random.randrange(1, 255)}"
+    host = harness.random_loopback_host()
     home.mkdir()
-    with contextlib.ExitStack() as running:
-        for role, port, own in (("nameserver", 6527, ["--bootstrap"]), ("tablet", 9527, [])):
-            command = [STELA, role, f"--endpoint={host}:{port}", f"--nameservers={host}:6527", *own, *flags]
-            log = running.enter_context((home / f"{role}.log").open("wb"))
-            server = subprocess.Popen([*command, f"--db_root_path={home / role}"], stdout=log, stderr=log)
-            running.callback(running.enter_context(server).kill)
-        wait_until(lambda: all(" ready at " in log.read_text() for log in home.glob("*.log")))
+    with harness.Processes(home) as processes:
+        processes.start_cluster(STELA, [f"{host}:6527"], [f"{host}:9527"], *flags)
         yield f"{host}:6527"
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import random
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ import pytest
 
 import stela
 from feast_tests.repository import Repository, until
+from harness import Processes, random_loopback_host
 
 STELA = os.environ.get("STELA", str(Path(__file__).parents[2] / "target" / "debug" / "stela"))
 
@@ -20,10 +20,6 @@ def command(home: Path, *arguments: str, stdin: str = "") -> str:
     done = subprocess.run([STELA, *arguments], cwd=home, input=stdin, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     return done.stdout
-
-
-def loopback() -> str:
-    return "127." + ".".join(str(random.randrange(1, 255)) for _ in range(3))
 
 
 @contextlib.contextmanager
@@ -38,11 +34,8 @@ def running_cluster(home: Path, host: str, *flags: str, tls_ca: str | None = Non
             return True
         return False
 
-    with contextlib.ExitStack() as servers:
-        for role, port, role_flag in (("nameserver", 6527, "--bootstrap"), ("tablet", 9527, "--threads=1")):
-            arguments = [f"--role={role}", f"--endpoint={host}:{port}", f"--nameservers={address}", role_flag, *flags]
-            server = servers.enter_context(subprocess.Popen([STELA, *arguments, f"--db_root_path={role}"], cwd=home))
-            servers.callback(server.kill)
+    with Processes(home) as processes:
+        processes.start_cluster(STELA, [address], [f"{host}:9527"], *flags, tablet_flags=["--threads=1"])
         until(is_ready)
         yield address
 
@@ -50,7 +43,7 @@ def running_cluster(home: Path, host: str, *flags: str, tls_ca: str | None = Non
 @pytest.fixture(scope="session")
 def nameservers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A cluster without authentication."""
-    with running_cluster(tmp_path_factory.mktemp("open"), loopback()) as address:
+    with running_cluster(tmp_path_factory.mktemp("open"), random_loopback_host()) as address:
         yield address
 
 
@@ -65,7 +58,7 @@ def repository(nameservers: str, tmp_path: Path) -> Iterator[Repository]:
 @pytest.fixture
 def secure_repository(tmp_path: Path) -> Iterator[tuple[Repository, str]]:
     """A project in a cluster with TLS and authentication, and a token of the reader `serving`. `owner` is operator."""
-    host, ca_file = loopback(), str(tmp_path / "ca.pem")
+    host, ca_file = random_loopback_host(), str(tmp_path / "ca.pem")
     command(tmp_path, "cert", "authority")
     command(tmp_path, "cert", "server", "node", f"--host={host}")
     command(tmp_path, "cert", "user", "serving")

@@ -1,6 +1,5 @@
 """A Feast repository about the trips of drivers, on local files."""
 
-import time
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -12,6 +11,7 @@ from feast import Entity, FeatureStore, FeatureView, Field, FileSource, PushSour
 from feast.types import Int64
 
 import stela
+from harness import wait_until
 from stela.feast import history
 
 NOW = datetime.now(timezone.utc).replace(microsecond=0)
@@ -80,7 +80,4 @@ def trips(store: FeatureStore, view: str = "stats", **arguments: Any) -> list[in
 
 
 def until(predicate: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 180
-    while not predicate():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until("the predicate holds", predicate, timeout_seconds=180)

@@ -12,6 +12,7 @@ import pytest
 from conftest import STELA, Cluster, wait_until
 
 import stela
+from harness import Processes
 from line_protocol import START_NS, post
 
 SEQUENCES = 1000
@@ -37,15 +38,12 @@ def influxd(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
     settings = {f"{name}_DIR": str(home / name) for name in ("META", "DATA", "DATA_WAL")}
     settings |= {"HTTP_BIND_ADDRESS": f"{host}:18086", "BIND_ADDRESS": f"{host}:18088"}
     settings |= {"REPORTING_DISABLED": "true", "REPORTING_ENABLED": "false"}
-    environment = os.environ | {f"INFLUXDB_{name}": value for name, value in settings.items()}
+    environment = {f"INFLUXDB_{name}": value for name, value in settings.items()}
 
-    command = ["influxd", "run", "-config", os.devnull]
-    with (home / "log").open("wb") as log, subprocess.Popen(command, env=environment, stdout=log, stderr=log) as server:
-        try:
-            wait_until(lambda: "Listening for signals" in (home / "log").read_text())
-            yield settings["HTTP_BIND_ADDRESS"]
-        finally:
-            server.kill()
+    with Processes(home) as processes:
+        processes.start("influxd", ["influxd", "run", "-config", os.devnull], environment)
+        processes.wait_until_ready("influxd", "Listening for signals")
+        yield settings["HTTP_BIND_ADDRESS"]
 
 
 def generate_line(rng: random.Random, series: str) -> str:

@@ -1,8 +1,6 @@
 """Collectors that follow the rules of Telegraf's two outputs lose no point while the cluster is degraded."""
 
-import contextlib
 import os
-import random
 import signal
 import subprocess
 import time
@@ -14,6 +12,7 @@ import pytest
 from conftest import STELA, ns_client, wait_until
 
 import stela
+from harness import Processes, random_loopback_host
 from line_protocol import START_NS, post
 
 BATCH_LINES = 1000
@@ -54,19 +53,11 @@ class Collector:
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[dict[str, int]]:
     """Run three nameservers and three tablets, and yield their process IDs by endpoint."""
-    host = f"127.{random.randrange(1, 255)}.{random.randrange(256)}.1"
+    host = random_loopback_host()
     endpoints = [f"{host}:{6527 + number}" for number in range(6)]
     nameservers = ",".join(endpoints[:3])
-    pids = {}
-    with contextlib.ExitStack() as running:
-        for number, endpoint in enumerate(endpoints):
-            role = ["nameserver", "--bootstrap"] if number < 3 else ["tablet"]
-            flags = [f"--endpoint={endpoint}", f"--nameservers={nameservers}", f"--db_root_path={tmp_path}/{number}"]
-            log = running.enter_context((tmp_path / f"{number}.log").open("wb"))
-            server = running.enter_context(subprocess.Popen([STELA, *role, *flags], stdout=log, stderr=log))
-            running.callback(server.kill)
-            pids[endpoint] = server.pid
-        wait_until(lambda: all(" ready at " in log.read_text() for log in tmp_path.glob("*.log")))
+    with Processes(tmp_path) as processes:
+        pids = processes.start_cluster(STELA, endpoints[:3], endpoints[3:])
         wait_until(lambda: ns_client(nameservers, "showtablet").count("Healthy") == 3)
         yield pids
 

@@ -18,7 +18,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from cluster import run, wait_until, wait_until_ready
+from cluster import run
+from harness import Processes, wait_until
 
 STELA = str(pathlib.Path(__file__).parents[2] / "target/release/stela")
 NEAR_HOST = "192.0.2.1"
@@ -50,23 +51,6 @@ class System(NamedTuple):
     follower: subprocess.Popen[bytes]
     put: Callable[[str], Request]
     get: Callable[[str], Request]
-
-
-class Processes(contextlib.ExitStack):
-    """Starts servers in a directory, and kills them on exit."""
-
-    def __init__(self, directory: str) -> None:
-        """Uses `directory` for the servers' data and logs."""
-        super().__init__()
-        self.directory = pathlib.Path(directory)
-
-    def start(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
-        """Starts a server whose output goes to the log with this name."""
-        with (self.directory / f"{name}.log").open("wb") as log:
-            process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
-        self.callback(process.wait)
-        self.callback(process.kill)
-        return process
 
 
 @contextlib.contextmanager
@@ -133,14 +117,14 @@ def start_stela(processes: Processes, far: list[str]) -> System:
     for endpoint in near_tablets:
         start(endpoint, tablet_role, [])
     for endpoint in nameservers + near_tablets:
-        wait_until_ready(processes.directory / f"{endpoint}.log")
-    wait_until(lambda: ns_client("showtablet").count("kHealthy") == len(near_tablets), "tablets are missing")
+        processes.wait_until_ready(endpoint)
+    wait_until("the tablets are healthy", lambda: ns_client("showtablet").count("kHealthy") == len(near_tablets))
     ns_client(f"create bench 0 {PARTITIONS} 2")
 
     follower = start(follower_endpoint, tablet_role, far)
-    wait_until(lambda: ns_client("showtablet").count("kHealthy") > len(near_tablets), "the follower is missing")
+    wait_until("the follower is healthy", lambda: ns_client("showtablet").count("kHealthy") > len(near_tablets))
     ns_client(f"addreplica bench 0-{PARTITIONS - 1} {follower_endpoint}")
-    wait_until(lambda: replicas_in_sync() == 3 * PARTITIONS, "the follower is not in sync")
+    wait_until("the follower is in sync", lambda: replicas_in_sync() == 3 * PARTITIONS)
 
     return System(
         port=9527,
@@ -166,8 +150,7 @@ def start_etcd(processes: Processes, far: list[str]) -> System:
         return processes.start(name, [*prefix, *command])
 
     def await_ready(name: str) -> None:
-        log = processes.directory / f"{name}.log"
-        wait_until(lambda: "ready to serve client requests" in log.read_text(), f"etcd does not start: {log}")
+        processes.wait_until_ready(name, "ready to serve client requests")
 
     def encode(text: str) -> str:
         return base64.b64encode(text.encode()).decode()

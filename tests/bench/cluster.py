@@ -2,24 +2,20 @@
 
 import os
 import pathlib
-import random
 import secrets
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
+
+from harness import Processes, ignore_configured_cluster, wait_until
 
 NAMESERVERS = 3
 PASSWORD = secrets.token_hex(16)
 
-# No command may find the user's own cluster, in the environment or in the cluster.conf of the Debian package.
-os.environ["STELA_CLUSTER_CONF"] = ""
-os.environ.pop("STELA_NAMESERVERS", None)
-os.environ.pop("STELA_ZK_CLUSTER", None)
+ignore_configured_cluster()
 
 
 class RunningCluster(NamedTuple):
@@ -43,18 +39,6 @@ def cpu_seconds(pids: list[int]) -> float:
     return sum(int(ticks) for stat in stats for ticks in stat[11:13]) / os.sysconf("SC_CLK_TCK")
 
 
-def free_port() -> int:
-    """Returns a free port on 127.0.0.1, below the ephemeral port range."""
-    while True:
-        port = random.randrange(20000, 32000)
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
-
-
 @contextmanager
 def cluster(
     stela: str, base: int, *, secured: bool = False, together: bool = False, wrapper: Sequence[str] = ()
@@ -64,10 +48,13 @@ def cluster(
     With `secured`, every connection uses TLS and every client must authenticate. With `together`, one tablet leads
     all partitions. `wrapper` is a command, such as valgrind, under which the tablets run.
     """
-    running: list[subprocess.Popen[bytes]] = []
-    nameservers = ",".join(f"127.0.0.1:{base + n}" for n in range(NAMESERVERS))
-    with tempfile.TemporaryDirectory() as directory:
-        shared, client = [f"--nameservers={nameservers}"], [f"--nameservers={nameservers}"]
+    endpoints = [f"127.0.0.1:{base + number}" for number in range(2 * NAMESERVERS)]
+    nameservers = endpoints[:NAMESERVERS]
+    tablets = endpoints[NAMESERVERS:]
+
+    with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
+        shared = []
+        client = [f"--nameservers={','.join(nameservers)}"]
         if wrapper:
             shared += ["--tablet_heartbeat_timeout=10000"]  # Wrapped tablets may be much slower.
         if secured:
@@ -77,43 +64,19 @@ def cluster(
             shared += [f"--tls_{kind}={directory}/{name}.pem"
                        for kind, name in (("ca", "ca"), ("cert", "server"), ("key", "server-key"))]  # fmt: skip
             client += [f"--tls_ca={directory}/ca.pem"]
-        try:
-            for number in range(2 * NAMESERVERS):
-                is_tablet = number >= NAMESERVERS
-                role, role_flag = ("tablet", "--threads=1") if is_tablet else ("nameserver", "--bootstrap")
-                command = [stela, f"--role={role}", f"--endpoint=127.0.0.1:{base + number}", *shared, role_flag]
-                command = [*(wrapper if is_tablet else ()), *command, f"--db_root_path={directory}/{number}"]
-                with (pathlib.Path(directory) / f"{number}.log").open("wb") as log:
-                    running.append(subprocess.Popen(command, stdout=log, stderr=log))
-            for number in range(2 * NAMESERVERS):
-                wait_until_ready(pathlib.Path(directory) / f"{number}.log")
-            if secured:
-                login = ["--user=root", f"--password_file={directory}/password"]
-                run([stela, "user", "add", "root", "--role=admin", *client], stdin=f"{PASSWORD}\n")
-                run([stela, "access", "on", "--tls", *client, *login])
-                client += login
-            if together:
-                # The setting needs format level 3, which a new cluster reaches within a second.
-                command = [stela, "ns-client", *client, "--cmd=confset leaders_together true"]
-                wait_until(lambda: "ok" in run(command).split(), "leaders cannot be kept together")
-            pids = [server.pid for server in running]
-            yield RunningCluster(client, pids[NAMESERVERS:], pids[:NAMESERVERS])
-        finally:
-            for server in running:
-                server.kill()
-            for server in running:
-                server.wait()
 
+        pids = processes.start_cluster(
+            stela, nameservers, tablets, *shared, tablet_flags=["--threads=1"], tablet_wrapper=wrapper
+        )
 
-def wait_until_ready(log: pathlib.Path) -> None:
-    """Waits until the server that writes this log is ready."""
-    wait_until(lambda: " ready at " in log.read_text(errors="replace"), f"a server does not start: {log}")
+        if secured:
+            login = ["--user=root", f"--password_file={directory}/password"]
+            run([stela, "user", "add", "root", "--role=admin", *client], stdin=f"{PASSWORD}\n")
+            run([stela, "access", "on", "--tls", *client, *login])
+            client += login
+        if together:
+            # The setting needs format level 3, which a new cluster reaches within a second.
+            command = [stela, "ns-client", *client, "--cmd=confset leaders_together true"]
+            wait_until("leaders are kept together", lambda: "ok" in run(command).split())
 
-
-def wait_until(condition: Callable[[], bool], timeout_message: str, timeout_seconds: float = 60) -> None:
-    """Waits until `condition` is true. Exits with `timeout_message` after the timeout."""
-    deadline = time.monotonic() + timeout_seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(timeout_message)
-        time.sleep(0.05)
+        yield RunningCluster(client, [pids[tablet] for tablet in tablets], [pids[server] for server in nameservers])

@@ -3,13 +3,12 @@
 import math
 import os
 import socket
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from cluster import wait_until
+from harness import Processes, wait_until
 
 ROWS, BATCH = 259_200, 7200
 START_MS, STEP_MS, HOUR_MS = 1_796_083_200_000, 10_000, 3_600_000
@@ -27,9 +26,9 @@ def timeseries(module: str, rows: int = ROWS) -> Iterator[Query]:
     with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as connection:
         path = f"{directory}/socket"
         command = ["redis-server", "--port", "0", "--unixsocket", path, "--loadmodule", os.path.abspath(module)]
-        server = subprocess.Popen([*command, "--save", ""], cwd=directory, stdout=subprocess.DEVNULL)
-        try:
-            wait_until(lambda: connection.connect_ex(path) == 0, f"redis-server does not start with {module}")
+        with Processes(directory) as processes:
+            processes.start("redis", [*command, "--save", ""])
+            wait_until(f"redis-server has started with {module}", lambda: connection.connect_ex(path) == 0)
             replies = connection.makefile("rb")
 
             def hourly_averages() -> list[float]:
@@ -43,9 +42,6 @@ def timeseries(module: str, rows: int = ROWS) -> Iterator[Query]:
                 for _ in range(BATCH):
                     replies.readline()
             yield hourly_averages
-        finally:
-            server.kill()
-            server.wait()
 
 
 def measure_rate(query: Query, seconds: int) -> tuple[float, int]:

@@ -8,7 +8,6 @@ import io
 import json
 import os
 import pathlib
-import subprocess
 import sys
 import tempfile
 import threading
@@ -22,8 +21,9 @@ from typing import Any
 import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.csv  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
-from cluster import free_port, run, wait_until, wait_until_ready
+from cluster import run
 from data_sets import START_MS, TIMESTAMP, Files
+from harness import Processes, free_port, wait_until
 
 PARTITIONS, LOAD_BATCH_ROWS = 8, 10_000
 # Background work is considered finished when nothing has changed for this long.
@@ -38,14 +38,18 @@ class Server:
 
     def __init__(self, command: list[str], port: int, log: pathlib.Path, cleanup: ExitStack) -> None:
         """Starts the process."""
-        self.command, self.port, self.log = command, port, log
+        self.command = command
+        self.port = port
+        self.name = log.stem
+        self.processes = cleanup.enter_context(Processes(log.parent))
+        self.log = self.processes.log(self.name)
+
         self.start()
         cleanup.callback(self.kill)
 
     def start(self) -> None:
         """Starts the process, without waiting until it is ready."""
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
+        self.process = self.processes.start(self.name, self.command)
         self.connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=BACKGROUND_TIMEOUT_SECONDS)
         self.last_used = time.monotonic()
 
@@ -158,14 +162,14 @@ class Stela:
             # A long timeout keeps a busy machine from causing a failover.
             command += [self.client_flag, "--tablet_heartbeat_timeout=10000", *flags]
             server = Server(command, port, self.directory / f"{role}.log", cleanup)
-            wait_until(lambda: server.responds("/livez"), f"the {role} of {binary} does not start")
-            wait_until_ready(server.log)
+            wait_until(f"the {role} of {binary} responds", lambda: server.responds("/livez"))
+            server.processes.wait_until_ready(server.name)
             return server
 
         self.nameserver = start("nameserver", port, "--bootstrap")
         self.tablet = start("tablet", free_port(), "--threads=1", "--make_snapshot_time=24", *tablet_flags)
-        wait_until(lambda: self.tablet.responds("/readyz"), "the tablet does not become ready")
-        wait_until(self.has_highest_level, "the cluster does not reach its highest format level")
+        wait_until("the tablet is ready", lambda: self.tablet.responds("/readyz"))
+        wait_until("the cluster has its highest format level", self.has_highest_level)
         # A new tablet fills its first log segments with zeros, which is not a cost of the rows that are loaded next.
         written = -1
         while written != (written := self.tablet.proc_field("io", "wchar") >> 20):
@@ -201,8 +205,7 @@ class Stela:
 
     def check_row_count(self) -> None:
         """Exits unless the tablet has exactly the rows that were written."""
-        message = f"the tablet of {self.binary} does not have the {self.rows:,} rows that were written"
-        wait_until(lambda: self.tablet.metric("stela_tablet_rows") == self.rows, message)
+        wait_until(f"the tablet has all {self.rows} rows", lambda: self.tablet.metric("stela_tablet_rows") == self.rows)
 
     def put(self, row: Sequence[object]) -> None:
         """Writes one row."""
@@ -249,7 +252,7 @@ class Stela:
         for partition in range(PARTITIONS):
             if "MakeSnapshot ok" not in (response := shell(f"makesnapshot t {partition}")):
                 sys.exit(f"makesnapshot failed for partition {partition}: {response.strip()}")
-        wait_until(is_done, "makesnapshot does not finish", BACKGROUND_TIMEOUT_SECONDS)
+        wait_until("makesnapshot has finished", is_done, BACKGROUND_TIMEOUT_SECONDS)
 
     def wait_until_idle(self) -> None:
         """Waits until no merge runs and the files have stopped changing. Binaries without runs lack the gauge."""
@@ -263,7 +266,7 @@ class Stela:
                 last_files, last_activity = files, time.monotonic()
             return time.monotonic() - last_activity >= QUIET_SECONDS
 
-        wait_until(is_idle, "flushes and merges do not finish", BACKGROUND_TIMEOUT_SECONDS)
+        wait_until("flushes and merges have finished", is_idle, BACKGROUND_TIMEOUT_SECONDS)
 
     def restart_after_kill(self, keys: Sequence[str]) -> float:
         """Returns the seconds from the start of a killed tablet until it leads all partitions and has served `keys`."""
@@ -276,7 +279,7 @@ class Stela:
                 return self.tablet.metric('stela_tablet_replicas{state="leading"}') == PARTITIONS
             return False
 
-        wait_until(leads_all, "the tablet does not serve after the restart", BACKGROUND_TIMEOUT_SECONDS)
+        wait_until("the tablet serves after the restart", leads_all, BACKGROUND_TIMEOUT_SECONDS)
         for key in keys:
             self.get(key)
         seconds = time.monotonic() - started
@@ -292,8 +295,8 @@ class VictoriaMetrics:
         directory, port = temporary_directory(cleanup), free_port()
         command = ["victoria-metrics", f"-httpListenAddr=127.0.0.1:{port}", f"-storageDataPath={directory}/data"]
         command += ["-retentionPeriod=100y", "-search.disableCache", "-search.maxQueryDuration=10m"]
-        self.server = server = Server(command, port, directory / "log", cleanup)
-        wait_until(lambda: server.responds("/health"), "victoria-metrics does not start")
+        self.server = server = Server(command, port, directory / "server.log", cleanup)
+        wait_until("victoria-metrics responds", lambda: server.responds("/health"))
         key, _, *fields = pq.read_schema(files.paths[0]).names
         columns = [f"1:label:{key}", "2:time:unix_ms", *(f"{n}:metric:{name}" for n, name in enumerate(fields, 3))]
         options = pyarrow.csv.WriteOptions(include_header=False, quoting_style="none")
@@ -309,10 +312,13 @@ class VictoriaMetrics:
             server.request("/internal/force_flush")
             return sum(self.over_all_time("count_over_time", key, fields[-1]).values()) == files.rows
 
-        wait_until(is_searchable, "victoria-metrics does not return all rows")
+        wait_until("victoria-metrics returns all rows", is_searchable)
         server.request("/internal/force_merge")
-        message = "victoria-metrics does not finish its merge"
-        wait_until(lambda: "successfully finished" in server.log.read_text(), message, BACKGROUND_TIMEOUT_SECONDS)
+        wait_until(
+            "victoria-metrics has finished its merge",
+            lambda: "successfully finished" in server.log.read_text(),
+            BACKGROUND_TIMEOUT_SECONDS,
+        )
 
     def over_all_time(self, function: str, label: str, metric: str) -> dict[str, float]:
         """Applies a rollup function to all samples of each series of a metric."""

@@ -3,14 +3,13 @@
 import os
 import re
 import shutil
-import socket
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from harness import Processes, free_port, is_listening, wait_until
 
 MANUAL = Path(__file__).parents[2] / "docs/operate/networks.md"
 START_TIMEOUT_S = 15.0
@@ -36,34 +35,17 @@ def _configuration(nameservers: list[str], prefix: str, port: int) -> str:
     return f"daemon off;\nmaster_process off;\npid pid;\nevents {{}}\nhttp {{\naccess_log off;\n{paths}{example}}}\n"
 
 
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
-def _wait_until_listening(nginx: subprocess.Popen[bytes], port: int) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while True:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)) == 0:
-                return
-        assert nginx.poll() is None and time.monotonic() < deadline, "nginx did not start"
-        time.sleep(0.05)
-
-
 @contextmanager
 def reverse_proxy(nameservers: list[str], prefix: str) -> Iterator[str]:
     """Serves the nameservers under a path prefix, which may be empty. Yields the proxy's ``host:port``."""
     program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         sys.exit("nginx not found in PATH: apt-get install nginx")
-    port = _free_port()
+    port = free_port()
 
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
         Path(directory, "nginx.conf").write_text(_configuration(nameservers, prefix, port))
-        with subprocess.Popen([program, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as nginx:
-            try:
-                _wait_until_listening(nginx, port)
-                yield f"127.0.0.1:{port}"
-            finally:
-                nginx.terminate()
+        nginx = processes.start("nginx", [program, "-p", directory, "-c", "nginx.conf", "-e", "stderr"])
+        wait_until("nginx listens or exits", lambda: is_listening(port) or nginx.poll() is not None, START_TIMEOUT_S)
+        assert nginx.poll() is None, f"nginx did not start: {processes.log('nginx').read_text()}"
+        yield f"127.0.0.1:{port}"

@@ -3,7 +3,7 @@
 import json
 
 import engine
-from engine import IMAGE, SUBNET, attempt, logs, podman, ready, until, work
+from engine import IMAGE, SUBNET, attempt, logs, podman, ready, wait_until, work
 from rows import PARTITIONS
 
 NAMESERVERS = ["ns1", "ns2", "ns3"]
@@ -63,7 +63,7 @@ class Cluster:
     def await_failure(self, name: str, text: str) -> None:
         """Waits until a server exits with an error that contains `text`, and removes its container."""
         del self.running[name]
-        until(f"{name} exits", lambda: podman("inspect", "--format={{.State.Status}}", name) == "exited")
+        wait_until(f"{name} exits", lambda: podman("inspect", "--format={{.State.Status}}", name) == "exited")
         assert podman("inspect", "--format={{.State.ExitCode}}", name) != "0"
         assert text in logs(name)
         podman("rm", name)
@@ -99,5 +99,5 @@ class Cluster:
             return [row["is_alive"] for row in table("ns-client", "--cmd=showtable")] == [True] * 3 * PARTITIONS
 
         ready(*ALL)
-        until("three nameservers vote", all_vote)
-        until("all replicas are in sync", all_in_sync)
+        wait_until("three nameservers vote", all_vote)
+        wait_until("all replicas are in sync", all_in_sync)

@@ -1,16 +1,19 @@
 """Runs podman with storage and a network that are private to the test."""
 
+import functools
 import os
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
+
+import harness
 
 IMAGE = "localhost/stela"
 TIMEOUT_SECONDS = 180
 SUBNET = "198.51.100"
 # An address of the test's own where nothing listens. podman would replace one of 127.0.0.0/8 by a public resolver.
 RESOLVER = "192.0.2.53"
+
+wait_until = functools.partial(harness.wait_until, timeout_seconds=TIMEOUT_SECONDS, interval_seconds=0.2)
 
 
 def work() -> Path:
@@ -43,14 +46,6 @@ def logs(name: str) -> str:
     return subprocess.check_output(["podman", "logs", name], stderr=subprocess.STDOUT, text=True)
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    """Waits for a condition."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(0.2)
-
-
 def healthy(name: str) -> bool:
     """Runs the health check that the image declares. The container must run."""
     status, output = attempt("podman", "healthcheck", "run", name)
@@ -60,12 +55,12 @@ def healthy(name: str) -> bool:
 
 def ready(*names: str) -> None:
     """Waits until these containers are healthy."""
-    until(f"{names} are healthy", lambda: all(map(healthy, names)))
+    wait_until(f"{names} are healthy", lambda: all(map(healthy, names)))
 
 
 def await_log(name: str, text: str) -> None:
     """Waits until a container has printed this."""
-    until(f"{name} says '{text}'", lambda: text in logs(name))
+    wait_until(f"{name} says '{text}'", lambda: text in logs(name))
 
 
 def stop(name: str) -> None:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from cluster import ALL, NAMESERVERS, TABLETS, Cluster
-from engine import await_log, healthy, logs, podman, ready, run, until
+from engine import await_log, healthy, logs, podman, ready, run, wait_until
 from rows import Ledger
 
 
@@ -11,7 +11,7 @@ def late_names() -> None:
     """Servers wait for names to resolve, even beyond the 30 s timeout for resolving a listen address."""
     cluster = Cluster()
     cluster.start(*TABLETS, *NAMESERVERS, bootstrap=True, publish=False)
-    until("ns3 repeats its reason, after 30 s", lambda: logs("ns3").count("to found the group it waits") > 1)
+    wait_until("ns3 repeats its reason, after 30 s", lambda: logs("ns3").count("to found the group it waits") > 1)
     assert not any(map(healthy, ALL))
     cluster.publish(*NAMESERVERS)
     ready(*NAMESERVERS)

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 from urllib.parse import quote
 
-from engine import until
+from engine import wait_until
 
 KEYS = 16
 PARTITIONS = 4
@@ -37,7 +37,7 @@ def retry_call(server: str, path: str, body: object = None) -> Any:
         answer = call(server, path, body)
         return answer is not None
 
-    until(f"{server}{path} answers", answered)
+    wait_until(f"{server}{path} answers", answered)
     return answer
 
 
@@ -89,7 +89,7 @@ class Ledger:
     def await_progress(self) -> None:
         """Waits until every key has taken another row."""
         since = len(self.acknowledged)
-        until("all keys take rows", lambda: len({number % KEYS for number in self.acknowledged[since:]}) == KEYS)
+        wait_until("all keys take rows", lambda: len({number % KEYS for number in self.acknowledged[since:]}) == KEYS)
 
     def check(self) -> None:
         """Every acknowledged row is there, and no row twice."""

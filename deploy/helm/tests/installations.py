@@ -23,7 +23,7 @@ def temporary_release(namespace: str, directory: Path) -> Iterator[Release]:
     release.prepare()
     yield release
     run("kubectl", "delete", "namespace", namespace, "--wait=false")
-    wait_until("all servers have stopped", lambda: not release.pods(), 120)
+    wait_until("all servers have stopped", lambda: not release.pods(), timeout_seconds=120)
 
 
 def pending_tablet(directory: Path) -> None:

@@ -1,10 +1,12 @@
 """Runs commands and waits for conditions."""
 
+import functools
 import json
 import subprocess
-import time
 from collections.abc import Callable
 from typing import Any
+
+import harness
 
 POLL_INTERVAL_SECONDS = 1
 
@@ -33,18 +35,10 @@ def expect_error(text: str, action: Callable[[], object]) -> str:
     raise AssertionError(f"the command succeeded, but should have failed with {text!r}")
 
 
-def wait_until(description: str, condition: Callable[[], object], timeout_seconds: int = 300) -> None:
-    """Polls until the condition is true. A failed command or connection counts as false."""
-    deadline = time.monotonic() + timeout_seconds
-    while True:
-        try:
-            if outcome := condition():
-                return
-        except (CommandError, OSError) as error:
-            outcome = error
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {timeout_seconds} s until {description}; the last result was: {outcome}")
-        time.sleep(POLL_INTERVAL_SECONDS)
+# A failed command or connection counts as false, because pods and the API server may still be starting.
+wait_until = functools.partial(
+    harness.wait_until, timeout_seconds=300, interval_seconds=POLL_INTERVAL_SECONDS, retry_on=(CommandError, OSError)
+)
 
 
 def apply(*objects: dict[str, Any]) -> None:

@@ -70,7 +70,7 @@ def check_scheduling(directory: Path) -> None:
         conditions = [condition for pod in release.pods().values() for condition in pod["status"].get("conditions", [])]
         return any("anti-affinity" in condition.get("message", "") for condition in conditions)
 
-    wait_until("five of six tablets have a node each", lambda: nodes("tablet") == ["", *zones], 60)
-    wait_until("the nameservers have nodes", lambda: sum(map(bool, nodes("nameserver"))) == 3, 60)
+    wait_until("five of six tablets have a node each", lambda: nodes("tablet") == ["", *zones], timeout_seconds=60)
+    wait_until("the nameservers have nodes", lambda: sum(map(bool, nodes("nameserver"))) == 3, timeout_seconds=60)
     assert Counter(zones[node] for node in nodes("nameserver")) == Counter("abc"), nodes("nameserver")
-    wait_until("the sixth is rejected", has_anti_affinity_conflict, 60)
+    wait_until("the sixth is rejected", has_anti_affinity_conflict, timeout_seconds=60)
