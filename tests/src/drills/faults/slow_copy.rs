@@ -15,6 +15,7 @@ use stela_proto::nameserver::{PartitionRow, TableName};
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
+use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::net::{Flow, Party, between};
 use crate::truthfulness::observe;
@@ -32,6 +33,11 @@ const PUT_PAUSE: Duration = Duration::from_millis(5);
 /// The number of puts between two checks of the in-sync sets. A removed replica stays out for at least a second.
 const PUTS_PER_CHECK: usize = 20;
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which the tablets must be idle. It exceeds the second by which a log delays its preallocation.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Idle tablets write less than this in an interval. It is the size of one step of preallocation.
+const MAX_IDLE_BYTES: u64 = 1 << 20;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What the new replica is copied from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +72,9 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
     if source == Source::Snapshot {
         client.admin().make_snapshot(large_table(), 0).await?;
     }
+    await_idle_tablets(cluster, &client).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+
     let tablets = cluster.servers_with_role(Role::Tablet);
     let parties: Vec<Party> = tablets.iter().copied().map(Party::Server).collect();
     cluster.net()?.set(between(&parties, &parties, Flow::Bottleneck(BYTES_PER_SECOND)));
@@ -120,6 +128,30 @@ async fn fill_large_table(plan: Plan, client: &Client) -> Result<u64> {
     });
     fill(client, &table, rows, ROWS_PER_REQUEST).await?;
     Ok(count * ROW_BYTES as u64)
+}
+
+/// Waits until the snapshot, if any, is complete, and the tablets have stopped writing.
+///
+/// After their start and after a bulk load, tablets preallocate log segments in the background. On their shared disk,
+/// that can delay a follower's sync enough to remove it from an in-sync set, and it distorts the baseline latency.
+async fn await_idle_tablets(cluster: &Cluster, client: &Client) -> Result<()> {
+    until_ok("the tablets are idle", IDLE_TIMEOUT, async || {
+        let operations = client.admin().show_op_status("", "", None).await?.ops;
+        ensure!(operations.iter().all(|operation| operation.end_time != 0), "{operations:?}");
+
+        let before = bytes_written_by_tablets(cluster)?;
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        let written = bytes_written_by_tablets(cluster)? - before;
+        ensure!(written < MAX_IDLE_BYTES, "the tablets wrote {written} bytes in {IDLE_INTERVAL:?}");
+        Ok(())
+    })
+    .await
+}
+
+fn bytes_written_by_tablets(cluster: &Cluster) -> Result<u64> {
+    let written =
+        |at| cluster.proc_stat(at, "io", "wchar:").context("cannot read a tablet's I/O counters");
+    cluster.servers_with_role(Role::Tablet).into_iter().map(written).sum()
 }
 
 /// Times a few puts to each partition of the live table, and checks that all its replicas are still in sync.
