@@ -10,9 +10,10 @@
 #[allow(dead_code)] // the other benchmark uses the rest
 mod parts;
 
-use parts::{Shape, fill, open};
 use peak_alloc::PeakAlloc;
-use stela_tablet::store::Store;
+use stela_engine::store::Store;
+
+use parts::{Shape, fill, open};
 
 #[global_allocator]
 static ALLOCATED: PeakAlloc = PeakAlloc;

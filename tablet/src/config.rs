@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::guard::Guard;
+pub use stela_engine::format::Format;
 use stela_replica::message::Timing;
 use stela_types::locality::Locality;
 
@@ -58,16 +59,6 @@ pub struct Config {
     pub standby_bytes_s: u64,
     /// Authentication and authorization of incoming requests.
     pub guard: Arc<Guard>,
-}
-
-/// The format in which entries and snapshots are written. Every format can be read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Format {
-    /// The format of version 0.1, for a cluster that may have to roll back to it. Values have no checksum of their own,
-    /// and a deletion removes an entire key from one index.
-    Plain,
-    /// The current format, with a checksum for each value.
-    Summed,
 }
 
 /// When snapshots are made.

@@ -9,7 +9,7 @@
 //! incoming/       partial snapshots received from other tablets             see `rebuild`
 //! lost+found/     saved rows: see [`lost`](crate::lost)                     deleted by operators only
 //! set-aside/      used instead if `lost+found` belongs to the file system
-//! snapshots/      see [`files`](crate::snapshot::files)
+//! snapshots/      see [`files`](stela_engine::snapshot::files)
 //! log/            the segment log
 //! ```
 //!

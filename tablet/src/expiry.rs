@@ -3,7 +3,7 @@
 //! From format level 5, the leader logs `rules` for entire indexes, and each replica frees their rows on its own.
 //!
 //! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
-//! [`entry`](crate::store::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
+//! [`entry`](stela_engine::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
 //! skew nor a reverted TTL change makes replicas diverge.
 //!
 //! Until format level 2 is active, other tablets may not understand these entries, so each replica removes rows
@@ -14,16 +14,14 @@ pub(crate) mod rules;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_engine::entry::{ExpiryRange, Writer};
+use stela_engine::format::{EXPIRY_RULES_LEVEL, Format, LOGGED_EXPIRY_LEVEL};
+use stela_engine::write::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use stela_shard::batch::PendingWork;
 use stela_types::ids::{Offset, PartitionKey};
 
-use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
-use crate::store::entry::{ExpiryRange, Writer};
-use crate::store::{
-    EXPIRY_RULES_LEVEL, ExpiryCursor, ExpiryStep, LOGGED_EXPIRY_LEVEL, RunExpiryScan,
-};
 use crate::write::write_internal_entry;
 
 /// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.

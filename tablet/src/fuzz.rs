@@ -9,21 +9,23 @@ use prost::Message as _;
 use serde_json::Value;
 use stela_common::fs::{self, Disk};
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
+use stela_engine::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
+use stela_engine::format::Format;
+use stela_engine::read::traverse::{FoundPage, PageRequest};
+use stela_engine::snapshot::checksummed_file::{self, PREAMBLE_BYTES};
+use stela_engine::snapshot::{
+    Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest, write,
+};
+use stela_engine::store::Store;
 use stela_proto::tablet as pb;
+use stela_shard::dedup::Dedup;
+use stela_shard::replica::Applied;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
-use crate::checksummed_file::{self, PREAMBLE_BYTES};
-use crate::config::Format;
 use crate::disk::{Fences, Files, Identity};
 use crate::lost::{TailFile, TailFileName, TailReadOutcome};
-use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest, write};
-use crate::store::Store;
-use crate::store::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
-use crate::store::traverse::{FoundPage, PageRequest};
-use stela_shard::dedup::Dedup;
-use stela_shard::replica::Applied;
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 

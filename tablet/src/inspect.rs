@@ -10,12 +10,11 @@ use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk};
 use stela_common::log::{self, Position};
+use stela_engine::snapshot::{RunFile, Snapshot, SnapshotFile, files as snapshots};
 use stela_types::ids::{Offset, PartitionKey};
 
 use crate::disk::Files;
 use crate::lost::TailReadOutcome;
-use crate::snapshot::files as snapshots;
-use crate::snapshot::{RunFile, Snapshot, SnapshotFile};
 
 /// A file or directory that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]

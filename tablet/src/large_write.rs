@@ -4,11 +4,11 @@
 //! **Invariant**: the entry is used only if the table and the format level are still those for which it was encoded.
 
 use bytes::Bytes;
+use stela_engine::store::Store;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
 use crate::node::Node;
-use crate::store::Store;
 use crate::write::{Request, encode};
 
 /// A larger write is encoded in advance. Its message is large enough to be handled on the bulk threads.

@@ -8,20 +8,16 @@ use std::time::Duration;
 
 use chrono::Timelike as _;
 use stela_common::clock::{Millis, process_time};
+use stela_engine::expiry::index_expiry::IndexExpiry;
+use stela_engine::snapshot::files as snapshots;
 use stela_shard::restart::resume_expired;
 use stela_shard::step;
 use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
 
-use crate::backpressure;
-use crate::expiry;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation, retry_pending_purges};
-use crate::partition_load;
-use crate::rebuild;
 use crate::replica::LocalReplica;
-use crate::snapshot::files as snapshots;
-use crate::store::index_expiry::IndexExpiry;
-use crate::write;
+use crate::{backpressure, expiry, partition_load, rebuild, write};
 
 /// How often waiting cores receive a tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(25);

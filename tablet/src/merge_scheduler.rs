@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_engine::snapshot::Layer;
 use stela_runs::{MergeRules, RunStats, choose_merge};
 use stela_types::ids::PartitionKey;
 
 use crate::node::{MergePlan, Node, SnapshotError};
 use crate::replica::LocalReplica;
-use crate::snapshot::Layer;
 
 /// The limits on the merges of one lane that are not required. See [`MergeRules`].
 #[derive(Clone, Copy)]

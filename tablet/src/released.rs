@@ -13,9 +13,20 @@ use bytes::Bytes;
 use serde_json::json;
 use stela_common::fs::{self, Disk};
 use stela_common::log::Position;
-use stela_golden::variants;
-use stela_golden::{assert_golden_round_trip, since_level};
+use stela_engine::entry::markers::{MarkerEntry, Markers};
+use stela_engine::entry::{
+    self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, Writer,
+    admitted_at,
+};
+use stela_engine::expiry::ttl::{ExpiryRule, ExpiryRules};
+use stela_engine::format::Format;
+use stela_engine::memtable::list::RowPointer;
+use stela_engine::snapshot::write::Writer as SnapshotWriter;
+use stela_engine::snapshot::{Header, Snapshot};
+use stela_engine::store::Store;
+use stela_golden::{assert_golden_round_trip, since_level, variants};
 use stela_proto::tablet as pb;
+use stela_shard::dedup::{Dedup, DedupSnapshot};
 use stela_standby::generation::{ClusterId, Generation, Lineage};
 use stela_standby::history::Marker;
 use stela_types::history::{Before, IndexBefore};
@@ -27,21 +38,9 @@ use stela_types::schema::{
 use stela_types::time_unit::Retention;
 use tempfile::tempdir;
 
-use crate::config::Format;
 use crate::disk::{Fences, Files, HostedTable, Identity};
 use crate::lost::{Origin, SavedName, SharedPut, TailFileName};
 use crate::scrub::ScrubPass;
-use crate::snapshot::write::Writer as SnapshotWriter;
-use crate::snapshot::{Header, Snapshot};
-use crate::store::Store;
-use crate::store::entry::{
-    self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, Writer,
-    admitted_at,
-};
-use crate::store::list::RowPointer;
-use crate::store::markers::{MarkerEntry, Markers};
-use crate::store::ttl::{ExpiryRule, ExpiryRules};
-use stela_shard::dedup::{Dedup, DedupSnapshot};
 
 pub(crate) const FILE: &str = "tablet.txt";
 pub(crate) const STREAM: StreamId = StreamId(u64::MAX - 2);
@@ -128,9 +127,9 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             let ttls: Vec<Ttl> =
                 found.terms().into_iter().flat_map(ReplaceTerms::ttls).map(|it| it.ttl).collect();
             assert_eq!((admitted_at(bytes), ttls), (NOW, vec![TTL; 4]));
-            let row = |row: crate::store::entry::Row<'_>| {
+            let row = |row: stela_engine::entry::Row<'_>| {
                 let dimension =
-                    |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
+                    |d: stela_engine::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
                 (row.dimensions.map(dimension).collect(), row.value.to_vec())
             };
             let rows = found.map(row).collect();
@@ -141,11 +140,11 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
         }
         Content::Rows(found) => {
             let (mut summed, when) = (true, found.when());
-            let row = |row: crate::store::entry::Row<'_>| {
+            let row = |row: stela_engine::entry::Row<'_>| {
                 summed &= row.checksummed;
                 assert_eq!(row.ttl, (when != PutCondition::Always).then_some(TTL.into()));
                 let dimension =
-                    |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
+                    |d: stela_engine::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
                 (row.dimensions.map(dimension).collect(), row.value.to_vec())
             };
             let rows = found.map(row).collect();
@@ -165,7 +164,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             let (now, everywhere) = (found.now, found.everywhere);
             let by_value = found.by_value;
             let ttl = if now == 0 { Ttl::default() } else { TTL };
-            let part = |part: crate::store::entry::Delete<'static>| {
+            let part = |part: stela_engine::entry::Delete<'static>| {
                 assert_eq!(part.ttl, ttl.into());
                 (part.index, part.which)
             };
@@ -641,7 +640,7 @@ fn snapshots_of_partitions() {
             let skip = if snapshot.format() == 1 { 0 } else { 4 };
             rest[skip..][..u32::from_le_bytes(*len) as usize].to_vec()
         };
-        let key = |key: Result<(&[u8], crate::snapshot::keys::Rows<'_>), _>| {
+        let key = |key: Result<(&[u8], stela_engine::snapshot::keys::Rows<'_>), _>| {
             let (key, rows) = key.unwrap();
             (key.to_vec(), rows.iter().map(|p| (p.ts, value(p.position))).collect())
         };

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_engine::store::size::RowSample;
 use stela_types::ids::PartitionKey;
 
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::store::size::RowSample;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between two rounds is at least this multiple of a round's duration, which bounds its CPU and disk time.

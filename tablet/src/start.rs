@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _};
-
 use stela_client::Options;
 use stela_client::secure::{self, SendsSecret};
 use stela_common::fs::{self, Disk};
 use stela_common::log::{self, Log};
 use stela_common::{discovery, listen};
+use stela_engine::recovery::loading::{PendingLoad, in_parallel};
+use stela_engine::recovery::log_scan;
+use stela_engine::snapshot::files::{self as snapshots, FoundSnapshots};
 use stela_rest::Gateway;
 use stela_shard::step::synced;
 use stela_types::ids::PartitionKey;
@@ -30,26 +32,16 @@ use tonic::service::Routes;
 use crate::config::Config;
 use crate::disk::{Files, Identity};
 use crate::error::{JoinError, StartError};
-use crate::expiry;
 use crate::first_contact::{await_cluster, probe_nameservers};
-use crate::heartbeat;
-use crate::http;
-use crate::leaderless;
 use crate::level::DirectoryLevel;
-use crate::maintenance;
 use crate::node::{Control, Node};
-use crate::rebuild;
-use crate::removal;
-use crate::replica::loading::{PendingLoad, in_parallel};
-use crate::replicate;
 use crate::resource_limits::ResourceMonitor;
-use crate::scrub;
 use crate::service::Service;
-use crate::size_sampling;
-use crate::snapshot::files::{self as snapshots, FoundSnapshots};
-use crate::standby;
-use crate::store::recover;
 use crate::write::{self, Inbox};
+use crate::{
+    expiry, heartbeat, http, leaderless, maintenance, rebuild, removal, replicate, scrub,
+    size_sampling, standby,
+};
 
 /// Runs a tablet until `stop` is cancelled; `ready` is called when it is registered and serves.
 ///
@@ -228,7 +220,7 @@ pub(crate) fn open(
     if let Err(error) = files.remove_index_checkpoint() {
         tracing::warn!(%error, "cannot remove the index checkpoint of an earlier version");
     }
-    let mut loaded = recover::replay(&log, &recovery, &found);
+    let mut loaded = log_scan::replay(&log, &recovery, &found);
     let marked = DirectoryLevel::from_files(&files).map_err(directory)?;
     let stored = files.fences().map_err(directory)?;
     let mut fences = stored.clone();

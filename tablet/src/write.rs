@@ -11,6 +11,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
+use stela_engine::entry::{Content, Entry, Expected, hash};
+use stela_engine::format::{CONDITIONAL_PUT_LEVEL, Format, SINGLE_REQUEST_LEVEL};
+use stela_engine::store::Store;
 use stela_proto::tablet as pb;
 use stela_replica::message;
 use stela_shard::batch::{PendingWork, Record};
@@ -25,17 +28,14 @@ use stela_types::route;
 use stela_types::schema::{Ack, Table};
 use tokio::sync::oneshot;
 
-pub use crate::admission::Inbox;
 use crate::admission::{QueuedWrite, WritePermit};
-use crate::config::Format;
-use crate::expiry;
 use crate::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
-use crate::standby;
-use crate::store::entry::{Content, Entry, Expected, hash};
-use crate::store::{CONDITIONAL_PUT_LEVEL, SINGLE_REQUEST_LEVEL, Store};
 use crate::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
+use crate::{expiry, standby};
+
+pub use crate::admission::Inbox;
 
 /// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use stela_client::{Client, TableHandle};
+use stela_engine::entry::hash;
 use stela_proto::tablet::{ChangesReply, ChangesRequest, LostDelete};
-use stela_tablet::store::entry::hash;
 use stela_types::code::{Code, Refusal};
 
 /// A row in one index.

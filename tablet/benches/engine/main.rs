@@ -19,17 +19,18 @@ use std::time::{Duration, Instant};
 
 use stela_common::fs::Disk;
 use stela_common::log::Log;
+use stela_engine::format::Format;
+use stela_engine::read::query::{Get, Range};
+use stela_engine::recovery::loading::{self, PendingLoad};
+use stela_engine::recovery::log_scan::replay;
+use stela_engine::snapshot::files::FoundSnapshots;
+use stela_engine::snapshot::write::Writer;
+use stela_engine::snapshot::{Header, Snapshot};
+use stela_engine::store::Store;
 use stela_shard::dedup::Dedup;
-use stela_tablet::config::Format;
-use stela_tablet::replica::loading::{self, PendingLoad};
-use stela_tablet::snapshot::files::FoundSnapshots;
-use stela_tablet::snapshot::write::Writer;
-use stela_tablet::snapshot::{Header, Snapshot};
-use stela_tablet::store::Store;
-use stela_tablet::store::query::{Get, Range};
-use stela_tablet::store::recover::replay;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::route::partition_of;
+
 use workload::{PARTITIONS, ROW_BYTES, Shape, fill, open, partition_key, table};
 
 fn nanos_per_op(total: Duration, count: u64) -> f64 {

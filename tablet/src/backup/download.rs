@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
 use stela_common::fs::{self, Disk, SyncReason};
+use stela_engine::snapshot::write::copy;
+use stela_engine::snapshot::{Header, SnapshotFile, files};
 use stela_types::ids::PartitionKey;
 
 use crate::node::Node;
-use crate::snapshot::write::copy;
-use crate::snapshot::{Header, SnapshotFile, files};
 
 const DOWNLOAD_SUFFIX: &str = ".restored";
 const MANIFEST_SUFFIX: &str = ".manifest.restored";

@@ -16,6 +16,10 @@ use stela_backup::chunk::{BackupChunk, ChunkWriter};
 use stela_backup::lease::BackupLease;
 use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, RecordRef};
+use stela_engine::entry::admitted_at;
+use stela_engine::format::RUNS_LEVEL;
+use stela_engine::recovery::offset_index::{self, OffsetIndex};
+use stela_engine::snapshot::{CHUNKS_PER_READ, MappedFile, RunFile, Snapshot};
 use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::{Code, Refusal};
@@ -29,10 +33,6 @@ use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
 use crate::pins::Pin;
 use crate::service::leader_read_position;
-use crate::snapshot::{CHUNKS_PER_READ, MappedFile, RunFile, Snapshot};
-use crate::store::RUNS_LEVEL;
-use crate::store::entry::admitted_at;
-use crate::store::offset_index::{self, OffsetIndex};
 use crate::transfer::ByteRateLimiter;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.

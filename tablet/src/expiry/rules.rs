@@ -1,4 +1,4 @@
-//! Decides when a leader logs [expiry rules](crate::store::index_expiry), and sweeps the memtables by them.
+//! Decides when a leader logs [expiry rules](stela_engine::expiry::index_expiry), and sweeps the memtables by them.
 //!
 //! **Invariants**
 //! * No client's write follows rules that are stricter than the table's TTL in the log: [`lift_before_write`] precedes
@@ -8,6 +8,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_engine::entry::{ExpiryRange, Writer};
+use stela_engine::expiry::ttl::ExpiryRules;
+use stela_engine::format::EXPIRY_RULES_LEVEL;
+use stela_engine::store::Store;
+use stela_engine::store::unlogged_rules::UnloggedRules;
+use stela_engine::write::expire::ExpiryCursor;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
 use stela_types::code::Code;
@@ -18,10 +24,6 @@ use super::has_applied_own_entries;
 use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::standby;
-use crate::store::entry::{ExpiryRange, Writer};
-use crate::store::ttl::ExpiryRules;
-use crate::store::unlogged_rules::UnloggedRules;
-use crate::store::{EXPIRY_RULES_LEVEL, ExpiryCursor, Store};
 use crate::write::append_without_caller;
 
 /// Logged rules lag the cluster time by this many milliseconds. A delayed heartbeat sets that time back, and rules from

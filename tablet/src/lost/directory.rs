@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::io;
 
 use stela_common::fs;
+use stela_engine::snapshot::SnapshotFile;
 use stela_types::ids::PartitionKey;
 
 use super::SavedName;
 use crate::disk::Files;
-use crate::snapshot::SnapshotFile;
 
 /// Lists the tails and snapshots of the selected partitions, and the runs that no readable snapshot lists.
 pub(crate) fn list(

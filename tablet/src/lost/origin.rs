@@ -1,12 +1,11 @@
 //! The facts about a replica that are needed to interpret its saved files after the replica, or its table, is gone.
 
 use serde::{Deserialize, Serialize};
+use stela_engine::entry::{Row, Rows};
+use stela_engine::snapshot::skipped_puts::SkippedPuts;
 use stela_types::ids::Offset;
 use stela_types::level::Level;
 use stela_types::schema::Table;
-
-use crate::replica::unmet_conditions::SkippedPuts;
-use crate::store::entry::{Row, Rows};
 
 /// The format level from which each saved file has an [`Origin`].
 pub const ORIGIN_LEVEL: Level = Level(5);
@@ -35,7 +34,7 @@ pub struct Origin {
 pub struct SharedPut {
     /// The offset of the entry.
     pub offset: Offset,
-    /// The [hash](crate::store::entry::hash) of the row's key in the first index.
+    /// The [hash](stela_engine::entry::hash) of the row's key in the first index.
     pub key_hash: u64,
     /// The time of the row.
     pub ts: u64,

@@ -3,10 +3,10 @@
 //! The runs are read backwards, so that the rows of a key appear oldest first, and rows with equal times appear in the
 //! order in which they were written.
 
+use stela_engine::snapshot::Layer;
 use stela_runs::{DiskAccess, RowBuffer, RunError, RunReader, key_hash};
 
 use super::snapshot::Page;
-use crate::snapshot::Layer;
 
 /// Adds rows to the page until it is full. `unread` is the number of leading rows of each run that have not been read.
 pub(super) fn read(layers: &[Layer], index: u32, unread: &mut [u64], page: &mut Page) {

@@ -7,17 +7,17 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stela_engine::rows::values::{NO_CHECKSUM, verified_value};
+use stela_engine::snapshot::checksummed_file::span;
+use stela_engine::snapshot::keys::Keys;
+use stela_engine::snapshot::manifest::ManifestRun;
+use stela_engine::snapshot::{Header, Layer, PLAIN, RunFile, SnapshotFile};
 use stela_proto::tablet as pb;
 use stela_runs::DeadRows;
 use stela_types::schema::Table;
 
 use super::{SavedName, runs};
-use crate::checksummed_file::span;
 use crate::disk::Files;
-use crate::snapshot::keys::Keys;
-use crate::snapshot::manifest::ManifestRun;
-use crate::snapshot::{Header, Layer, PLAIN, RunFile, SnapshotFile};
-use crate::store::values::{NO_CHECKSUM, verified_value};
 
 const PAGE_BYTES: usize = 1 << 20;
 /// The memory of a row in a page, besides its key and value.

@@ -1,16 +1,15 @@
 //! Reads a saved log tail, which holds raw records in the order of the log. Its name has the offsets of the first and
 //! the last one.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use stela_common::fs::{Disk, File};
 use stela_common::log::{self, Kind};
+use stela_engine::entry::{Content, Entry, Row, RowSelector};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Origin;
-use crate::store::entry::{Content, Entry, Row, RowSelector};
 
 const READ_CHUNK_BYTES: usize = 1 << 20;
 /// An upper bound on the size of a record. Requests are limited to less than this.
@@ -235,7 +234,7 @@ mod tests {
     use stela_types::schema::Ttl;
 
     use super::*;
-    use crate::store::entry::Writer;
+    use stela_engine::entry::Writer;
 
     const NAME: TailFileName = TailFileName {
         key: PartitionKey {

@@ -7,13 +7,13 @@
 use std::io;
 
 use stela_common::fs::{self, SyncReason};
+use stela_engine::reaper;
+use stela_engine::snapshot::files;
 use stela_shard::batch::Record;
 use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::{Node, Section, Shard};
-use crate::reaper;
-use crate::snapshot::files;
 use crate::waiters::fail_waiters;
 
 /// The evidence that a replica's data may be deleted.

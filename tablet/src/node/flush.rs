@@ -5,15 +5,15 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::SyncReason;
+use stela_engine::format::{Format, RUNS_LEVEL};
+use stela_engine::rows::key_rows::MAX_RUNS;
+use stela_engine::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
+use stela_engine::store::Store;
 
 use super::Node;
 use super::snapshot::SnapshotError;
 use super::snapshot_priority::MustStop;
-use crate::config::Format;
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
-use crate::store::key_rows::MAX_RUNS;
-use crate::store::{RUNS_LEVEL, Store};
 
 /// A flush checks whether it may continue whenever it has written this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;

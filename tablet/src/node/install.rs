@@ -16,6 +16,9 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_common::fs::{self, Disk, SyncReason};
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
+use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
+use stela_engine::snapshot::{Header, Snapshot, SnapshotFile, files};
+use stela_engine::store::Store;
 use stela_shard::restart::suspend;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
@@ -25,8 +28,6 @@ use super::Node;
 use super::lost_found::PeerLog;
 use super::snapshot::SnapshotError;
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, Snapshot, SnapshotFile, files};
-use crate::store::{EXPIRY_RULES_LEVEL, RUNS_LEVEL, Store};
 
 /// The suspension lasts until the installation has ended.
 const SUSPEND_INDEFINITELY: Duration = Duration::MAX;

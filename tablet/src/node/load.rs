@@ -1,7 +1,7 @@
 //! Loads replicas in the background after a start, while the tablet is already running.
 //!
 //! One scan of the log at startup yields each replica's offsets and epochs, and the tablet registers with those.
-//! Building the indexes takes longer, so several replicas are [loaded](crate::replica::loading) concurrently, smallest
+//! Building the indexes takes longer, so several replicas are [loaded](stela_engine::recovery::loading) concurrently, smallest
 //! first. Until then a replica is suspended: its core is idle, it cannot be elected, and reads and writes fail with
 //! error 104. Afterwards its core is rebuilt, as after a failed write.
 
@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_engine::recovery::loading::{
+    LoadedStore, LoadingProgress, PendingLoad, in_parallel, load_group, split_into_groups,
+};
+use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_replica::message::Write;
 use stela_shard::restart::{resume, suspend};
 use stela_types::ids::PartitionKey;
@@ -16,10 +20,6 @@ use stela_types::schema::Table;
 
 use super::{Node, Shard};
 use crate::replica::LocalReplica;
-use crate::replica::loading::{
-    LoadedStore, LoadingProgress, PendingLoad, in_parallel, load_group, split_into_groups,
-};
-use crate::store::recover::RecoveredReplica;
 
 impl Node {
     /// Adds a replica recovered from the log. A small replica is loaded immediately; otherwise returns the work to pass

@@ -9,6 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{self, SyncReason};
+use stela_engine::entry::{Content, Entry, hash};
+use stela_engine::recovery::offset_index::{OffsetIndex, read_entries};
+use stela_engine::snapshot::skipped_puts::SkippedPuts;
+use stela_engine::snapshot::{Snapshot, SnapshotFile, files};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Table;
@@ -16,10 +20,6 @@ use stela_types::schema::Table;
 use super::Node;
 use crate::lost::{ORIGIN_LEVEL, Origin, SavedName, SharedPut};
 use crate::replica::LocalReplica;
-use crate::replica::unmet_conditions::SkippedPuts;
-use crate::snapshot::{Snapshot, SnapshotFile, files};
-use crate::store::entry::{Content, Entry, hash};
-use crate::store::offset_index::{OffsetIndex, read_entries};
 
 /// Approximate size of one file of saved records.
 pub(super) const SAVED_FILE_BYTES: usize = 16 << 20;

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::fs;
+use stela_engine::flush::{merge_runs, rows_removed_during_merge};
+use stela_engine::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
@@ -26,8 +28,6 @@ use super::Node;
 use super::flush::new_run_id;
 use super::snapshot::{SnapshotError, SnapshotKind};
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
-use crate::store::flush::{merge_runs, rows_removed_during_merge};
 use crate::transfer::ByteRateLimiter;
 use crate::workers::{self, Priority};
 

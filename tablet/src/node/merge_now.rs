@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stela_engine::snapshot::Layer;
 use stela_runs::{RunStats, choose_requested_merge};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
@@ -16,7 +17,6 @@ use super::snapshot::{SnapshotError, SnapshotKind};
 use super::{MergePlan, Node};
 use crate::expiry;
 use crate::replica::LocalReplica;
-use crate::snapshot::Layer;
 
 /// The interval at which a condition is checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

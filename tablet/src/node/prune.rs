@@ -1,18 +1,18 @@
-//! Deletes [obsolete runs](crate::store::Store::obsolete_runs) when the disk may be too full for a flush.
+//! Deletes [obsolete runs](stela_engine::store::Store::obsolete_runs) when the disk may be too full for a flush.
 //!
 //! This writes only a manifest, at the offset of the active one, which may use the disk reserve.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use stela_engine::expiry::index_expiry::IndexExpiry;
+use stela_engine::format::EXPIRY_RULES_LEVEL;
+use stela_engine::snapshot::{Header, IndexRuns, Snapshot};
 use stela_types::ids::PartitionKey;
 
 use super::Node;
 use super::snapshot::{SnapshotError, SnapshotKind};
 use crate::replica::LocalReplica;
-use crate::snapshot::{Header, IndexRuns, Snapshot};
-use crate::store::EXPIRY_RULES_LEVEL;
-use crate::store::index_expiry::IndexExpiry;
 
 impl Node {
     /// Returns the IDs of the runs that a replica can delete without a flush.

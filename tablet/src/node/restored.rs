@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
+use stela_engine::recovery::loading::LoadingProgress;
 use stela_shard::replica::Replica as _;
 use stela_shard::restart::suspend;
 use stela_types::code::{Code, Refusal};
@@ -13,7 +14,6 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
 use crate::replica::LocalReplica;
-use crate::replica::loading::LoadingProgress;
 
 /// Appending blocks while more than this much of the log is unsynced.
 const MAX_UNSYNCED_BYTES: u64 = 32 << 20;

@@ -6,11 +6,11 @@ use stela_common::clock::Millis;
 use stela_common::log::{
     AppendError, Appended, BatchRecord, Kind, NewRecord, Position, RECORD_HEADER,
 };
+use stela_engine::recovery::offset_index;
 use stela_replica::message::{Conn, Output, Timing, Write};
 use stela_shard::batch::{PendingWork, Record};
 use stela_shard::host::{Host, TruncateError, WriteFailure};
-use stela_shard::replica::RequestId;
-use stela_shard::replica::{ApplyError, Queue};
+use stela_shard::replica::{ApplyError, Queue, RequestId};
 use stela_shard::shard as common;
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -20,7 +20,6 @@ use super::discard::DeletionProof;
 use super::{Incoming, Node, ReceivedRecord, Shard};
 use crate::batch_queue::{BatchQueue, Batchable};
 use crate::replica::LocalReplica;
-use crate::store::offset_index;
 use crate::transfer::SnapshotRequest;
 use crate::waiters::{Waiter, condition_unmet_reply, fail_unwritten, fail_waiters};
 

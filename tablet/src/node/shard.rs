@@ -11,6 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 use stela_common::clock::Millis;
 use stela_common::log::Position;
 use stela_common::metrics::Histogram;
+use stela_engine::recovery::log_scan::RecoveredReplica;
+use stela_engine::rows::error::PendingRead;
 use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 use stela_shard::shard as common;
 use stela_types::ids::{Offset, PartitionKey, TableId};
@@ -19,8 +21,6 @@ use tokio::sync::Notify;
 use crate::batch_queue::BatchQueue;
 use crate::directives::RemovalOrder;
 use crate::replica::LocalReplica;
-use crate::store::error::PendingRead;
-use crate::store::recover::RecoveredReplica;
 
 /// Returns the index of the shard that owns a partition.
 #[must_use]

@@ -20,28 +20,27 @@ use std::time::{Duration, Instant};
 
 use stela_common::fs;
 use stela_common::log::Position;
+use stela_engine::recovery::offset_index::OffsetIndex;
+use stela_engine::recovery::replay::{ReplayError, ReplaySource};
+use stela_engine::rows::error::ReadError;
+use stela_engine::snapshot::manifest::Manifest;
+use stela_engine::snapshot::write::Writer;
+use stela_engine::snapshot::{Header, Snapshot, SnapshotFile, files};
+use stela_engine::store::Store;
+use stela_replica::message::Input;
+use stela_runs::DiskAccess;
+use stela_shard::dedup::Dedup;
+use stela_shard::replica::{Applied, ApplyError};
+use stela_shard::step::step;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
-
-use stela_replica::message::Input;
-use stela_runs::DiskAccess;
-use stela_shard::replica::{Applied, ApplyError};
-use stela_shard::step::step;
 
 use super::merge::MergeOutput;
 use super::snapshot_priority::SnapshotPriority;
 use super::{Node, SECTION_TIME_LIMIT, Shard};
 use crate::replica::LocalReplica;
-use crate::snapshot::manifest::Manifest;
-use crate::snapshot::write::Writer;
-use crate::snapshot::{Header, Snapshot, SnapshotFile, files};
-use crate::store::Store;
-use crate::store::error::ReadError;
-use crate::store::offset_index::OffsetIndex;
-use crate::store::replay::{ReplayError, ReplaySource};
 use crate::workers::Priority;
-use stela_shard::dedup::Dedup;
 
 /// How long one flush continues the passes over a replica's runs. Other flushes wait meanwhile.
 const TRIM_TIME_SLICE: Duration = Duration::from_millis(250);

@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_engine::snapshot::{IndexRuns, Layer};
 use stela_runs::MAX_DEAD_SHARE;
 use stela_types::ids::PartitionKey;
 
@@ -18,7 +19,6 @@ use super::Node;
 use super::flush::max_flush_bytes;
 use crate::backpressure::Backlog;
 use crate::replica::LocalReplica;
-use crate::snapshot::{IndexRuns, Layer};
 use crate::workers::Priority;
 
 /// Conversions stop after this time in each round, so that flushes and log trimming do not wait for all of them.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
 use stela_common::fs;
+use stela_engine::snapshot::manifest::ManifestRun;
+use stela_engine::snapshot::{Header, RunFile, SnapshotFile, files};
 use stela_proto::replication as pb;
 use stela_types::ids::PartitionKey;
 use tonic::Status;
@@ -15,8 +17,6 @@ use super::partial_file::{self, PartKind, PartialSnapshot};
 use super::receive::{POLL_INTERVAL, RebuildError};
 use super::send::blocking;
 use crate::node::Node;
-use crate::snapshot::manifest::ManifestRun;
-use crate::snapshot::{Header, RunFile, SnapshotFile, files};
 use crate::transfer::{MAX_CHUNK_BYTES, TransferProgress};
 
 /// The file to fetch.

@@ -14,9 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk, File, SyncReason};
+use stela_engine::snapshot::files;
 use stela_types::ids::PartitionKey;
-
-use crate::snapshot::files;
 
 /// The file is synced after this many bytes, so that the final sync is short.
 const MAX_UNSYNCED_BYTES: u64 = 16 << 20;

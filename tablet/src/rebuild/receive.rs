@@ -8,6 +8,7 @@ use std::time::Duration;
 use stela_client::secure;
 use stela_common::clock::Millis;
 use stela_common::fs;
+use stela_engine::snapshot::Header;
 use stela_proto::replication as pb;
 use stela_proto::replication::replication_client::ReplicationClient;
 use stela_types::ids::PartitionKey;
@@ -17,7 +18,6 @@ use super::fetch::{Chunks, FileRequest, Sender, Source};
 use super::partial_file;
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
-use crate::snapshot::Header;
 use crate::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

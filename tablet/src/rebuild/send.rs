@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::Stream;
 use stela_common::clock::Millis;
+use stela_engine::snapshot::{MappedFile, Snapshot};
 use stela_proto::replication as pb;
 use stela_shard::restart::quarantine;
 use stela_types::ids::{Offset, PartitionKey, TabletId};
@@ -16,7 +17,6 @@ use tonic::Status;
 use super::fetch::FileRequest;
 use crate::node::Node;
 use crate::pins::Pin;
-use crate::snapshot::{MappedFile, Snapshot};
 use crate::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
 /// Streams the requested snapshot or run, starting at the byte offset that the follower already has.

@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use stela_common::fs::{self, Disk};
+use stela_engine::snapshot::manifest::{self, Manifest};
+use stela_engine::snapshot::{Header, IndexRuns, Layer, RunFile, RunSink, Snapshot, files};
 use stela_golden::{assert_golden_round_trip, since_level};
 use stela_runs::{DeadRows, DiskAccess, RowBuffer, RunWriter};
 use stela_types::ids::PartitionKey;
 use tempfile::tempdir;
 
 use super::{FILE, NOW, header};
-use crate::snapshot::manifest::{self, Manifest};
-use crate::snapshot::{Header, IndexRuns, Layer, RunFile, RunSink, Snapshot, files};
 
 const KEY: &[u8] = b"c1";
 const RUN_IDS: [u64; 3] = [u64::MAX - 3, 0xab, 7];

@@ -4,12 +4,12 @@
 //! whenever the log changes other than by this leader's own appends.
 
 use stela_common::log::Log;
+use stela_engine::entry::LoggedRules;
+use stela_engine::expiry::ttl::ExpiryRules;
 use stela_types::code::Code;
 use stela_types::ids::Epoch;
 
 use super::LocalReplica;
-use crate::store::entry::LoggedRules;
-use crate::store::ttl::ExpiryRules;
 
 /// The rules of each index, and the epoch in which they are known to be the last ones.
 pub(super) struct AppendedRules {

@@ -2,9 +2,8 @@
 
 use std::collections::HashSet;
 
+use stela_engine::rows::error::PendingRead;
 use stela_runs::DiskAccess;
-
-use crate::store::error::PendingRead;
 
 /// The number of repeated reads after which a step waits for the disk itself. This guarantees progress if pages are
 /// evicted as fast as they are loaded, or if the kernel does not report them as resident.
@@ -64,7 +63,7 @@ impl DiskWait {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::values::ValueFiles;
+    use stela_engine::rows::values::ValueFiles;
 
     fn read(wait: &mut DiskWait, position: u64) {
         wait.on_step(Some(Box::new(PendingRead::Values(ValueFiles::default(), vec![position]))));

@@ -9,10 +9,7 @@
 
 mod appended_rules;
 pub mod disk_wait;
-pub mod entries;
-pub mod loading;
 pub mod snapshots;
-pub mod unmet_conditions;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -22,6 +19,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use stela_common::clock::Millis;
 use stela_common::log::{self, Log, Position};
+use stela_engine::recovery::loading::{LoadedStore, LoadingProgress, StoreRebuild};
+use stela_engine::recovery::log_scan::RecoveredReplica;
+use stela_engine::recovery::replica_log::{RecentEntry, ReplicaLog};
+use stela_engine::snapshot::Snapshot;
+use stela_engine::snapshot::skipped_puts::SkippedPuts;
+use stela_engine::store::Store;
 use stela_proto::heartbeat::ReplicaReport;
 use stela_proto::tablet as pb;
 use stela_replica::core::Replica;
@@ -35,17 +38,11 @@ use tokio::sync::Notify;
 
 use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
-use self::entries::{RecentEntry, ReplicaLog};
-use self::loading::{LoadedStore, LoadingProgress, StoreRebuild};
 use self::snapshots::SnapshotState;
-use self::unmet_conditions::SkippedPuts;
 use crate::batch_queue::BatchQueue;
 use crate::node::ReceivedRecord;
 use crate::partition_load::WorkCounter;
-use crate::snapshot::Snapshot;
 use crate::standby::RemoteState;
-use crate::store::Store;
-use crate::store::recover::RecoveredReplica;
 use crate::waiters::Waiter;
 
 /// One replica on this tablet.

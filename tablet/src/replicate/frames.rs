@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
 use stela_common::log::{self, Position, RecordRef};
+use stela_engine::recovery::replica_log::EntryReadError;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::FollowerOutbox;
@@ -24,7 +25,6 @@ use super::fragments::SentPrefix;
 use super::runs::{PendingRun, RunScheduler, Selection};
 use crate::batch_queue::{BatchQueue, BatchReceiver};
 use crate::node::Node;
-use crate::replica::entries::EntryReadError;
 use crate::transfer::{CopiedBytes, CopyThrottle};
 
 /// The first format level at which followers reassemble fragments.

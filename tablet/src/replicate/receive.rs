@@ -10,6 +10,7 @@ use stela_common::clock::Millis;
 use stela_common::listen;
 use stela_common::log::{self, Kind};
 use stela_common::logging::RateLimit;
+use stela_engine::entry::Entry;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::LeaderOutbox;
@@ -28,7 +29,6 @@ use super::link::Link;
 use super::silence::SilenceTimer;
 use crate::batch_queue::BatchQueue;
 use crate::node::{Incoming, Node, ReceivedRecord};
-use crate::store::entry::Entry;
 
 /// Serves a gRPC stream opened by a leader of an older version.
 ///
@@ -289,7 +289,7 @@ mod tests {
             records: records.into(),
             ..Default::default()
         };
-        let body = crate::store::entry::Writer::put(0, 0, 0).finish();
+        let body = stela_engine::entry::Writer::put(0, 0, 0).finish();
         let good = raw(Kind::Entry, &body);
         assert_eq!(parse_run(&run(1, good.clone())).unwrap().len(), 1);
         assert!(matches!(parse_run(&run(2, good.clone())), Err(InvalidRun::Foreign(_))));

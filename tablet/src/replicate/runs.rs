@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
 
 use stela_common::log::{Log, RecordRef};
+use stela_engine::recovery::replica_log::EntryReadError;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::backlog::Backlog;
@@ -16,7 +17,6 @@ use stela_types::ids::{PartitionKey, TableId};
 
 use super::fragments::{Piece, SentPrefix, next_piece};
 use crate::replica::LocalReplica;
-use crate::replica::entries::EntryReadError;
 use crate::transfer::{CopiedBytes, CopyThrottle};
 
 /// The records to send for one partition, and the run that will carry them.

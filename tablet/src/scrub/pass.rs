@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stela_common::log::Position;
+use stela_engine::snapshot::checksummed_file::CHECKSUM_CHUNK_BYTES;
+use stela_engine::snapshot::{CHUNKS_PER_READ, MappedFile};
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::STEP_BYTES;
-use crate::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::snapshot::{CHUNKS_PER_READ, MappedFile};
 
 /// The ID by which a pass refers to a replica's snapshot file, which it reads after the runs.
 const SNAPSHOT_FILE_ID: u64 = u64::MAX;

@@ -4,16 +4,16 @@ use std::io;
 use std::sync::Arc;
 
 use stela_common::log::{self, Position};
+use stela_engine::recovery::offset_index::{self, LookupError, OffsetIndex};
+use stela_engine::snapshot::CHUNKS_PER_READ;
+use stela_engine::snapshot::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use stela_shard::restart::quarantine;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::STEP_BYTES;
 use super::pass::{Cursor, ScrubPass, files_of};
-use crate::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::snapshot::CHUNKS_PER_READ;
-use crate::store::offset_index::{self, LookupError, OffsetIndex};
 
 /// Advances a pass until it has read about [`STEP_BYTES`] or the rest of a file, or until it is finished. Returns `false`
 /// if the pass must wait for a replica that is loading.

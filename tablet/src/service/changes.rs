@@ -3,7 +3,7 @@
 //! Rows are read in log order, starting after the offset at which the previous reply ended. A client that resumes from
 //! there, even on another leader, gets each row once. If the log no longer has these entries, the request fails,
 //! because rows must never be skipped silently. A client may get a row twice only if it was put again with `if_absent`,
-//! and the replica has [forgotten](crate::replica::unmet_conditions) which of the two requests stored it.
+//! and the replica has [forgotten](stela_engine::snapshot::skipped_puts) which of the two requests stored it.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -15,6 +15,9 @@ use prost::Message as _;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::log::{Log, RecordRef};
+use stela_engine::entry::{self, Content, Entry, Row};
+use stela_engine::read::view::KeyView;
+use stela_engine::rows::error::{ReadError, ReadFailure, ReadMemory};
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
 use stela_shard::replica::ReadPosition;
@@ -30,9 +33,6 @@ use super::requests::REPLY_COPIES;
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::entry::{self, Content, Entry, Row};
-use crate::store::error::{ReadError, ReadFailure, ReadMemory};
-use crate::store::view::KeyView;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.

@@ -5,16 +5,17 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
+use stela_engine::rows::error::{ReadFailure, ReadMemory};
 use stela_proto::tablet::Target;
 use stela_runs::key_hash;
 
 use super::requests::REPLY_COPIES;
-use crate::store::error::{ReadFailure, ReadMemory};
 
 /// The reply of a small read, and the memory that it takes.
 pub(super) const MAX_SMALL_REPLY_BYTES: usize = 1 << 20;

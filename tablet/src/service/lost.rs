@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use stela_engine::entry::{Content, Delete, PutCondition, Row, RowSelector};
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
@@ -12,7 +13,6 @@ use crate::disk::Files;
 use crate::lost::{
     LostEntry, Origin, SavedName, SavedSnapshot, TailFileName, TailReadOutcome, directory,
 };
-use crate::store::entry::{Content, Delete, PutCondition, Row, RowSelector};
 
 /// The page size of a listing. It is small because each tail is read completely to count its entries.
 const MAX_FILES_PER_REPLY: usize = 100;

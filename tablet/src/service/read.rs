@@ -1,7 +1,7 @@
 //! The read path. The leader checks its read permit after it has found the rows (R11), and waits if it has none.
 //! Followers serve a read only if the client allows it, and their reply includes the offset that they have applied.
 //!
-//! A [view](crate::store::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
+//! A [view](stela_engine::read::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
 //! only the read that caused it. Reads that are likely to fault run on a separate thread, and so do reads whose work is not
 //! bounded by a page. Such a read reserves its memory before it allocates it, and starts again if it had to wait for that.
 //! [Large reads](super::large_reads) run on the bulk threads.
@@ -14,22 +14,21 @@ use stela_common::budget::{Account, MAX_OVERDRAFT_BYTES, Reservation, Stage};
 use stela_common::bulk_threads;
 use stela_common::clock::Millis;
 use stela_common::log::Log;
+use stela_engine::read::view::KeyView;
+use stela_engine::rows::error::{ReadFailure, ReadMemory, Unmetered};
 use stela_proto::tablet as pb;
 use stela_replica::message;
 use stela_shard::replica::ReadPosition;
 use stela_shard::restart::quarantine;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
-use stela_types::wire;
-use stela_types::{route, schema};
+use stela_types::{route, schema, wire};
 use tokio::sync::futures::OwnedNotified;
 
 use super::large_reads::{MAX_SMALL_REPLY_BYTES, SmallRead};
 use crate::node::{Node, Shard};
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::error::{ReadFailure, ReadMemory, Unmetered};
-use crate::store::view::KeyView;
 use crate::workers::WorkerPermit;
 use crate::write::code_of;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::log::Log;
+use stela_engine::rows::error::{ReadFailure, ReadMemory};
 use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
@@ -13,7 +14,6 @@ use super::read::{self, Read, ReplyMetadata};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::error::{ReadFailure, ReadMemory};
 
 /// A request for the read position. It may refer to a dropped table.
 struct ReadPositionRequest(pb::Target);

@@ -6,6 +6,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use prost::Message as _;
 use stela_common::log::Log;
+use stela_engine::read::aggregate::{QueryRange, QueryView};
+use stela_engine::read::query::{CountFilter, Get, Match, Range, ScanRemainder};
+use stela_engine::read::traverse::{PageRequest, PageRow, PageView};
+use stela_engine::read::view::KeyView;
+use stela_engine::rows::error::{ReadFailure, ReadMemory};
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
 use stela_types::code::Refusal;
@@ -17,11 +22,6 @@ use super::read::{Read, ReplyMetadata, SessionRead, check_key, split_outcome};
 use crate::node::Node;
 use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::store::aggregate::{QueryRange, QueryView};
-use crate::store::error::{ReadFailure, ReadMemory};
-use crate::store::query::{CountFilter, Get, Match, Range, ScanRemainder};
-use crate::store::traverse::{PageRequest, PageRow, PageView};
-use crate::store::view::KeyView;
 use crate::workers::with_pause;
 
 /// The maximum size of a scan reply. The client fetches the rest with further requests.

@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use stela_common::clock::Millis;
 use stela_common::log::{self, Kind};
+use stela_engine::entry::markers::MarkerEntry;
+use stela_engine::entry::{Content, Entry};
 use stela_proto::standby as pb;
 use stela_proto::standby::partition_data::Offer;
 use stela_shard::batch::PendingWork;
@@ -25,8 +27,6 @@ use super::reset::{self, Goal};
 use super::source::ttl_hash;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
-use crate::store::entry::{Content, Entry};
-use crate::store::markers::MarkerEntry;
 
 /// The delay after a failed request.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);

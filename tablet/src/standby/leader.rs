@@ -5,6 +5,8 @@
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
+use stela_engine::entry::Writer;
+use stela_engine::entry::markers::{MarkerEntry, Markers};
 use stela_proto::heartbeat::RepairOrder;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
@@ -20,8 +22,6 @@ use super::reset::Reset;
 use super::sites::Sources;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::store::entry::Writer;
-use crate::store::markers::{MarkerEntry, Markers};
 use crate::write::append_without_caller;
 
 /// The state of one replica in replication between clusters. None of it is stored.

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use stela_common::fs;
+use stela_engine::snapshot::write::copy;
+use stela_engine::snapshot::{Header, SnapshotFile};
 use stela_proto::standby as pb;
 use stela_replica::epochs::Epochs;
 use stela_replica::message::Write;
@@ -36,8 +38,6 @@ use super::repair;
 use crate::node::{Node, PeerLog, Section, SnapshotError};
 use crate::rebuild::{self, Chunks, FileRequest, RebuildError, Sender, Source, blocking};
 use crate::replica::LocalReplica;
-use crate::snapshot::write::copy;
-use crate::snapshot::{Header, SnapshotFile};
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures::stream;
 use stela_common::clock::Millis;
 use stela_common::log::{self, Log, Position, RecordRef};
+use stela_engine::recovery::offset_index::{OffsetIndex, read_entries};
 use stela_proto::standby as pb;
 use stela_proto::standby::partition_data::Offer as OfferMessage;
 use stela_proto::standby::source_server::{Source, SourceServer};
@@ -27,7 +28,6 @@ use super::leader::Leader;
 use super::verify;
 use crate::node::{Node, Section, Shard};
 use crate::rebuild::{FileRequest, OutgoingFile};
-use crate::store::offset_index::{OffsetIndex, read_entries};
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
 const MAX_PARTITION_BYTES: usize = 1 << 20;

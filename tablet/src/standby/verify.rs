@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stela_engine::read::traverse::PageRequest;
+use stela_engine::recovery::loading::StoreRebuild;
+use stela_engine::store::Store;
 use stela_proto::standby as pb;
 use stela_proto::tablet::{IndexComparison, VerifyStandbyReply};
 use stela_standby::history::History;
@@ -22,9 +25,6 @@ use super::append::with_leader;
 use super::fetch::{connect, fetch_history};
 use crate::node::Node;
 use crate::pins::Pin;
-use crate::replica::loading::StoreRebuild;
-use crate::store::Store;
-use crate::store::traverse::PageRequest;
 
 /// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
 const MAX_ATTEMPTS: u32 = 20;

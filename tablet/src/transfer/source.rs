@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_common::log::Position;
+use stela_engine::snapshot::Snapshot;
 use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::pins::Pin;
-use crate::snapshot::Snapshot;
 
 /// How long data is retained for a follower that has stopped fetching.
 pub(crate) const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use stela_common::fs::{self, Disk};
-use stela_tablet::snapshot::{IndexRuns, Snapshot};
+use stela_engine::snapshot::{IndexRuns, Snapshot};
 
 use crate::cluster::{Cluster, Role};
 

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use stela_engine::entry::hash;
 use stela_proto::tablet::{LostDelete, LostDimension, LostEntry, LostRow};
-use stela_tablet::store::entry::hash;
 use stela_types::point::Layout;
 use stela_types::row;
 use stela_types::schema::Table;

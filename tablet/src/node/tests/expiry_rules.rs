@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use stela_engine::format::EXPIRY_RULES_LEVEL;
 use stela_types::code::Code;
 use stela_types::schema::TtlKind;
 
@@ -9,7 +10,6 @@ use super::runs::{run_files, start_at};
 use super::*;
 use crate::expiry::rules::sweep;
 use crate::merge_scheduler::{LANES, next_merge};
-use crate::store::EXPIRY_RULES_LEVEL;
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 /// The cluster time at which each test begins.
@@ -95,7 +95,7 @@ impl Running {
 
     /// Returns the timestamps that a read of a key finds now.
     pub(super) fn times(&self, key: &str) -> Vec<u64> {
-        let range = crate::store::query::Range { bytes: 1 << 20, ..Default::default() };
+        let range = stela_engine::read::query::Range { bytes: 1 << 20, ..Default::default() };
         let now = self.node.time.now();
         let scan = |replica: &LocalReplica| {
             replica.store.scan(&self.node.log, 0, key.as_bytes(), range, now).unwrap()

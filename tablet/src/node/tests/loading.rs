@@ -1,6 +1,7 @@
 //! Data found on disk becomes readable while the tablet already takes part in replication.
 
 use futures::FutureExt as _;
+use stela_engine::recovery::loading::PendingLoad;
 use stela_proto::common::Status;
 use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::code::Code;
@@ -8,7 +9,6 @@ use tonic::Request as Call;
 
 use super::*;
 use crate::directives::DropOrder;
-use crate::replica::loading::PendingLoad;
 use crate::service::Service;
 
 const ROWS: u64 = 600;

@@ -103,7 +103,10 @@ async fn load_table_accepts_only_existing_replicas() {
 async fn a_copy_that_the_catalog_does_not_know_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    run.node.shard(KEY).orphans.insert(KEY, crate::store::recover::RecoveredReplica::default());
+    run.node
+        .shard(KEY)
+        .orphans
+        .insert(KEY, stela_engine::recovery::log_scan::RecoveredReplica::default());
     let desk = AdminClient::of(&run);
     let (code, text) = desk.load_table(load(1, "t")).await;
     assert_eq!(code, 100);

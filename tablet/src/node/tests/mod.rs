@@ -31,6 +31,8 @@ use std::time::Duration;
 use stela_common::fs::Disk;
 use stela_common::log::Position;
 use stela_common::metrics::MetricsText;
+use stela_engine::fixtures::schemaless_table;
+use stela_engine::read::query::Range;
 use stela_proto::tablet as pb;
 use stela_shard::replica::Replica as _;
 use stela_shard::restart::quarantine;
@@ -42,16 +44,11 @@ use stela_types::wire::{Member, View};
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::assignments;
 use crate::directives::NameserverUpdate;
-use crate::maintenance;
 use crate::replica::LocalReplica;
-use crate::report;
-use crate::start;
-use crate::store::query::Range;
-use crate::store::tests::schemaless_table;
 use crate::waiters::Caller;
 use crate::write::{self, Inbox, Request};
+use crate::{assignments, maintenance, report, start};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(1) };
 const ME: TabletId = TabletId(1);

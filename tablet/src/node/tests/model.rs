@@ -5,6 +5,10 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use stela_engine::fixtures::remove_expired;
+use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
+use stela_engine::read::query::{CountFilter, Get, Match};
+use stela_engine::read::traverse::{PageRequest, PageRow};
 use stela_types::level::Level;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
@@ -12,11 +16,6 @@ use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 use super::runs::{run_count, start_at};
 use super::*;
 use crate::expiry;
-use crate::store::query::{CountFilter, Get, Match};
-use crate::store::tests::remove_expired;
-use crate::store::traverse::PageRequest;
-use crate::store::traverse::PageRow;
-use crate::store::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 
 /// Some of these keys collide if they are joined without escaping.
 const KEYS: [&str; 12] =

@@ -1,11 +1,11 @@
 //! Tests that runs whose rows have all been removed are deleted although no flush fits on the disk.
 
+use stela_engine::entry::{Expected, hash};
 use stela_types::code::Code;
 
 use super::expiry_rules::{MINUTE_MS, START, leader, minutes};
 use super::runs::run_files;
 use super::*;
-use crate::store::entry::{Expected, hash};
 
 const OLD: u64 = START - 600 * MINUTE_MS;
 

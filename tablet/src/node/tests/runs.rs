@@ -3,6 +3,8 @@
 use std::io;
 
 use stela_common::fs::{self, Op, Recorder};
+use stela_engine::format::RUNS_LEVEL;
+use stela_engine::snapshot::files;
 use stela_types::code::Code;
 use stela_types::level::Level;
 use stela_types::schema::TtlKind;
@@ -11,8 +13,6 @@ use super::crash::check_every_crash_point;
 use super::install::diverged_follower;
 use super::*;
 use crate::disk::Identity;
-use crate::snapshot::files;
-use crate::store::RUNS_LEVEL;
 use crate::{expiry, inspect, merge_scheduler, scrub};
 
 const KEYS: [&str; 3] = ["k", "l", "m"];

@@ -1,18 +1,18 @@
 //! Snapshots of a partition under load, and starts from them.
 
+use stela_engine::entry::Writer;
+use stela_engine::fixtures::{expired_ranges, table_with_ts_index};
+use stela_engine::recovery::replay::ReplaySource;
+use stela_engine::store::Store;
+use stela_shard::dedup::{Dedup, RequestStatus};
 use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
 use crate::merge_scheduler::{LANES, next_merge};
 use crate::node::snapshot::SnapshotKind;
-use crate::store::Store;
-use crate::store::entry::Writer;
-use crate::store::replay::ReplaySource;
-use crate::store::tests::{expired_ranges, table_with_ts_index};
 use crate::workers::Priority;
 use crate::write::write_internal_entry;
-use stela_shard::dedup::{Dedup, RequestStatus};
 
 const KEYS: [&str; 4] = ["k0", "k1", "k2", "k3"];
 
@@ -102,7 +102,7 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
 #[tokio::test]
 async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let table = crate::store::tests::table_with_ts_index();
+    let table = stela_engine::fixtures::table_with_ts_index();
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table.clone()).await;
     let schema = &table.columns;
@@ -480,7 +480,7 @@ async fn is_snapshot_due(node: &Arc<Node>) -> bool {
 
 /// Starts a leader whose key `k` has so many rows in two indexes that deleting it is a long entry.
 async fn leader_with_large_key(config: Config) -> Running {
-    let running = runs::start_at(crate::store::RUNS_LEVEL, Disk::real(), config);
+    let running = runs::start_at(stela_engine::format::RUNS_LEVEL, Disk::real(), config);
     let table = table_with_ts_index();
     running.lead_table(KEY, 1, table.clone()).await;
 

@@ -1,9 +1,10 @@
 //! Tests of what a tablet knows after a restart or a rebuild.
 
+use stela_engine::format::RUNS_LEVEL;
+
 use super::runs::start_at;
 use super::*;
 use crate::disk::{Fences, Identity};
-use crate::store::RUNS_LEVEL;
 
 /// Puts a row unless it exists, and returns the offset of the entry.
 async fn put_if_absent(running: &Running, key: &str) -> Offset {

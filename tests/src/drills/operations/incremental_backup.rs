@@ -14,8 +14,8 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 use stela_client::{Client, ReadFrom, TableHandle};
 use stela_common::fs;
+use stela_engine::format::RUNS_LEVEL;
 use stela_proto::nameserver::TableName;
-use stela_tablet::store::RUNS_LEVEL;
 
 use super::backup::run_checked;
 use super::backup_location::Location;

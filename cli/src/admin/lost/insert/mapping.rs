@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use stela_tablet::store::entry::hash;
+use stela_engine::entry::hash;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Index, Table, limits};
 

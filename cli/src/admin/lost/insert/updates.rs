@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use stela_client::TableHandle;
+use stela_engine::entry::hash;
 use stela_proto::tablet::{ChangesRequest, LostFile, LostSharedPut, NewRow, Target};
-use stela_tablet::store::entry::hash;
 use stela_types::wire;
 
 use crate::admin::lost::connect;

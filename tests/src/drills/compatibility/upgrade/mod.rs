@@ -23,8 +23,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use stela_engine::format::RUNS_LEVEL;
 use stela_proto::nameserver::TableName;
-use stela_tablet::store::RUNS_LEVEL;
 use stela_types::code::Code;
 use stela_types::level::Level;
 

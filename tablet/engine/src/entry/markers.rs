@@ -1,0 +1,107 @@
+//! The markers of replication between clusters (X3): their log entry, and the list that a store keeps of them.
+//!
+//! ```text
+//! marker (kind 10, no items): now u64, stream u64, offset u64, failovers u64, first primary u64, switchovers u64,
+//!                             primary u64, epoch u64, seal u8
+//! unique marker (kind 12):    as kind 10, and nonce u64
+//! ```
+
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+use stela_standby::generation::{ClusterId, Generation, Lineage};
+use stela_standby::history::{History, Marker};
+use stela_types::ids::{Epoch, Offset, StreamId};
+
+/// The content of a marker entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MarkerEntry {
+    /// The table's stream ID when the marker was written.
+    pub stream: StreamId,
+    /// The offset of the entry, which is the same in every cluster.
+    pub offset: Offset,
+    /// The marker.
+    pub marker: Marker,
+}
+
+impl MarkerEntry {
+    /// The encoded length, without the entry's header, its time and the nonce.
+    pub(crate) const BYTES: usize = 7 * 8 + 1;
+
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        let Marker { generation, epoch, is_seal, nonce } = self.marker;
+        let Generation { lineage: Lineage { failovers, first_primary }, switchovers, primary } =
+            generation;
+        let words = [
+            self.stream.0,
+            self.offset.0,
+            failovers,
+            first_primary.0,
+            switchovers,
+            primary.0,
+            epoch.0,
+        ];
+        to.extend(words.map(u64::to_le_bytes).as_flattened());
+        to.push(is_seal.into());
+        to.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
+    }
+
+    pub(crate) fn decode(bytes: [u8; Self::BYTES], nonce: Option<NonZeroU64>) -> Option<Self> {
+        let (words, &[seal @ (0 | 1)]) = bytes.as_chunks() else { return None };
+        let [stream, offset, failovers, first_primary, switchovers, primary, epoch] =
+            <[[u8; 8]; 7]>::try_from(words).ok()?.map(u64::from_le_bytes);
+        let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
+        let generation = Generation { lineage, switchovers, primary: ClusterId(primary) };
+        let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1, nonce };
+        (offset != 0).then_some(Self { stream: StreamId(stream), offset: Offset(offset), marker })
+    }
+}
+
+/// The markers among a sequence of entries. Only those of the latest stream are kept: a table that is restored, or
+/// replicated again after its standbys were removed, has a new stream ID and starts a new history.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Markers {
+    stream: StreamId,
+    list: Vec<(Offset, Marker)>,
+}
+
+impl Markers {
+    /// Returns whether there is no marker of any stream.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
+    /// Records the next marker.
+    pub fn push(&mut self, entry: MarkerEntry) {
+        if std::mem::replace(&mut self.stream, entry.stream) != entry.stream {
+            self.list.clear();
+        }
+        self.truncate(Offset(entry.offset.0.saturating_sub(1)));
+        self.list.push((entry.offset, entry.marker));
+    }
+
+    /// Removes the markers after `to`.
+    pub fn truncate(&mut self, to: Offset) {
+        self.list.truncate(self.list.partition_point(|(at, _)| *at <= to));
+    }
+
+    /// Returns the markers of a stream with their offsets, in log order.
+    #[must_use]
+    pub fn of(&self, stream: StreamId) -> &[(Offset, Marker)] {
+        if self.stream == stream { &self.list } else { &[] }
+    }
+
+    /// Returns the history of the entries up to `last`.
+    #[must_use]
+    pub fn history(&self, stream: StreamId, last: Offset) -> History {
+        History::new(self.of(stream).iter().copied(), last)
+    }
+
+    /// Returns whether the markers are in order, and all within the first `last` entries.
+    #[must_use]
+    pub fn are_within(&self, last: Offset) -> bool {
+        let offsets = [Offset(0)].into_iter().chain(self.list.iter().map(|(at, _)| *at));
+        offsets.is_sorted_by(|a, b| a < b) && self.list.last().is_none_or(|(at, _)| *at <= last)
+    }
+}

@@ -1,0 +1,169 @@
+//! The expiry rules that the log has set for one index, and how far this replica has acted on them.
+//!
+//! From format level 5, the leader logs rules instead of the keys that have expired rows (R42). While a rule is in force,
+//! every row that it selects counts as removed, including rows that are put later. No read or entry can observe such a
+//! row, so each replica frees its space whenever that is cheapest.
+//!
+//! A longer TTL *lifts* rules. The rows that they selected stay removed:
+//! * A lifted rule by age stays in effect until its rows are gone. A put that it would hide removes them first.
+//! * A lifted rule by position would hide more rows with every put, so the entry that lifts it removes its rows.
+//!
+//! **Invariants**
+//! * The rules in force are the same on all replicas. The other fields describe only this replica's files.
+//! * The [effective](IndexExpiry::effective) rules cover `trimmed` and the rules of the pass.
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use super::ttl::{ExpiryRule, ExpiryRules};
+
+/// The state of expiry in one index. It is stored in snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct IndexExpiry {
+    /// The rules of the last entry that set any.
+    in_force: ExpiryRules,
+    /// The cutoff of a lifted rule by age, while rows up to it may still be stored.
+    lifted_cutoff: Option<u64>,
+    /// The rules by which no live row of the runs has expired, if the memtable is disregarded.
+    trimmed: ExpiryRules,
+    pass: Option<TrimPass>,
+    /// Whether runs were dropped unread, so that the keys of the others must be counted again.
+    pub has_stale_key_count: bool,
+}
+
+/// A walk over all keys of the runs, which marks expired rows as dead. It may span several flushes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct TrimPass {
+    /// The rules that have been in effect since the pass began.
+    rules: ExpiryRules,
+    /// The key hash at which the pass continues.
+    next_hash: u64,
+}
+
+impl IndexExpiry {
+    /// Returns the rules that the log has set.
+    #[must_use]
+    pub fn in_force(&self) -> &ExpiryRules {
+        &self.in_force
+    }
+
+    /// Returns the rules that select the rows which are stored but count as removed.
+    #[inline]
+    #[must_use]
+    pub fn effective(&self) -> ExpiryRules {
+        let mut rules = self.in_force.clone();
+        rules.extend(self.lifted_cutoff.map(ExpiryRule::by_age));
+        rules
+    }
+
+    /// Returns the lifted rule by age whose rows may still be stored.
+    #[inline]
+    pub(crate) fn lifted_rule(&self) -> Option<ExpiryRule> {
+        self.lifted_cutoff.map(ExpiryRule::by_age)
+    }
+
+    /// Returns the rules by position that `new` lifts.
+    pub(crate) fn lifted_by_position(&self, new: &ExpiryRules) -> ExpiryRules {
+        self.in_force.iter().filter(|rule| rule.position > 0 && !new.cover(*rule)).collect()
+    }
+
+    /// Puts new rules in force. The rows of the [rules by position that they lift](Self::lifted_by_position) must be
+    /// gone. `oldest` is a lower bound of the timestamps in the index.
+    pub(crate) fn set_rules(&mut self, new: ExpiryRules, oldest: Option<u64>) {
+        let is_still_needed = |cutoff: &u64| {
+            !new.cover(ExpiryRule::by_age(*cutoff)) && oldest.is_some_and(|ts| ts <= *cutoff)
+        };
+        self.lifted_cutoff = self.effective().age_cutoff().filter(is_still_needed);
+        self.in_force = new;
+        self.restrict_to_effective_rules();
+    }
+
+    /// Records that the rows of the lifted rule by age are gone.
+    pub(crate) fn forget_lifted_rule(&mut self) {
+        self.lifted_cutoff = None;
+        self.restrict_to_effective_rules();
+    }
+
+    /// Later puts may break any rule that is no longer in effect.
+    fn restrict_to_effective_rules(&mut self) {
+        let effective = self.effective();
+        self.trimmed = self.trimmed.intersection(&effective);
+        if let Some(pass) = &mut self.pass {
+            pass.rules = pass.rules.intersection(&effective);
+        }
+    }
+
+    /// Records that no live row of the runs has expired by an effective rule.
+    pub(crate) fn mark_trimmed(&mut self, rule: ExpiryRule) {
+        self.trimmed.extend([rule]);
+    }
+
+    /// Returns the timestamps at which rows of the runs may have expired by a rule, or `None` if there are none.
+    pub(crate) fn untrimmed_times(&self, rule: ExpiryRule) -> Option<RangeInclusive<u64>> {
+        let stricter = self.trimmed.iter().filter(|trimmed| trimmed.position <= rule.position);
+        let first = match stricter.map(|trimmed| trimmed.cutoff).max() {
+            Some(cutoff) => cutoff.checked_add(1)?,
+            None => 0,
+        };
+        (first <= rule.cutoff).then_some(first..=rule.cutoff)
+    }
+
+    /// Returns whether a pass has begun and is not finished.
+    pub(crate) fn has_pass(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Begins a pass unless one is running, and returns the key hash at which it continues.
+    pub(crate) fn resume_pass(&mut self) -> u64 {
+        let rules = self.effective();
+        self.pass.get_or_insert(TrimPass { rules, next_hash: 0 }).next_hash
+    }
+
+    /// Records that the pass continues at this key hash, or that it is finished.
+    pub(crate) fn advance_pass(&mut self, next_hash: Option<u64>) {
+        let Some(pass) = self.pass.take() else { return };
+        match next_hash {
+            Some(next_hash) => self.pass = Some(TrimPass { next_hash, ..pass }),
+            None => self.trimmed.extend(pass.rules.iter()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn by_age(cutoff: u64) -> ExpiryRules {
+        [ExpiryRule::by_age(cutoff)].into_iter().collect()
+    }
+
+    #[test]
+    fn a_lifted_cutoff_stays_in_effect_until_a_later_one_covers_it() {
+        let mut expiry = IndexExpiry::default();
+        expiry.set_rules(by_age(100), Some(5));
+
+        expiry.set_rules(by_age(40), Some(5));
+        assert_eq!(expiry.effective(), by_age(100));
+        expiry.set_rules(ExpiryRules::default(), Some(5));
+        assert_eq!(expiry.effective(), by_age(100));
+
+        expiry.set_rules(by_age(100), Some(5));
+        assert_eq!(expiry.lifted_rule(), None);
+    }
+
+    #[test]
+    fn a_pass_proves_only_what_was_in_effect_throughout() {
+        let mut expiry = IndexExpiry::default();
+        expiry.set_rules(by_age(100), Some(5));
+        expiry.resume_pass();
+        expiry.advance_pass(Some(7));
+
+        expiry.set_rules(by_age(40), None);
+        expiry.set_rules(by_age(200), Some(5));
+        assert_eq!(expiry.resume_pass(), 7);
+        expiry.advance_pass(None);
+
+        assert_eq!(expiry.untrimmed_times(ExpiryRule::by_age(200)), Some(41..=200));
+    }
+}

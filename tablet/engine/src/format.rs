@@ -1,0 +1,31 @@
+//! The formats in which entries and snapshots are written, and the levels that introduce them.
+
+use stela_types::level::Level;
+
+/// The format in which entries and snapshots are written. Every format can be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    /// The format of version 0.1, for a cluster that may have to roll back to it. Values have no checksum of their own,
+    /// and a deletion removes an entire key from one index.
+    Plain,
+    /// The current format, with a checksum for each value.
+    Summed,
+}
+
+/// The format level from which log entries determine which rows expire.
+pub const LOGGED_EXPIRY_LEVEL: Level = Level(2);
+
+/// The format level from which every entry records its admission time.
+pub const TIMED_ENTRIES_LEVEL: Level = Level(2);
+
+/// The format level from which a put can use a single-request session.
+pub const SINGLE_REQUEST_LEVEL: Level = Level(2);
+
+/// The format level from which a put can be conditional on the newest row.
+pub const CONDITIONAL_PUT_LEVEL: Level = Level(2);
+
+/// The format level from which rows are flushed to runs.
+pub const RUNS_LEVEL: Level = Level(4);
+
+/// The format level from which the log sets rules by which rows expire, instead of naming their keys.
+pub const EXPIRY_RULES_LEVEL: Level = Level(5);

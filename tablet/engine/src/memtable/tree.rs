@@ -1,0 +1,389 @@
+//! A counted B+ tree of row pointers (points), which starts as a single array. Points are sorted by ascending
+//! timestamp, and equal timestamps by insertion order.
+//!
+//! The tree is designed for keys with many rows: an insertion shifts the points of at most one leaf. Finding the point
+//! with a given rank, or counting the points up to a timestamp, takes O(log n). The oldest points are removed leaf by
+//! leaf. Appending to a full leaf starts a new leaf instead of splitting it in half, because new points are usually the
+//! newest.
+//!
+//! **Invariants**: Only the root may be empty. A leaf has at most `LEAF_CAPACITY` points, and a node at most
+//! `MAX_CHILDREN` children. A child's `min_ts` is not newer than any of its own points, and not older than any point of
+//! the previous child. Leaves may be at different depths after a removal.
+//!
+//! This is an order-statistic tree (Cormen et al., *Introduction to Algorithms*, ch. 14) built on a B+ tree.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::list::RowPointer;
+
+/// The maximum number of points in a leaf.
+pub(crate) const LEAF_CAPACITY: usize = 512;
+/// The maximum number of children of a node.
+const MAX_CHILDREN: usize = 64;
+
+/// A tree of points. A clone copies at most one leaf, and shares the nodes until either tree changes them.
+#[derive(Clone, Debug)]
+pub enum Tree {
+    /// All points in one array.
+    Leaf(Vec<RowPointer>),
+    /// Points in several subtrees.
+    Node(Arc<Node>),
+}
+
+/// An internal node of the tree.
+#[derive(Clone, Debug)]
+pub struct Node {
+    len: usize,
+    heap_bytes: usize,
+    children: Vec<Child>,
+}
+
+#[derive(Clone, Debug)]
+struct Child {
+    /// A lower bound of the timestamps in the subtree.
+    min_ts: u64,
+    tree: Tree,
+}
+
+impl Default for Tree {
+    fn default() -> Self {
+        Self::Leaf(Vec::new())
+    }
+}
+
+/// Reserves space for one more point. A full leaf array grows by a quarter.
+fn grow(points: &mut Vec<RowPointer>) {
+    if points.len() == points.capacity() {
+        points.reserve_exact((points.len() / 4).max(2).min(LEAF_CAPACITY - points.len()));
+    }
+}
+
+/// Returns the index at which to insert a point with timestamp `ts`, which is after all points that are not newer.
+fn insertion_index(points: &[RowPointer], ts: u64) -> usize {
+    // New points are usually the newest.
+    match points.last() {
+        Some(last) if last.ts > ts => points.partition_point(|p| p.ts <= ts),
+        _ => points.len(),
+    }
+}
+
+impl Tree {
+    /// Builds a tree from sorted points, without spare capacity.
+    #[must_use]
+    pub fn new(mut points: Vec<RowPointer>) -> Self {
+        if points.len() <= LEAF_CAPACITY {
+            points.shrink_to_fit();
+            return Self::Leaf(points);
+        }
+        let mut level: Vec<Self> =
+            points.chunks(LEAF_CAPACITY).map(|c| Self::Leaf(c.to_vec())).collect();
+        while level.len() > 1 {
+            let mut rest = level.into_iter();
+            level = std::iter::from_fn(|| {
+                let children: Vec<Self> = rest.by_ref().take(MAX_CHILDREN).collect();
+                (!children.is_empty()).then(|| Self::from_children(children))
+            })
+            .collect();
+        }
+        level.pop().unwrap_or_default()
+    }
+
+    fn from_children(trees: Vec<Self>) -> Self {
+        let children =
+            trees.into_iter().map(|tree| Child { min_ts: tree.min_ts(), tree }).collect();
+        let mut node = Node { len: 0, heap_bytes: 0, children };
+        node.recompute_sizes();
+        Self::Node(Arc::new(node))
+    }
+
+    fn min_ts(&self) -> u64 {
+        match self {
+            Self::Leaf(points) => points.first().map_or(0, |p| p.ts),
+            Self::Node(node) => node.children.first().map_or(0, |c| c.min_ts),
+        }
+    }
+
+    /// Returns the number of points.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Leaf(points) => points.len(),
+            Self::Node(node) => node.len,
+        }
+    }
+
+    /// Returns whether the tree has no points.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the heap memory that the tree uses, in bytes.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Leaf(points) => points.capacity() * size_of::<RowPointer>(),
+            Self::Node(node) => node.heap_bytes,
+        }
+    }
+
+    /// Inserts a point after all points that are not newer.
+    pub fn insert(&mut self, point: RowPointer) {
+        if let Some(right) = self.insert_or_split(point) {
+            let left = std::mem::take(self);
+            *self = Self::from_children(vec![left, right]);
+        }
+    }
+
+    /// Inserts a point. If the leaf or node overflows, splits it and returns the new right sibling.
+    fn insert_or_split(&mut self, point: RowPointer) -> Option<Self> {
+        let points = match self {
+            Self::Leaf(points) => points,
+            Self::Node(node) => return Arc::make_mut(node).insert_or_split(point),
+        };
+        let at = insertion_index(points, point.ts);
+        if points.len() < LEAF_CAPACITY {
+            grow(points);
+            points.insert(at, point);
+            return None;
+        }
+        if at == LEAF_CAPACITY {
+            return Some(Self::Leaf(vec![point]));
+        }
+        let mut right = points.split_off(LEAF_CAPACITY / 2);
+        points.shrink_to_fit();
+        let (half, at) = if at <= LEAF_CAPACITY / 2 {
+            (points, at)
+        } else {
+            (&mut right, at - LEAF_CAPACITY / 2)
+        };
+        grow(half);
+        half.insert(at, point);
+        Some(Self::Leaf(right))
+    }
+
+    /// Returns the number of points with a timestamp of at most `ts`.
+    #[must_use]
+    pub fn count_up_to(&self, ts: u64) -> usize {
+        match self {
+            Self::Leaf(points) => insertion_index(points, ts),
+            Self::Node(node) => {
+                let at = node.child_index(ts);
+                let before: usize = node.children[..at].iter().map(|c| c.tree.len()).sum();
+                before + node.children.get(at).map_or(0, |c| c.tree.count_up_to(ts))
+            }
+        }
+    }
+
+    /// Returns the leaf that contains the point with this rank (0 is the oldest), and the point's index in that leaf.
+    fn find_leaf(&self, mut rank: usize) -> (&[RowPointer], usize) {
+        match self {
+            Self::Leaf(points) => (points, rank),
+            Self::Node(node) => {
+                for child in &node.children {
+                    let len = child.tree.len();
+                    if rank < len {
+                        return child.tree.find_leaf(rank);
+                    }
+                    rank -= len;
+                }
+                (&[], 0)
+            }
+        }
+    }
+
+    /// Iterates over the `count` oldest points, newest first.
+    #[must_use]
+    pub fn descend(&self, count: usize) -> DescendingIter<'_> {
+        DescendingIter { tree: self, leaf: [].iter(), remaining: count.min(self.len()) }
+    }
+
+    /// Removes the newest point.
+    pub fn pop(&mut self) -> Option<RowPointer> {
+        let last = self.descend(self.len()).next();
+        let len = self.len();
+        self.remove(len.saturating_sub(1)..len);
+        last
+    }
+
+    /// Removes the points with these ranks, and frees their memory.
+    pub fn remove(&mut self, ranks: Range<usize>) {
+        if ranks.is_empty() {
+            return;
+        }
+        match self {
+            Self::Leaf(points) if ranks.start == 0 => {
+                *points = points.split_off(ranks.end.min(points.len()));
+            }
+            Self::Leaf(points) => {
+                drop(points.drain(ranks.start..ranks.end.min(points.len())));
+                points.shrink_to_fit();
+            }
+            Self::Node(node) => {
+                let (node, mut before) = (Arc::make_mut(node), 0);
+                for child in &mut node.children {
+                    let len = child.tree.len();
+                    let from = ranks.start.saturating_sub(before).min(len);
+                    let to = ranks.end.saturating_sub(before).min(len);
+                    if to - from == len {
+                        child.tree = Self::default();
+                    } else {
+                        child.tree.remove(from..to);
+                    }
+                    before += len;
+                }
+                node.children.retain(|c| !c.tree.is_empty());
+                node.children.shrink_to_fit();
+                node.recompute_sizes();
+                if node.children.len() <= 1 {
+                    *self = node.children.pop().map(|c| c.tree).unwrap_or_default();
+                }
+            }
+        }
+    }
+}
+
+impl Node {
+    fn recompute_sizes(&mut self) {
+        self.len = self.children.iter().map(|c| c.tree.len()).sum();
+        let children_bytes: usize = self.children.iter().map(|c| c.tree.heap_bytes()).sum();
+        self.heap_bytes =
+            children_bytes + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
+    }
+
+    /// Returns the index of the child for a point with timestamp `ts`, which is the last child whose lower bound is not
+    /// newer.
+    fn child_index(&self, ts: u64) -> usize {
+        self.children.partition_point(|c| c.min_ts <= ts).saturating_sub(1)
+    }
+
+    fn insert_or_split(&mut self, point: RowPointer) -> Option<Tree> {
+        let at = self.child_index(point.ts);
+        let child = self.children.get_mut(at)?;
+        let before = child.tree.heap_bytes();
+        let right = child.tree.insert_or_split(point);
+        child.min_ts = child.min_ts.min(point.ts);
+        self.len += 1;
+        self.heap_bytes = self.heap_bytes + child.tree.heap_bytes() - before;
+        let tree = right?;
+        self.children.insert(at + 1, Child { min_ts: tree.min_ts(), tree });
+        let mut sibling = None;
+        if self.children.len() > MAX_CHILDREN {
+            // New points are usually the newest, so a split at the end leaves the left node full.
+            let split_at =
+                if at + 2 == self.children.len() { MAX_CHILDREN } else { MAX_CHILDREN / 2 };
+            let mut back =
+                Self { len: 0, heap_bytes: 0, children: self.children.split_off(split_at) };
+            back.recompute_sizes();
+            self.children.shrink_to_fit();
+            sibling = Some(Tree::Node(Arc::new(back)));
+        }
+        self.recompute_sizes();
+        sibling
+    }
+}
+
+/// An iterator over the points below a rank, newest first.
+pub struct DescendingIter<'a> {
+    tree: &'a Tree,
+    leaf: std::slice::Iter<'a, RowPointer>,
+    /// The number of points before those in `leaf`.
+    remaining: usize,
+}
+
+impl Iterator for DescendingIter<'_> {
+    type Item = RowPointer;
+
+    #[inline]
+    fn next(&mut self) -> Option<RowPointer> {
+        loop {
+            if let Some(point) = self.leaf.next_back() {
+                return Some(*point);
+            }
+            let (points, at) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
+            let points = points.get(..=at)?;
+            self.remaining -= points.len();
+            self.leaf = points.iter();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn points(tree: &Tree) -> Vec<RowPointer> {
+        let mut points: Vec<RowPointer> = tree.descend(usize::MAX).collect();
+        points.reverse();
+        points
+    }
+
+    /// Checks every bound, count and size, and returns the depth.
+    fn check(tree: &Tree, root: bool) -> usize {
+        match tree {
+            Tree::Leaf(points) => {
+                assert!(points.len() <= LEAF_CAPACITY && points.capacity() <= LEAF_CAPACITY);
+                assert!(root || !points.is_empty());
+                1
+            }
+            Tree::Node(node) => {
+                assert!(node.children.len() <= MAX_CHILDREN && node.children.len() > 1);
+                for pair in node.children.windows(2) {
+                    let last = pair[0].tree.descend(usize::MAX).next().unwrap();
+                    assert!(last.ts <= pair[1].min_ts);
+                }
+                for child in &node.children {
+                    assert!(points(&child.tree).iter().all(|p| p.ts >= child.min_ts));
+                }
+                let (len, heap) = (node.len, node.heap_bytes);
+                let mut again = Node { len: 0, heap_bytes: 0, children: Vec::new() };
+                again.recompute_sizes();
+                let children_bytes: usize = node.children.iter().map(|c| c.tree.heap_bytes()).sum();
+                let own = node.children.capacity() * size_of::<Child>() + size_of::<Node>();
+                assert_eq!(heap, children_bytes + own);
+                assert_eq!(len, node.children.iter().map(|c| c.tree.len()).sum::<usize>());
+                1 + node.children.iter().map(|c| check(&c.tree, false)).max().unwrap_or(0)
+            }
+        }
+    }
+
+    #[test]
+    fn a_hundred_thousand_points_in_any_order_stay_in_a_shallow_tree() {
+        let count = 100_000u64;
+        for times in [
+            (0..count).collect::<Vec<_>>(),
+            (0..count).rev().collect(),
+            (0..count).map(|i| i.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 44).collect(),
+            (0..count).map(|i| i % 7).collect(),
+        ] {
+            let mut tree = Tree::default();
+            let mut naive = Vec::new();
+            for (position, ts) in (0u64..).zip(&times) {
+                tree.insert(RowPointer { ts: *ts, position });
+                naive.push(RowPointer { ts: *ts, position });
+            }
+            naive.sort_by_key(|p| p.ts);
+            assert!(points(&tree) == naive);
+            assert!(check(&tree, true) <= 4);
+            assert!(points(&Tree::new(naive.clone())) == naive);
+            for ts in [0, 3, 99, count / 2, count, u64::MAX] {
+                assert_eq!(tree.count_up_to(ts), naive.partition_point(|p| p.ts <= ts));
+            }
+            for (from, to) in [(0, 1000), (500, 70_000), (3, 4), (0, 25_000), (0, 100_000)] {
+                let to = to.min(naive.len());
+                let from = from.min(to);
+                tree.remove(from..to);
+                naive.drain(from..to);
+                assert!(points(&tree) == naive);
+                check(&tree, true);
+                if let Some(point) = naive.pop() {
+                    assert_eq!(tree.pop(), Some(point));
+                    tree.insert(point);
+                    naive.push(point);
+                }
+            }
+            assert_eq!((tree.len(), tree.heap_bytes(), tree.pop()), (0, 0, None));
+        }
+    }
+}

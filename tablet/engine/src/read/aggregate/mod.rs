@@ -1,0 +1,270 @@
+//! Computes partial aggregates, one page of rows per request. The client requests the next page with a cursor, so a
+//! large query never blocks other work for long, and stops when its client disappears.
+//!
+//! `page` locates the rows of a page, and `columns` feeds the blocks of runs to the aggregator. Rows are added in the
+//! order of the index, wherever they are stored.
+
+mod columns;
+mod page;
+mod strings;
+
+use std::sync::Arc;
+
+use stela_proto::tablet as pb;
+use stela_query::{Aggregator, Query, RowFilter};
+use stela_runs::DiskAccess;
+use stela_storage::log::Log;
+use stela_types::code::{Code, Refusal};
+use stela_types::row::RowError;
+use stela_types::schema::Table;
+
+use self::columns::RunFeed;
+use self::page::{LocatedPage, Stretch};
+use super::traverse::Cursor;
+use super::view::{IndexView, MemtableWindow};
+use crate::memtable::list::{List, RowPointer};
+use crate::memtable::table::Key;
+use crate::rows::error::{ReadFailure, ReadMemory};
+use crate::rows::key_rows::KeyRows;
+use crate::rows::values::ValueReader;
+use crate::store::Store;
+
+/// The maximum number of aggregate and comparison evaluations per request, over all its rows in the memtable.
+const MAX_STEPS: usize = 65_536;
+/// The lower limit that applies during concurrent writes, which compete with the query for the CPU.
+const MAX_STEPS_DURING_WRITES: usize = 2048;
+/// A page may exceed its byte limits by this factor to reach the last row with the same timestamp.
+const MAX_BYTES_FACTOR: usize = 4;
+/// The approximate limits for the size of a reply and for the row bytes read to compute it.
+const REPLY_BYTES: usize = 4 << 20;
+const READ_BYTES: usize = 16 << 20;
+/// The partial aggregates are held three times: as state, as a message, and encoded.
+const STATE_COPIES: usize = 3;
+
+/// The range of rows that a query covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct QueryRange<'a> {
+    /// The key, or `None` for all keys.
+    pub key: Option<&'a [u8]>,
+    /// The oldest timestamp, inclusive.
+    pub start: u64,
+    /// The newest timestamp, exclusive.
+    pub end: Option<u64>,
+    /// The cursor at which to continue. It is empty for the first page.
+    pub cursor: &'a [u8],
+    /// Whether the tablet is serving concurrent writes.
+    pub concurrent_writes: bool,
+}
+
+/// The keys that a query covers, with their rows in the memtable.
+#[derive(Debug)]
+enum QueryKeys {
+    One(Key, Option<List>),
+    All(MemtableWindow),
+}
+
+/// The [view](super::view) from which one page of a query is computed.
+#[derive(Debug)]
+pub struct QueryView {
+    query: Query,
+    table: Arc<Table>,
+    /// The number of the index, if its timestamps must be checked to be in milliseconds.
+    unchecked_unit: Option<usize>,
+    keys: QueryKeys,
+    index: IndexView,
+    start: u64,
+    end: Option<u64>,
+    cursor: Cursor,
+    /// The limit on the page's rows in the memtable.
+    max_rows: usize,
+}
+
+impl Store {
+    /// Checks that this replica knows as many columns as the sender of a request.
+    ///
+    /// # Errors
+    /// Returns [`Code::Behind`] if the replica has not learned of an added column yet.
+    pub fn check_column_count(&self, columns: u32) -> Result<(), Refusal> {
+        if self.table.columns.len() < columns as usize { Err(Code::Behind.into()) } else { Ok(()) }
+    }
+
+    /// Parses the row filter of a request, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the filter does not match the table's schema.
+    pub fn filter(&self, sent: Option<&pb::RowFilter>) -> Result<Option<RowFilter>, Refusal> {
+        let Some(sent) = sent else { return Ok(None) };
+        self.check_column_count(sent.columns)?;
+        RowFilter::from_wire(sent, self.table.clone()).map(Some)
+    }
+
+    /// Captures the rows from which the next page of a query is computed.
+    ///
+    /// # Errors
+    /// Fails if the index does not exist, the query does not match the table's schema, or the cursor is invalid.
+    pub fn view_query(
+        &self,
+        index: u32,
+        query: &pb::Question,
+        range: QueryRange<'_>,
+        now: u64,
+    ) -> Result<QueryView, Refusal> {
+        let (memtable, view) = self.view_index(index, now)?;
+        let (table, number) = (self.table.clone(), index as usize);
+        let unit = table.indexes[number].retention().unit;
+        let query = Query::from_wire(query, &table.columns)?.in_unit(unit);
+        if range.key.is_none() {
+            query.check_several_keys(&table.indexes[number].columns)?;
+        }
+        let has_unknown_unit =
+            query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]);
+        let (cursor, QueryRange { start, end, .. }) = (Cursor::parse(range.cursor)?, range);
+        let steps = if range.concurrent_writes { MAX_STEPS_DURING_WRITES } else { MAX_STEPS };
+        let max_rows = (steps / query.steps_per_row()).max(1);
+        let select = |_: &[u8], list: &List| {
+            let needed = list.not_older_than(start);
+            (needed, needed.saturating_sub(end.map_or(0, |end| list.not_older_than(end))))
+        };
+        let keys = match range.key {
+            Some(key) => QueryKeys::One(Key::from_slice(key), memtable.get(key).cloned()),
+            None => {
+                QueryKeys::All(MemtableWindow::copy(memtable, cursor.start(), max_rows, select))
+            }
+        };
+        let unchecked_unit = has_unknown_unit.then_some(number);
+        Ok(QueryView {
+            query,
+            table,
+            unchecked_unit,
+            keys,
+            index: view,
+            start,
+            end,
+            cursor,
+            max_rows,
+        })
+    }
+}
+
+/// The rows that one step has added to the aggregator.
+struct Added {
+    rows: usize,
+    bytes: usize,
+    last_ts: u64,
+    outcome: Result<(), RowError>,
+}
+
+impl QueryView {
+    /// Computes the partial aggregates of a page. Returns the reply and the number of rows that were examined.
+    ///
+    /// # Errors
+    /// Fails if the query fails, if data is corrupt, or if `memory` does not cover the state.
+    pub fn aggregate(
+        &self,
+        log: &Log,
+        memory: &dyn ReadMemory,
+    ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
+        let page = self.locate()?;
+        let mut aggregator = Aggregator::new(&self.query, &self.table.columns);
+        let added = self.add_page(log, &page, &mut aggregator, memory)?;
+        let next = if added < page.rows { self.cursor_at(&page, added)? } else { page.next };
+        let buckets = Query::encode_partials(aggregator.finish()?)?;
+        let cursor = next.as_ref().map(Cursor::encode).unwrap_or_default();
+        Ok((pb::AggregateReply { buckets, cursor, ..Default::default() }, added))
+    }
+
+    /// Adds the rows of a page, or as many as fit into one reply. Returns their number.
+    fn add_page(
+        &self,
+        log: &Log,
+        page: &LocatedPage,
+        aggregator: &mut Aggregator<'_>,
+        memory: &dyn ReadMemory,
+    ) -> Result<usize, ReadFailure> {
+        let files =
+            self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.points });
+        let mut values = files.values.reader().with_read_ahead();
+        let mut runs = RunFeed::new(self.index.runs.layers(), &self.query, &self.table.columns);
+        let (mut points, mut total, mut read_bytes, mut last_ts) = (&page.points[..], 0, 0, None);
+        for stretch in &page.stretches {
+            let mut done = 0;
+            while done < stretch.rows() {
+                let state_bytes = aggregator.bytes();
+                let is_over = |factor: usize| {
+                    state_bytes > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
+                };
+                let ts = match stretch {
+                    Stretch::Memtable(_) => points[0].ts,
+                    Stretch::Run(run, rows) => runs.time_of(*run, rows.start + done as u64)?,
+                };
+                let is_full = is_over(1);
+                if is_full && (last_ts != Some(ts) || is_over(MAX_BYTES_FACTOR)) {
+                    return Ok(total);
+                }
+                let limit = if is_full { 1 } else { stretch.rows() - done };
+                let added = match stretch {
+                    Stretch::Memtable(_) => {
+                        let added =
+                            self.add_points(aggregator, &mut values, points, limit, memory)?;
+                        points = &points[added.rows..];
+                        added
+                    }
+                    Stretch::Run(run, rows) => {
+                        let start = rows.start + done as u64;
+                        runs.add(aggregator, *run, start..start + limit as u64, memory)?
+                    }
+                };
+                if let Err(e) = added.outcome {
+                    let text = format!("a row at time {ts}, or one after it: {e}");
+                    return Err(Refusal::new(Code::InvalidParameter, text).into());
+                }
+                (done, total) = (done + added.rows, total + added.rows);
+                (read_bytes, last_ts) = (read_bytes + added.bytes, Some(added.last_ts));
+            }
+        }
+        Ok(total)
+    }
+
+    /// Adds at least one and at most `limit` of the leading `points`.
+    fn add_points(
+        &self,
+        aggregator: &mut Aggregator<'_>,
+        values: &mut ValueReader<'_>,
+        points: &[RowPointer],
+        limit: usize,
+        memory: &dyn ReadMemory,
+    ) -> Result<Added, ReadFailure> {
+        if self.query.needs_only_times() {
+            memory.ensure(STATE_COPIES * aggregator.bytes())?;
+            aggregator.add_time(points[0].ts);
+            return Ok(Added { rows: 1, bytes: 0, last_ts: points[0].ts, outcome: Ok(()) });
+        }
+        values.with_batch(points, limit, |rows| Added::by_adding(aggregator, rows, memory))?
+    }
+
+    /// Returns the rows of one of the query's keys.
+    fn rows_of<'a>(&'a self, key: &'a [u8]) -> KeyRows<'a> {
+        let memtable = match &self.keys {
+            QueryKeys::One(_, list) => list.as_ref(),
+            QueryKeys::All(window) => window.get(key),
+        };
+        KeyRows::new(key, memtable, self.index.runs.layers(), DiskAccess::Wait)
+    }
+}
+
+impl Added {
+    /// Adds encoded rows, of which there is at least one.
+    fn by_adding(
+        aggregator: &mut Aggregator<'_>,
+        rows: &[(u64, &[u8])],
+        memory: &dyn ReadMemory,
+    ) -> Result<Self, ReadFailure> {
+        memory.ensure(STATE_COPIES * aggregator.max_bytes_after(rows))?;
+        Ok(Self {
+            rows: rows.len(),
+            bytes: rows.iter().map(|(_, value)| value.len()).sum(),
+            last_ts: rows[rows.len() - 1].0,
+            outcome: aggregator.add(rows),
+        })
+    }
+}

@@ -1,0 +1,235 @@
+//! Locates the rows of one page of a query.
+
+use std::ops::Range;
+
+use super::{QueryKeys, QueryView};
+use crate::memtable::list::RowPointer;
+use crate::read::traverse::Cursor;
+use crate::read::view::{MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE};
+use crate::rows::error::{ReadError, ReadFailure};
+use crate::rows::key_rows::{KeyRows, Span, SpanLimit};
+
+/// A page has this many times as many rows from runs as from the memtable, because they are cheaper to read.
+const RUN_ROWS_FACTOR: usize = 8;
+/// A page is extended to the last row with the same timestamp, so that the cursor does not point between rows that may
+/// be deleted or replaced. This constant limits the additional rows.
+const MAX_EXTRA_ROWS: usize = 65_536;
+
+/// Consecutive rows of a page that are stored together. They may belong to several keys.
+pub(super) enum Stretch {
+    /// This many of the page's points.
+    Memtable(usize),
+    /// The number of a run, and rows of it.
+    Run(usize, Range<u64>),
+}
+
+impl Stretch {
+    #[inline]
+    pub(super) fn rows(&self) -> usize {
+        match self {
+            Self::Memtable(count) => *count,
+            Self::Run(_, rows) => (rows.end - rows.start) as usize,
+        }
+    }
+}
+
+/// The owner of some consecutive rows of a page.
+enum Owner {
+    /// The rows belong to the key at this range of [`LocatedPage::key_bytes`], and start at this position in its list.
+    Key(Range<usize>, usize),
+    /// The rows belong to keys that were not visited. They are all in this run, and start at this row number.
+    SkippedKeys(usize, u64),
+}
+
+/// The rows of a page, whose values have not been read.
+#[derive(Default)]
+pub(super) struct LocatedPage {
+    pub(super) stretches: Vec<Stretch>,
+    /// The rows that are in the memtable.
+    pub(super) points: Vec<RowPointer>,
+    pub(super) rows: usize,
+    pub(super) next: Option<Cursor>,
+    /// Each owner, with the number of the page's rows before its first one.
+    owners: Vec<(usize, Owner)>,
+    key_bytes: Vec<u8>,
+}
+
+impl LocatedPage {
+    /// Records that the next rows are those of `key`, from `position` on.
+    #[inline]
+    fn begin_key(&mut self, key: &[u8], position: usize) {
+        let start = self.key_bytes.len();
+        self.key_bytes.extend_from_slice(key);
+        self.owners.push((self.rows, Owner::Key(start..self.key_bytes.len(), position)));
+    }
+
+    /// Adds all rows of keys that were not visited.
+    fn push_skipped_keys(&mut self, run: usize, rows: Range<u64>) {
+        if !rows.is_empty() {
+            self.owners.push((self.rows, Owner::SkippedKeys(run, rows.start)));
+            self.push(Span::Run(run, rows));
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, span: Span<'_>) {
+        self.rows += span.rows();
+        if let Span::Memtable(list, positions) = &span {
+            self.points.extend(list.iter_from(positions.start).take(positions.len()));
+        }
+        match (self.stretches.last_mut(), span) {
+            (Some(Stretch::Memtable(count)), Span::Memtable(_, more)) => *count += more.len(),
+            (Some(Stretch::Run(run, rows)), Span::Run(same, more))
+                if *run == same && rows.end == more.start =>
+            {
+                rows.end = more.end;
+            }
+            (_, Span::Memtable(_, positions)) => {
+                self.stretches.push(Stretch::Memtable(positions.len()));
+            }
+            (_, Span::Run(run, rows)) => self.stretches.push(Stretch::Run(run, rows)),
+        }
+    }
+
+    /// Returns how many more rows the page may take, or `None` if it is full.
+    #[inline]
+    fn capacity(&self, max_rows: usize) -> Option<SpanLimit> {
+        let memtable = max_rows.saturating_sub(self.points.len());
+        let run = (max_rows * RUN_ROWS_FACTOR).saturating_sub(self.rows - self.points.len());
+        (memtable > 0 && run > 0).then_some(SpanLimit { memtable, run })
+    }
+}
+
+impl QueryView {
+    pub(super) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
+        let mut page = LocatedPage::default();
+        let window = match &self.keys {
+            QueryKeys::One(key, _) => {
+                return self.locate_key(&mut self.rows_of(key), &mut page).map(|()| page);
+            }
+            QueryKeys::All(window) => window,
+        };
+        let mut walk = window.walk(&self.index.runs)?;
+        let takes_whole_keys = (self.start, self.end) == (0, None)
+            && self.unchecked_unit.is_none()
+            && self.index.expiry.is_empty();
+        for visited in 0.. {
+            let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
+            let is_full = visited == MAX_KEYS_PER_PAGE
+                || page.key_bytes.len() > MAX_KEY_BYTES_PER_PAGE
+                || page.capacity(self.max_rows).is_none();
+            if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
+                page.next = Some(Cursor::first(key));
+            } else if let Some((_, key)) = reached {
+                // Only the first key can be one that an earlier page has begun.
+                let whole = walk.rows().as_single_span().filter(|span| {
+                    let fits = |limit: SpanLimit| span.rows() <= limit.run;
+                    takes_whole_keys
+                        && visited > 0
+                        && page.capacity(self.max_rows).is_some_and(fits)
+                });
+                if let Some(Span::Run(run, rows)) = whole {
+                    page.begin_key(key, 0);
+                    page.push(Span::Run(run, rows));
+                    let max_rows = page.capacity(self.max_rows).map_or(0, |limit| limit.run);
+                    let skipped = walk.skip_keys_of(run, window.hash_limit(), max_rows)?;
+                    page.push_skipped_keys(run, skipped);
+                } else {
+                    self.locate_key(walk.rows(), &mut page)?;
+                }
+            }
+            if reached.is_none() || page.next.is_some() {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds the rows of a key to the page, and sets the page's cursor if they do not all fit.
+    #[inline]
+    fn locate_key(
+        &self,
+        rows: &mut KeyRows<'_>,
+        page: &mut LocatedPage,
+    ) -> Result<(), ReadFailure> {
+        if let Some(index) = self.unchecked_unit
+            && let Some(newest) = rows.next_row()?
+        {
+            self.table.check_millis(
+                &self.table.indexes[index],
+                newest.ts,
+                if self.query.has_buckets() {
+                    "a query with 'every'"
+                } else {
+                    "a function of a series"
+                },
+            )?;
+        }
+        let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
+        let mut position = self.cursor.position(&self.index.removed, rows)?.max(newest);
+        let mut to = rows.not_older_than(self.start)?;
+        if !self.index.expiry.is_empty() {
+            to = to.min(rows.count_live(&self.index.expiry)?);
+        }
+        if position >= to {
+            return Ok(());
+        }
+        page.begin_key(rows.key(), position);
+        rows.seek_position(position)?;
+        while position < to
+            && let Some(SpanLimit { memtable, run }) = page.capacity(self.max_rows)
+        {
+            let left = to - position;
+            let limit = SpanLimit { memtable: memtable.min(left), run: run.min(left) };
+            let Some(span) = rows.next_span(limit)? else { return Ok(()) };
+            position += span.rows();
+            page.push(span);
+        }
+        if position < to {
+            let end = extend_to_timestamp_boundary(rows, position..to, page)?;
+            page.next =
+                if end < to { Cursor::for_row(&self.index.removed, rows, end)? } else { None };
+        }
+        Ok(())
+    }
+
+    /// Returns the cursor that continues after the first `added` rows of a page.
+    pub(super) fn cursor_at(
+        &self,
+        page: &LocatedPage,
+        added: usize,
+    ) -> Result<Option<Cursor>, ReadError> {
+        let number = page.owners.partition_point(|(first_row, _)| *first_row <= added) - 1;
+        let (first_row, owner) = &page.owners[number];
+        let (key, position) = match owner {
+            Owner::Key(key, position) => {
+                (&page.key_bytes[key.clone()], position + added - first_row)
+            }
+            Owner::SkippedKeys(run, first) => {
+                let row = first + (added - first_row) as u64;
+                let entry = self.rows_of(&[]).read_run(*run, |reader| reader.key_of(row))?;
+                (entry.key, (row - entry.rows.start) as usize)
+            }
+        };
+        Cursor::for_row(&self.index.removed, &mut self.rows_of(key), position)
+    }
+}
+
+/// Adds those of the `remaining` positions that have the timestamp of the preceding row. Returns the next position.
+#[cold]
+fn extend_to_timestamp_boundary(
+    rows: &mut KeyRows<'_>,
+    mut remaining: Range<usize>,
+    page: &mut LocatedPage,
+) -> Result<usize, ReadError> {
+    let last = rows.rows_at(remaining.start.saturating_sub(1)..remaining.start)?.pop();
+    let Some(last) = last else { return Ok(remaining.start) };
+    let boundary = rows.not_older_than(last.ts)?;
+    remaining.end = remaining.end.min(boundary).min(remaining.start + MAX_EXTRA_ROWS);
+    while !remaining.is_empty() {
+        let Some(span) = rows.next_span(remaining.len().into())? else { break };
+        remaining.start += span.rows();
+        page.push(span);
+    }
+    Ok(remaining.start)
+}

@@ -1,0 +1,495 @@
+//! Get, scan and count. Each works on a [view](super::view) of the key, without the shard's lock.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use stela_storage::log::Log;
+use stela_types::code::{Code, Refusal};
+
+use super::view::{KeyView, RowFiles};
+use crate::memtable::list::{List, RowPointer};
+use crate::memtable::table::Key;
+use crate::rows::error::{ReadError, ReadFailure};
+use crate::rows::key_rows::{KeyRows, is_in_run};
+use crate::store::{ROW_OVERHEAD_BYTES, Store};
+
+/// The maximum number of rows located for one request. A scan may exceed it to finish the rows of one timestamp.
+const MAX_ROWS_PER_SCAN: usize = 16_384;
+/// The capacity for which a scan allocates before it knows how many rows exist.
+const INITIAL_SCAN_ROWS: usize = 1024;
+/// The number of rows by which prefetching runs ahead of reading.
+const PREFETCHED_ROWS: usize = 12;
+
+/// The comparison between a row's timestamp and the requested one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Match {
+    /// Equal.
+    Eq,
+    /// Not newer.
+    Le,
+    /// Older.
+    Lt,
+    /// Newer.
+    Gt,
+    /// Not older.
+    Ge,
+}
+
+/// The parameters of a lookup of one row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Get {
+    /// The requested timestamp. 0 selects the newest row, regardless of `kind`.
+    pub ts: u64,
+    /// The comparison with `ts`. The newest matching row is returned.
+    pub kind: Match,
+    /// A lower bound that the row's timestamp must also satisfy.
+    pub oldest: u64,
+    /// The comparison with `oldest`: [`Match::Eq`], [`Match::Gt`] or [`Match::Ge`].
+    pub oldest_kind: Match,
+}
+
+impl Get {
+    /// Selects the row with timestamp `ts`, or the newest row if `ts` is 0.
+    #[must_use]
+    pub fn at(ts: u64) -> Self {
+        Self { ts, kind: Match::Eq, oldest: 0, oldest_kind: Match::Ge }
+    }
+}
+
+/// A range of rows of one key, newest first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Range {
+    /// The newest timestamp, inclusive. 0 means no upper bound.
+    pub newest: u64,
+    /// The oldest timestamp, exclusive.
+    pub oldest: u64,
+    /// The maximum number of rows. 0 means no limit.
+    pub limit: u32,
+    /// The minimum number of rows, which may include rows older than `oldest`.
+    pub at_least: u32,
+    /// The number of rows with timestamp `newest` to skip.
+    pub skip: u32,
+    /// The maximum number of rows with timestamp `newest` to return, counted from the earliest insert.
+    pub left: Option<u32>,
+    /// Whether to return the oldest rows, in ascending order. `oldest` is then inclusive, and `skip` applies to rows
+    /// with that timestamp.
+    pub oldest_first: bool,
+    /// Whether to return only the latest insert for each timestamp.
+    pub distinct: bool,
+    /// The approximate size limit of the result.
+    pub bytes: usize,
+}
+
+/// Selects the rows of a key to count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CountFilter {
+    /// The newest timestamp. 0 means no upper bound.
+    pub newest: u64,
+    /// The comparison with `newest`: [`Match::Le`] or [`Match::Lt`]. [`Match::Eq`] is treated as [`Match::Le`].
+    pub newest_kind: Match,
+    /// The oldest timestamp. 0 means no lower bound.
+    pub oldest: u64,
+    /// The comparison with `oldest`: [`Match::Gt`] or [`Match::Ge`].
+    pub oldest_kind: Match,
+    /// Whether rows with the same timestamp count once.
+    pub distinct: bool,
+}
+
+/// The result of a scan.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Scanned {
+    /// The time and value of each row.
+    pub rows: Vec<(u64, Bytes)>,
+    /// Whether the range has no more rows.
+    pub finished: bool,
+}
+
+/// The part of a range that a scan has not returned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScanRemainder {
+    /// Whether there are no more rows.
+    pub finished: bool,
+    /// The number of remaining rows with the same timestamp as the last returned row.
+    pub left: usize,
+}
+
+/// Rows whose values must still be read.
+#[derive(Debug)]
+pub struct FoundRows {
+    points: Vec<RowPointer>,
+    /// The remainder of the range after `points`.
+    rest: ScanRemainder,
+    oldest_first: bool,
+    bytes: usize,
+    files: RowFiles,
+}
+
+impl FoundRows {
+    /// Reads the values, up to the size limit. Rows with the same timestamp are split only if they far exceed that
+    /// limit, so a client that continues below the last timestamp misses none.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    pub fn read(self) -> Result<Scanned, ReadError> {
+        let mut rows = Vec::with_capacity(self.points.len());
+        let rest = self.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
+        Ok(Scanned { rows, finished: rest.finished })
+    }
+
+    /// Like [`read`](Self::read), but passes each timestamp and value to `row` without copying. Returns the remainder
+    /// of the range.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt. The caller must then discard the rows that it has received.
+    pub fn visit(self, mut row: impl FnMut(u64, &[u8])) -> Result<ScanRemainder, ReadError> {
+        self.visit_while(|ts, value| {
+            row(ts, value);
+            true
+        })
+    }
+
+    /// Like [`visit`](Self::visit), but stops when `row` returns `false`.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    pub fn visit_while(
+        self,
+        mut row: impl FnMut(u64, &[u8]) -> bool,
+    ) -> Result<ScanRemainder, ReadError> {
+        let (mut bytes, mut last, mut wanted) = (0, None, true);
+        let mut values = self.files.reader();
+        for (at, point) in self.points.iter().enumerate() {
+            let is_new_timestamp = last.is_some_and(|last| last != point.ts);
+            if !wanted
+                || bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4))
+            {
+                let same = self.points[at..].iter().take_while(|p| last == Some(p.ts)).count();
+                let to_end = at + same == self.points.len();
+                let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
+                return Ok(ScanRemainder { finished: false, left });
+            }
+            if let Some(upcoming) = self.points.get(at + PREFETCHED_ROWS)
+                && !is_in_run(upcoming.position)
+            {
+                values.values.prefetch_head(upcoming.position);
+            }
+            bytes += ROW_OVERHEAD_BYTES
+                + values.with_value(&self.points[at..], |value| {
+                    wanted = row(point.ts, value);
+                    value.len()
+                })?;
+            last = Some(point.ts);
+        }
+        Ok(self.rest)
+    }
+
+    /// Prefetches the first values into the CPU cache, and estimates the size of all values. Values in the log
+    /// are scattered, so each is requested while earlier ones are still being verified and copied.
+    #[must_use]
+    pub fn prefetch(&self) -> usize {
+        let values = self.files.values.reader();
+        let first = &self.points[..self.points.len().min(PREFETCHED_ROWS)];
+        let in_memtable = || first.iter().map(|p| p.position).filter(|at| !is_in_run(*at));
+        in_memtable().for_each(|position| values.prefetch_head(position));
+        let run = self.files.runs.layers().first().map(|layer| layer.run());
+        let of_run = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
+        let of_newest = in_memtable().next().and_then(|at| self.files.values.value_len(at));
+        of_run.or(of_newest).unwrap_or(0).saturating_mul(self.points.len()).min(self.bytes)
+    }
+
+    /// Returns whether the rows are in ascending order.
+    #[must_use]
+    pub fn oldest_first(&self) -> bool {
+        self.oldest_first
+    }
+
+    /// The number of rows.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.points.len()
+    }
+
+    /// Whether there is nothing to read.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.points.is_empty()
+    }
+}
+
+/// The remainder of a range that was returned completely.
+const NO_REMAINDER: ScanRemainder = ScanRemainder { finished: true, left: 0 };
+
+fn invalid(text: &str) -> Refusal {
+    Refusal::new(Code::InvalidParameter, text)
+}
+
+const INVALID_MATCH_KIND: &str = "st/et sub key type is invalid";
+const INVALID_ARGS: &str = "invalid args";
+
+/// Returns the newest timestamp that a request's upper bound admits, where 0 means no bound.
+fn upper_bound(newest: u64) -> u64 {
+    if newest == 0 { u64::MAX } else { newest }
+}
+
+impl Store {
+    /// Captures the rows of a key that [`KeyView::find`] needs for a lookup.
+    ///
+    /// # Errors
+    /// Fails if the index does not exist or is being backfilled.
+    pub fn view_for_get(
+        &self,
+        index: u32,
+        key: &[u8],
+        get: &Get,
+        now: u64,
+    ) -> Result<KeyView, Refusal> {
+        let (memtable, mut index) = self.view_index(index, now)?;
+        let (list, ts) = (memtable.get(key), get.newest_candidate());
+        let found = list.and_then(|list| list.iter_from(list.newer_than(ts)).next());
+        let memtable = if index.expiry.depend_on_position() {
+            // The position of the row determines whether it has expired.
+            list.map(|list| list.copy_newest(list.newer_than(ts) + 1).0)
+        } else {
+            found.map(List::new)
+        };
+        let is_newest = |point: RowPointer| {
+            index.runs.layers().iter().all(|layer| *layer.run().times().end() <= point.ts)
+        };
+        if found.is_some_and(is_newest) {
+            index.runs = Default::default();
+        }
+        Ok(KeyView { key: Key::from_slice(key), memtable, index })
+    }
+}
+
+impl Get {
+    /// Returns the newest timestamp that the row can have.
+    fn newest_candidate(&self) -> u64 {
+        match self.kind {
+            _ if self.ts == 0 => u64::MAX,
+            Match::Eq | Match::Le => self.ts,
+            Match::Lt => self.ts - 1,
+            Match::Gt | Match::Ge => u64::MAX,
+        }
+    }
+
+    fn matches(&self, found: u64) -> bool {
+        let is_at_time = match self.kind {
+            _ if self.ts == 0 => true,
+            Match::Eq => found == self.ts,
+            Match::Le => found <= self.ts,
+            Match::Lt => found < self.ts,
+            Match::Gt => found > self.ts,
+            Match::Ge => found >= self.ts,
+        };
+        let is_within_bound = match self.oldest_kind {
+            Match::Eq => found == self.oldest,
+            Match::Gt => found > self.oldest,
+            Match::Ge | Match::Le | Match::Lt => found >= self.oldest,
+        };
+        is_at_time && is_within_bound
+    }
+}
+
+impl KeyView {
+    /// Finds one row.
+    ///
+    /// # Errors
+    /// Fails if the row does not exist, the request is invalid, or a run is corrupt.
+    pub fn find(&self, log: &Log, get: &Get) -> Result<FoundRows, ReadFailure> {
+        let Get { ts, kind, oldest, oldest_kind } = *get;
+        if matches!(oldest_kind, Match::Le | Match::Lt) {
+            return Err(invalid(INVALID_MATCH_KIND).into());
+        }
+        let one = kind == Match::Eq && oldest_kind == Match::Eq;
+        if ts != 0 && (ts < oldest || (one && ts != oldest)) {
+            return Err(invalid(INVALID_ARGS).into());
+        }
+        let mut rows = self.rows();
+        let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
+        rows.seek(get.newest_candidate());
+        let is_live = |p: &RowPointer| !self.index.expiry.is_expired(p.ts, position);
+        let point = rows.next_row()?.filter(|point| get.matches(point.ts) && is_live(point));
+        Ok(self.found(log, vec![point.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
+    }
+
+    /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
+    fn position_for_ttl(&self, rows: &mut KeyRows<'_>, ts: u64) -> Result<u64, ReadError> {
+        Ok(if self.index.expiry.depend_on_position() { rows.newer_than(ts)? as u64 } else { 0 })
+    }
+
+    /// Finds the rows in `(oldest, newest]`, newest first.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or a run is corrupt.
+    pub fn find_range(&self, log: &Log, range: Range) -> Result<FoundRows, ReadFailure> {
+        if range.newest != 0 && range.newest < range.oldest {
+            return Err(Code::StartBeforeEnd.into());
+        }
+        if range.limit != 0 && range.at_least > range.limit {
+            return Err(invalid(INVALID_ARGS).into());
+        }
+        let (points, rest) = if range.oldest_first {
+            self.find_oldest_first(&range)?
+        } else {
+            self.find_newest_first(&range)?
+        };
+        let found = self.found(log, points, rest, range.bytes);
+        Ok(FoundRows { oldest_first: range.oldest_first, ..found })
+    }
+
+    /// Returns the oldest unexpired rows in `[oldest, newest]`, in ascending order.
+    fn find_oldest_first(
+        &self,
+        range: &Range,
+    ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadFailure> {
+        let mut rows = self.rows();
+        if (range.distinct || range.at_least != 0) && rows.count_live(&self.index.removed)? > 0 {
+            return Err(invalid(INVALID_ARGS).into());
+        }
+        let from = rows.newer_than(upper_bound(range.newest))?;
+        let live = rows.count_live(&self.index.expiry)?;
+        let to = rows.not_older_than(range.oldest)?.min(live);
+        // `skip` only applies to rows with the oldest timestamp.
+        let of_oldest = to.saturating_sub(rows.newer_than(range.oldest)?);
+        let to = to - of_oldest.min(range.skip as usize);
+        let limit = match range.limit {
+            0 => MAX_ROWS_PER_SCAN,
+            limit => MAX_ROWS_PER_SCAN.min(limit as usize),
+        };
+        let begin = to.saturating_sub(limit).max(from);
+        let mut points = rows.rows_at(begin..to)?;
+        points.reverse();
+        Ok((points, ScanRemainder { finished: begin <= from, left: 0 }))
+    }
+
+    fn find_newest_first(
+        &self,
+        range: &Range,
+    ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadError> {
+        let (mut rows, newest) = (self.rows(), upper_bound(range.newest));
+        let (limit, at_least) = (range.limit as usize, range.at_least as usize);
+        let mut skip = match range.left {
+            // Since the previous page, rows may have been inserted at the front and removed at the back.
+            Some(left) if range.newest != 0 => {
+                let same = self.count_unremoved(&mut rows, newest..=newest)?;
+                same.saturating_sub(left as usize).max(range.skip as usize)
+            }
+            _ => range.skip as usize,
+        };
+        let (mut points, mut finished) = (Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS)), true);
+        let (mut last, mut passed) = (None, 0);
+        let mut position = self.position_for_ttl(&mut rows, newest)?;
+        rows.seek(newest);
+        rows.visit(usize::MAX, |point| {
+            if self.index.expiry.is_expired(point.ts, position) {
+                return false;
+            }
+            position += 1;
+            if point.ts <= range.oldest && points.len() >= at_least {
+                // A client that wants rows with timestamp 0 sets `at_least` to its limit.
+                finished = range.oldest != 0 || limit == 0 || at_least != limit;
+                return false;
+            }
+            let same_timestamp = last == Some(point.ts);
+            if range.distinct && same_timestamp {
+                return true;
+            }
+            let full = points.len() >= MAX_ROWS_PER_SCAN
+                && (!same_timestamp || points.len() >= MAX_ROWS_PER_SCAN * 4);
+            if (limit != 0 && points.len() >= limit) || full {
+                finished = false;
+                return false;
+            }
+            passed += 1;
+            if skip > 0 && range.newest != 0 && point.ts == range.newest {
+                skip -= 1;
+            } else {
+                last = Some(point.ts);
+                points.push(point);
+            }
+            true
+        })?;
+        let up_to_last =
+            last.map_or(Ok(0), |last| self.count_unremoved(&mut rows, last..=newest))?;
+        Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed) }))
+    }
+
+    /// Counts the rows in a range of time that do not count as removed.
+    fn count_unremoved(
+        &self,
+        rows: &mut KeyRows<'_>,
+        times: RangeInclusive<u64>,
+    ) -> Result<usize, ReadError> {
+        // A rule by age removes all rows of a timestamp or none, and a scan returns none of those.
+        if !self.index.removed.depend_on_position() {
+            return rows.count_between(times);
+        }
+        let end = rows.end_of_time(*times.start(), &self.index.removed)?;
+        Ok(end.saturating_sub(rows.newer_than(*times.end())?))
+    }
+
+    fn found(
+        &self,
+        log: &Log,
+        points: Vec<RowPointer>,
+        rest: ScanRemainder,
+        bytes: usize,
+    ) -> FoundRows {
+        let files = self.index.pin(log, &points);
+        FoundRows { points, rest, oldest_first: false, bytes, files }
+    }
+
+    /// Counts the rows. Without a filter, expired rows are included until the log removes them. With one, only matching
+    /// unexpired rows count.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or a run is corrupt.
+    pub fn count(&self, filter: Option<&CountFilter>) -> Result<u64, ReadFailure> {
+        let mut rows = self.rows();
+        let Some(filter) = filter else { return Ok(rows.count_live(&self.index.removed)? as u64) };
+        if matches!(filter.newest_kind, Match::Gt | Match::Ge)
+            || !matches!(filter.oldest_kind, Match::Gt | Match::Ge)
+        {
+            return Err(invalid(INVALID_MATCH_KIND).into());
+        }
+        if filter.newest != 0 && filter.newest < filter.oldest {
+            return Err(invalid(INVALID_ARGS).into());
+        }
+        let from = match (filter.newest, filter.newest_kind) {
+            (0, _) => 0,
+            (newest, Match::Lt) => rows.not_older_than(newest)?,
+            (newest, _) => rows.newer_than(newest)?,
+        };
+        let to = match (filter.oldest, filter.oldest_kind) {
+            (0, _) | (_, Match::Ge) => rows.not_older_than(filter.oldest)?,
+            (oldest, _) => rows.newer_than(oldest)?,
+        };
+        let count = to.min(rows.count_live(&self.index.expiry)?).saturating_sub(from);
+        if !filter.distinct {
+            return Ok(count as u64);
+        }
+        let (mut last, mut distinct) = (None, 0);
+        rows.seek_position(from)?;
+        rows.visit(count, |point| {
+            distinct += u64::from(last.replace(point.ts) != Some(point.ts));
+            true
+        })?;
+        Ok(distinct)
+    }
+
+    /// Returns whether the read may wait for the disk, because it involves runs.
+    #[must_use]
+    pub fn has_runs(&self) -> bool {
+        !self.index.runs.is_empty()
+    }
+
+    /// Counts the rows from `start` up to but excluding `end`, including expired ones.
+    ///
+    /// # Errors
+    /// Fails if a run is corrupt.
+    pub fn count_between(&self, start: u64, end: Option<u64>) -> Result<usize, ReadError> {
+        let newest = end.map_or(Some(u64::MAX), |end| end.checked_sub(1));
+        newest.map_or(Ok(0), |newest| self.rows().count_between(start..=newest))
+    }
+}

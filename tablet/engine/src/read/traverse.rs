@@ -1,0 +1,331 @@
+//! Reads all rows of one index, page by page.
+//!
+//! Keys are returned in the order of [`Index::iter_from`](crate::memtable::table::Index::iter_from), and the rows of each key newest first.
+//! This order is the same on every replica, and does not change when rows are added or removed. A client that reads all
+//! pages therefore gets each row that existed throughout exactly once, even if the leader changes between pages.
+//!
+//! A cursor identifies the next row, and is encoded as `version u8 | time u64 | left u32 | key` in little endian.
+//! `left` is the number of remaining rows with that key and timestamp, including the next row. Later inserts with the
+//! same timestamp sort before the existing rows, so they do not change this number. Cursors come from clients and are
+//! validated.
+
+use bytes::Bytes;
+use stela_storage::log::Log;
+use stela_types::code::Refusal;
+use stela_types::wire::Malformed;
+
+use super::view::{IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
+use crate::expiry::ttl::ExpiryRules;
+use crate::memtable::list::{List, RowPointer};
+use crate::memtable::table::start_hash;
+use crate::rows::error::ReadError;
+use crate::rows::key_rows::KeyRows;
+use crate::store::{ROW_OVERHEAD_BYTES, Store};
+
+/// The maximum number of rows in a page.
+pub const MAX_PAGE_ROWS: usize = 1000;
+/// The approximate maximum size of a page.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+/// The first byte of a cursor. Cursors of earlier versions start with a different byte.
+const CURSOR_VERSION: u8 = 0x82;
+const CURSOR_HEADER_BYTES: usize = 1 + 8 + 4;
+/// The cursor position that denotes the newest row of a key.
+const NEWEST_ROW: (u64, u32) = (u64::MAX, u32::MAX);
+
+/// The parameters of a request for one page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PageRequest<'a> {
+    /// The maximum number of rows in the page, or 0 for as many as fit.
+    pub limit: usize,
+    /// The cursor at which the page starts. An empty cursor starts at the first row.
+    pub cursor: &'a [u8],
+    /// Whether to skip the remaining rows of the cursor's key.
+    pub skip_key: bool,
+    /// Whether to return only the latest insert among rows with the same key and timestamp.
+    pub distinct: bool,
+    /// Whether to return only the newest row of each key.
+    pub newest: bool,
+}
+
+/// One row of a traversal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PageRow {
+    /// The key of the row in the traversed index.
+    pub key: Bytes,
+    /// The timestamp of the row in that index.
+    pub ts: u64,
+    /// The encoded row.
+    pub value: Bytes,
+}
+
+/// A page of rows.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Page {
+    /// The rows, in index order.
+    pub rows: Vec<PageRow>,
+    /// The cursor of the next page, or `None` if this is the last page.
+    pub next: Option<Bytes>,
+}
+
+/// The rows of a page whose values have not been read yet.
+#[derive(Debug)]
+pub struct FoundPage {
+    /// The key of each row.
+    keys: Vec<Bytes>,
+    points: Vec<RowPointer>,
+    /// The cursor of the first row after `points`.
+    next: Option<Cursor>,
+    files: RowFiles,
+}
+
+/// The [view](super::view) from which a page is read.
+#[derive(Debug)]
+pub struct PageView {
+    /// The request, with its effective limit and without its cursor.
+    request: PageRequest<'static>,
+    cursor: Cursor,
+    window: MemtableWindow,
+    index: IndexView,
+}
+
+/// The position at which a page starts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Cursor {
+    pub(crate) key: Bytes,
+    /// The timestamp of the next row, and the number of remaining rows with that timestamp.
+    at: (u64, u32),
+}
+
+impl Cursor {
+    /// Returns the cursor of the first row of a key.
+    pub(crate) fn first(key: &[u8]) -> Self {
+        Self { key: Bytes::copy_from_slice(key), at: NEWEST_ROW }
+    }
+
+    /// Parses a cursor from a client. An empty cursor denotes the first row of the index.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+        if bytes.is_empty() {
+            return Ok(Self::first(&[]));
+        }
+        let (head, key) =
+            bytes.split_first_chunk::<CURSOR_HEADER_BYTES>().ok_or(Malformed("cursor"))?;
+        let [CURSOR_VERSION, at @ ..] = head else { return Err(Malformed("cursor")) };
+        let (ts, left) = at.split_first_chunk().ok_or(Malformed("cursor"))?;
+        let left = left.try_into().map_err(|_| Malformed("cursor"))?;
+        let at = (u64::from_le_bytes(*ts), u32::from_le_bytes(left));
+        Ok(Self { key: Bytes::copy_from_slice(key), at })
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(CURSOR_HEADER_BYTES + self.key.len());
+        bytes.push(CURSOR_VERSION);
+        bytes.extend(self.at.0.to_le_bytes());
+        bytes.extend(self.at.1.to_le_bytes());
+        bytes.extend_from_slice(&self.key);
+        bytes.into()
+    }
+
+    /// Returns the cursor of the row at `position`, or `None` if the key has fewer rows.
+    pub(crate) fn for_row(
+        removed: &ExpiryRules,
+        rows: &mut KeyRows<'_>,
+        position: usize,
+    ) -> Result<Option<Self>, ReadError> {
+        rows.seek_position(position)?;
+        let Some(RowPointer { ts, .. }) = rows.next_row()? else { return Ok(None) };
+        let same = rows.end_of_time(ts, removed)?.saturating_sub(position);
+        let at = (ts, u32::try_from(same).unwrap_or(u32::MAX));
+        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), at }))
+    }
+
+    /// Returns a cursor that resumes at rows which were found but not returned. `found` of these rows have this key and
+    /// timestamp, and `next` is the cursor after all found rows.
+    fn for_unread_rows(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
+        let after_next =
+            next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
+        let found = u32::try_from(found).unwrap_or(u32::MAX);
+        Self { key: key.clone(), at: (ts, found.saturating_add(after_next)) }
+    }
+
+    /// Returns the position among a key's rows at which the page starts.
+    #[inline]
+    pub(crate) fn position(
+        &self,
+        removed: &ExpiryRules,
+        rows: &mut KeyRows<'_>,
+    ) -> Result<usize, ReadError> {
+        let (ts, left) = self.at;
+        if rows.key() != self.key || self.at == NEWEST_ROW {
+            return Ok(0);
+        }
+        Ok(rows.end_of_time(ts, removed)?.saturating_sub(left as usize).max(rows.newer_than(ts)?))
+    }
+
+    /// Returns the hash and the key at which a walk over the index starts.
+    pub(crate) fn start(&self) -> (u64, &[u8]) {
+        (start_hash(&self.key), &self.key)
+    }
+}
+
+impl Store {
+    /// Captures the rows from which a page is read.
+    ///
+    /// # Errors
+    /// Fails if the index does not exist or the cursor is invalid.
+    pub fn view_page(
+        &self,
+        index: u32,
+        request: PageRequest<'_>,
+        now: u64,
+    ) -> Result<PageView, Refusal> {
+        let (memtable, index) = self.view_index(index, now)?;
+        let PageRequest { limit, cursor, skip_key, distinct, newest } = request;
+        let cursor = Cursor::parse(cursor)?;
+        let limit = if (1..=MAX_PAGE_ROWS).contains(&limit) { limit } else { MAX_PAGE_ROWS };
+        let select = |key: &[u8], list: &List| {
+            let live = index.expiry.count_live_in(list);
+            // An earlier page may have returned all rows of the cursor's key.
+            let sure = if key == cursor.key { 0 } else { live };
+            (
+                if newest { 1 } else { list.len() },
+                if newest || distinct { sure.min(1) } else { sure },
+            )
+        };
+        let window = MemtableWindow::copy(memtable, cursor.start(), limit, select);
+        let request = PageRequest { limit, cursor: &[], skip_key, distinct, newest };
+        Ok(PageView { request, cursor, window, index })
+    }
+}
+
+impl PageView {
+    /// Finds the rows of the page. A page can be empty even if more pages follow.
+    ///
+    /// # Errors
+    /// Fails if a run is corrupt.
+    pub fn find(&self, log: &Log) -> Result<FoundPage, ReadError> {
+        let mut walk = self.window.walk(&self.index.runs)?;
+        let (mut keys, mut points, mut visited) = (Vec::new(), Vec::new(), 0);
+        let mut key_bytes = 0;
+        let next = loop {
+            let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
+            if let Some((_, key)) = self.window.end_before(reached) {
+                break Some(Cursor::first(key));
+            }
+            let Some((_, key)) = reached else { break None };
+            if self.request.skip_key && key == self.cursor.key {
+                continue;
+            }
+            if visited == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE {
+                break Some(Cursor::first(key));
+            }
+            visited += 1;
+            key_bytes += key.len();
+            let next = self.add_rows(walk.rows(), &mut points)?;
+            if points.len() > keys.len() {
+                keys.resize(points.len(), Bytes::copy_from_slice(key));
+            }
+            if next.is_some() {
+                break next;
+            }
+        };
+        Ok(FoundPage { files: self.index.pin(log, &points), keys, points, next })
+    }
+
+    /// Adds the rows of a key to the page. Returns the cursor of the first row that does not fit.
+    fn add_rows(
+        &self,
+        rows: &mut KeyRows<'_>,
+        points: &mut Vec<RowPointer>,
+    ) -> Result<Option<Cursor>, ReadError> {
+        let PageRequest { limit, distinct, newest, .. } = self.request;
+        let live = rows.count_live(&self.index.expiry)?;
+        if newest {
+            if live > 0 && points.len() >= limit {
+                return Ok(Some(Cursor::first(rows.key())));
+            }
+            points.extend(rows.rows_at(0..live.min(1))?);
+            return Ok(None);
+        }
+        let mut position = self.cursor.position(&self.index.removed, rows)?;
+        // The rows before the cursor were in an earlier page.
+        let mut last = rows.rows_at(position.saturating_sub(1)..position)?.pop();
+        let mut is_full = false;
+        rows.seek_position(position)?;
+        rows.visit(live.saturating_sub(position), |point| {
+            let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
+            if !(distinct && is_duplicate) {
+                is_full = points.len() >= limit;
+                if is_full {
+                    return false;
+                }
+                points.push(point);
+            }
+            position += 1;
+            true
+        })?;
+        if is_full { Cursor::for_row(&self.index.removed, rows, position) } else { Ok(None) }
+    }
+}
+
+impl FoundPage {
+    /// Reads as many values as fit in a page, but at least one.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    pub fn read(self) -> Result<Page, ReadError> {
+        let Self { keys, points, mut next, files } = self;
+        let (mut rows, mut bytes, mut values) = (Vec::new(), 0, files.reader());
+        values.values = files.values.reader().with_read_ahead();
+        for (at, (key, point)) in keys.iter().zip(&points).enumerate() {
+            if bytes >= MAX_PAGE_BYTES {
+                let unread = keys[at..].iter().zip(&points[at..]);
+                let unread = unread.take_while(|(k, p)| *k == key && p.ts == point.ts).count();
+                next = Some(Cursor::for_unread_rows(key, (point.ts, unread), next.as_ref()));
+                break;
+            }
+            let value = values.with_value(&points[at..], Bytes::copy_from_slice)?;
+            bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
+            rows.push(PageRow { key: key.clone(), ts: point.ts, value });
+        }
+        Ok(Page { rows, next: next.as_ref().map(Cursor::encode) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key_rows(list: &List) -> KeyRows<'_> {
+        KeyRows::new(b"key", Some(list), &[], stela_runs::DiskAccess::Wait)
+    }
+
+    #[test]
+    fn cursor_is_validated_and_stable_under_inserts() {
+        assert_eq!(Cursor::parse(&[]), Ok(Cursor::first(&[])));
+        for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
+            assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
+        }
+        let point = |ts| RowPointer { ts, position: 0 };
+        let rows = [9, 7, 7, 7, 1].map(point);
+        let mut list = List::ordered(rows.into_iter()).unwrap();
+        // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
+        // them.
+        let bytes = Cursor::for_row(&ExpiryRules::default(), &mut key_rows(&list), 2)
+            .unwrap()
+            .unwrap()
+            .encode();
+        let cursor = Cursor::parse(&bytes).unwrap();
+        assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
+        list.insert(point(7));
+        list.insert(point(8));
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 4);
+        // The older rows expire.
+        list.keep(3);
+        assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
+        assert_eq!(
+            Cursor::first(&[]).position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(),
+            0
+        );
+    }
+}

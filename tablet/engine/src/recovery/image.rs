@@ -1,0 +1,234 @@
+//! Loads a store from a snapshot, and writes it to a full snapshot.
+//!
+//! **Invariants**
+//! * Loading reads only the indexes. It validates what a checksum cannot, such as the order of keys and rows.
+//! * A snapshot includes expired rows, because only log entries may remove them, identically on every replica. Each
+//!   value is written once, next to the other values of its key in the first index that refers to it. Value positions
+//!   therefore ascend within an index, and a scan reads the file sequentially.
+
+use std::io;
+use std::sync::Arc;
+
+use stela_storage::log::Log;
+use stela_types::schema::Table;
+
+use crate::format::Format;
+use crate::memtable::list::{List, RowPointer};
+use crate::memtable::table::Index;
+use crate::rows::values::{IN_SNAPSHOT, NO_CHECKSUM, ValueFiles};
+use crate::snapshot::Snapshot;
+use crate::snapshot::checksummed_file::PREAMBLE_BYTES;
+use crate::snapshot::keys::Keys;
+use crate::snapshot::write::Writer;
+use crate::store::Store;
+use crate::store::size_estimate::SizeEstimate;
+
+/// The number of keys written between two checks for cancellation.
+const KEYS_PER_CANCEL_CHECK: usize = 256;
+
+/// Decodes the keys of a file with their rows, and validates their order. `position` translates a stored value position,
+/// or returns `None` if it is out of range.
+fn validated_keys(
+    keys: Keys<'_>,
+    ordered: impl Fn(&[u8], &[u8]) -> bool,
+    position: impl Fn(u64) -> Option<u64>,
+) -> impl Iterator<Item = Result<(&[u8], List), &'static str>> {
+    let mut previous = None;
+    keys.map(move |key| {
+        let (key, rows) = key?;
+        if previous.replace(key).is_some_and(|previous| !ordered(previous, key)) {
+            return Err("keys are not in order");
+        }
+        if rows.iter().any(|row| position(row.position).is_none()) {
+            return Err("a row is beyond the values");
+        }
+        let rows = rows
+            .iter()
+            .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
+        Ok((key, List::ordered(rows).ok_or("rows are not in order")?))
+    })
+}
+
+impl Store {
+    /// Loads the store from a snapshot.
+    ///
+    /// # Errors
+    /// Fails if the snapshot's indexes are inconsistent.
+    pub fn load(table: Arc<Table>, snapshot: Arc<Snapshot>) -> io::Result<Self> {
+        Self::load_with(table, &snapshot, &mut |_| Ok(()))
+    }
+
+    /// Like [`load`](Self::load), but calls `after_key` after each key of a full snapshot. The callback may flush the
+    /// store to limit its memory.
+    ///
+    /// # Errors
+    /// Fails if the snapshot's indexes are inconsistent, or if the callback fails.
+    pub fn load_with(
+        table: Arc<Table>,
+        snapshot: &Arc<Snapshot>,
+        after_key: &mut dyn FnMut(&mut Self) -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let mut store = Self { snapshot: Some(snapshot.clone()), ..Self::new(table) };
+        let header = snapshot.header();
+        store.markers = header.markers.clone();
+        let plain = snapshot.format() == crate::snapshot::PLAIN;
+        let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
+        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
+        let position = |position| (position < header.values_end).then_some(position | flags);
+        // The header of a value stands in for the row's timestamp. With several indexes, it is unknown which values
+        // belong to which.
+        let value_bytes = header.values_end.saturating_sub(PREAMBLE_BYTES as u64);
+        let is_shared = header.indexes.len() > 1;
+        if header.index_count() > store.indexes.len() && snapshot.is_manifest() {
+            return Err(snapshot.invalid("the table does not have all of its indexes"));
+        }
+        store.expiry.iter_mut().zip(&header.expiry).for_each(|(own, saved)| own.clone_from(saved));
+        for (at, runs) in snapshot.runs().iter().enumerate() {
+            let has_dead_rows = runs.layers().iter().any(|layer| !layer.dead.is_empty());
+            store.sizes[at] = SizeEstimate::new(runs.row_bytes(), runs.rows(), has_dead_rows);
+            store.runs[at] = runs.clone();
+        }
+        snapshot.map().sequential(true);
+        let loaded = header.indexes.iter().enumerate().try_for_each(|(at, section)| {
+            let invalid = |what| snapshot.invalid(&format!("{what} (index {at})"));
+            let keys = validated_keys(snapshot.keys(at), ordered, position);
+            let key_bytes = store.load_index(at, keys, section.rows, invalid, &mut *after_key)?;
+            store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
+            Ok(())
+        });
+        snapshot.map().sequential(false);
+        loaded.map(|()| store)
+    }
+
+    /// Loads one index from the keys of a file. Returns the total length of the rows' keys.
+    fn load_index<'a>(
+        &mut self,
+        at: usize,
+        keys: impl Iterator<Item = Result<(&'a [u8], List), &'static str>>,
+        expected_rows: u64,
+        invalid: impl Fn(&'static str) -> io::Error,
+        mut after_key: impl FnMut(&mut Self) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        if at >= self.indexes.len() {
+            return Err(invalid("the table does not have the index"));
+        }
+        let (mut rows, mut key_bytes) = (0, 0);
+        for key in keys {
+            let (key, list) = key.map_err(&invalid)?;
+            rows += list.len() as u64;
+            key_bytes += key.len() as u64 * list.len() as u64;
+            self.indexes[at].load(key, list);
+            after_key(self)?;
+        }
+        if rows != expected_rows {
+            return Err(invalid("rows are missing"));
+        }
+        Ok(key_bytes)
+    }
+
+    /// Writes all rows of a store without runs to a full snapshot, unless `keep_going` returns `false` in the meantime.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, if a value cannot be read, or if the write is cancelled.
+    pub fn save(
+        &self,
+        log: &Log,
+        to: &mut Writer,
+        keep_going: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        let format = to.format();
+        let positions = || {
+            let keys = self.indexes.iter().flat_map(|index| index.iter_from(b""));
+            keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
+        };
+        let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
+        let mut reader = values.reader().with_read_ahead();
+        // Only rows of different indexes can share a value.
+        let may_share = self.indexes.iter().filter(|index| index.rows() > 0).count() > 1;
+        let mut moved = may_share.then(|| Relocations::new(positions()));
+        let keys = || self.indexes.iter().flat_map(|index| keys_in_file_order(index, format));
+        for (at, (_, list)) in keys().enumerate() {
+            if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            for point in list.iter_from(0) {
+                let mut write = || {
+                    let written = reader.with_value(point.position, |value| to.value(value));
+                    written.map_err(io::Error::other)?
+                };
+                match &mut moved {
+                    Some(moved) => moved.write_once(point.position, write)?,
+                    None => _ = write()?,
+                }
+            }
+        }
+        // Unshared values were written back to back, so their lengths determine their positions.
+        let mut next = PREAMBLE_BYTES as u64;
+        let mut relocate = |from: u64| match &moved {
+            Some(moved) => moved.get(from),
+            None => {
+                let stored = Writer::stored_len(format, values.value_len(from).unwrap_or_default());
+                next += stored;
+                next - stored
+            }
+        };
+        let values_end = to.position();
+        for index in &self.indexes {
+            to.index();
+            for (key, list) in keys_in_file_order(index, format) {
+                let rows = list.iter_from(0);
+                let rows = rows.map(|p| RowPointer { ts: p.ts, position: relocate(p.position) });
+                to.key(key, list.len(), rows)?;
+            }
+        }
+        if !may_share && next != values_end {
+            return Err(io::Error::other("a value changed while the snapshot was written"));
+        }
+        Ok(())
+    }
+}
+
+/// Iterates over the keys of an index in the order that a snapshot of this format has.
+fn keys_in_file_order(
+    index: &Index,
+    format: Format,
+) -> Box<dyn Iterator<Item = (&[u8], &List)> + '_> {
+    if format == Format::Summed {
+        return Box::new(index.iter_from(b""));
+    }
+    let mut keys: Vec<_> = index.iter_from(b"").collect();
+    keys.sort_unstable_by_key(|(key, _)| *key);
+    Box::new(keys.into_iter())
+}
+
+/// Maps the old positions of values, which rows may share, to their positions in the new snapshot.
+struct Relocations {
+    /// The old positions, ascending.
+    from: Vec<u64>,
+    /// The new positions, with 0 for a value that has not been written yet.
+    to: Vec<u64>,
+}
+
+impl Relocations {
+    fn new(positions: impl Iterator<Item = u64>) -> Self {
+        let mut from: Vec<u64> = positions.collect();
+        from.sort_unstable();
+        from.dedup();
+        from.shrink_to_fit();
+        Self { to: vec![0; from.len()], from }
+    }
+
+    /// Writes the value at the old position `from`, unless it has been written already.
+    fn write_once(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
+        if let Ok(at) = self.from.binary_search(&from)
+            && self.to[at] == 0
+        {
+            self.to[at] = write()?;
+        }
+        Ok(())
+    }
+
+    fn get(&self, from: u64) -> u64 {
+        self.from.binary_search(&from).map_or(0, |at| self.to[at])
+    }
+}

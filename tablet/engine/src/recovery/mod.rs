@@ -1,0 +1,8 @@
+//! Rebuilds stores from their snapshots and the log.
+
+pub mod image;
+pub mod loading;
+pub mod log_scan;
+pub mod offset_index;
+pub mod replay;
+pub mod replica_log;

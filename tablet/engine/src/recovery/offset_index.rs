@@ -1,0 +1,150 @@
+//! A sparse index from a partition's offsets to positions in the log, like Kafka's offset index.
+//!
+//! The index keeps about one mark per 32 KiB of log. A lookup scans the log from the nearest mark.
+//!
+//! **Invariants** (R26, R27)
+//! * Marks ascend in both offset and position.
+//! * Each entry between two marks is the first record with its offset after the earlier mark's position. A truncation
+//!   adds a mark after the entries that it removed, whose offsets are not below that mark's. A removed entry is
+//!   therefore never mistaken for its replacement.
+
+use stela_storage::log::{Kind, Log, Position, ReadError, RecordRef};
+use stela_types::ids::{Offset, PartitionKey};
+
+/// The approximate distance between two marks.
+const MARK_INTERVAL_BYTES: u64 = 32 << 10;
+
+/// The sparse offset index of one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct OffsetIndex(Vec<(Offset, Position)>);
+
+/// The reason why entries could not be read from the log.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LookupError {
+    /// The entry has been deleted from the log, or never existed.
+    #[error("the log does not have entry {0} any more")]
+    Gone(Offset),
+    /// The log ended, or was corrupt, before the entry was found.
+    #[error("entry {0} is not where it should be: the log is corrupt")]
+    Missing(Offset),
+    /// Reading the log failed.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+}
+
+impl OffsetIndex {
+    /// Records the position of a newly appended entry.
+    pub fn push(&mut self, offset: Offset, at: Position) {
+        match self.0.last_mut() {
+            // A truncation sets its mark before the next entry arrives. Move the mark forward to skip the records of
+            // other partitions in between.
+            Some((last, position)) if *last == offset => *position = (*position).max(at),
+            Some((last, position))
+                if *last > offset || at.0.saturating_sub(position.0) < MARK_INTERVAL_BYTES => {}
+            _ => self.0.push((offset, at)),
+        }
+    }
+
+    /// Removes the entries after `to`. Their replacements follow the truncation record at `truncated_at`.
+    pub fn truncate(&mut self, to: Offset, truncated_at: Position) {
+        self.0.truncate(self.0.partition_point(|(offset, _)| *offset <= to));
+        self.0.push((to.next(), truncated_at));
+    }
+
+    /// Returns the first offset that can be found.
+    #[must_use]
+    pub fn first(&self) -> Option<Offset> {
+        self.0.first().map(|(offset, _)| *offset)
+    }
+
+    /// Drops the marks before `start`, after that part of the log has been deleted. `needed`, an entry at or after
+    /// `start`, remains findable.
+    pub fn trim(&mut self, start: Position, needed: Option<(Offset, Position)>) {
+        self.0.drain(..self.0.partition_point(|(_, position)| *position < start));
+        if let Some(needed) = needed.filter(|(offset, _)| self.first().is_none_or(|f| f > *offset))
+        {
+            self.0.insert(0, needed);
+        }
+    }
+
+    /// Returns the part of the index that finds at least the `bytes` of log from the entry `offset` on. Later entries are
+    /// not found reliably, so the second result is the last offset that may be looked up, unless all may.
+    #[must_use]
+    pub fn slice(&self, offset: Offset, bytes: u64) -> (Self, Option<Offset>) {
+        let first = self.0.partition_point(|(at, _)| *at <= offset).saturating_sub(1);
+        let marks =
+            usize::try_from(bytes / MARK_INTERVAL_BYTES).unwrap_or(usize::MAX).saturating_add(1);
+        let end = self.0.len().min(first.saturating_add(marks));
+        (Self(self.0[first..end].to_vec()), self.0.get(end).map(|(next, _)| Offset(next.0 - 1)))
+    }
+
+    /// Returns a log position at or before the entries from `offset` on.
+    #[must_use]
+    pub fn before(&self, offset: Offset) -> Option<Position> {
+        self.find(offset).map(|(position, _)| position)
+    }
+
+    /// Returns the position of the mark at or before `offset`, and the offset of the next mark.
+    fn find(&self, offset: Offset) -> Option<(Position, Option<Offset>)> {
+        let next_mark = self.0.partition_point(|(o, _)| *o <= offset);
+        let (_, position) = self.0.get(next_mark.checked_sub(1)?)?;
+        Some((*position, self.0.get(next_mark).map(|(o, _)| *o)))
+    }
+}
+
+/// Reads the entries `from..=to`: at least one, and then as many as fit into `budget` bytes.
+///
+/// # Errors
+/// Fails if the log no longer has the entries or cannot be read.
+pub fn read_entries(
+    log: &Log,
+    offset_index: &OffsetIndex,
+    key: PartitionKey,
+    from: Offset,
+    to: Offset,
+    budget: usize,
+) -> Result<Vec<RecordRef>, LookupError> {
+    let mut found = Vec::new();
+    let (mut next, mut bytes) = (from, 0);
+    'marks: while next <= to {
+        let (position, until) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
+        let mut walk = log.walk(position);
+        loop {
+            let at = walk.position();
+            let Some(record) = walk.next() else { return Err(LookupError::Missing(next)) };
+            if record.partition != key || record.kind != Kind::Entry || record.offset != next {
+                continue;
+            }
+            bytes += record.raw.len();
+            if bytes > budget && !found.is_empty() {
+                return Ok(found);
+            }
+            found.push(log.read(at)?);
+            next = next.next();
+            if next > to {
+                return Ok(found);
+            }
+            if until == Some(next) {
+                continue 'marks;
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncation_mark_moves_to_the_next_entry() {
+        let mut index = OffsetIndex::default();
+        index.push(Offset(1), Position(100));
+        index.push(Offset(2), Position(200));
+        index.truncate(Offset(1), Position(300));
+        assert_eq!(index.find(Offset(2)), Some((Position(300), None)));
+        index.push(Offset(2), Position(900_000));
+        assert_eq!(index.find(Offset(2)), Some((Position(900_000), None)));
+        assert_eq!(index.find(Offset(1)), Some((Position(100), Some(Offset(2)))));
+    }
+}

@@ -1,0 +1,233 @@
+//! Locates the entries of one replica in the shared log.
+//!
+//! **Invariant**: `recent` holds a contiguous range of entries that ends with the last one in the log.
+
+use std::collections::VecDeque;
+
+use stela_replica::epochs::Epochs;
+use stela_storage::log::{Log, Position, ReadError, RecordRef};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+
+use super::log_scan::{EntryLocation, RecoveredReplica};
+use super::offset_index::{self, LookupError, OffsetIndex};
+use crate::snapshot::Header;
+
+/// The number of entries kept in `recent` even after they are applied, for followers that lag slightly.
+const RECENT_ENTRY_COUNT: usize = 256;
+
+/// The reason why an entry of a replica cannot be read from the log.
+#[derive(Debug, thiserror::Error)]
+pub enum EntryReadError {
+    /// The search through the sparse offset index failed.
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    /// The record at a known position cannot be read.
+    #[error(transparent)]
+    Log(#[from] ReadError),
+    /// The log does not contain the entry.
+    #[error("it is not there")]
+    Missing,
+}
+
+/// The log position and epoch of an entry.
+#[derive(Clone, Copy, Debug)]
+pub struct RecentEntry {
+    /// The position in the log.
+    pub at: Position,
+    /// The epoch in which the entry was written.
+    pub epoch: Epoch,
+}
+
+/// An index of one replica's entries in the log.
+pub struct ReplicaLog {
+    /// A sparse map from offset to log position.
+    pub offset_index: OffsetIndex,
+    /// Epochs of the entries in the log, as written (the core's may be ahead while a write fails).
+    pub epochs: Epochs,
+    /// The highest epoch in the log.
+    pub epoch: Epoch,
+    /// Whether the log may drop this replica's records, because everything outside its snapshot has been saved to
+    /// separate files (R29).
+    pub released: bool,
+    /// The offset of the first recent entry, and the positions of all entries from there to the end.
+    recent: (Offset, VecDeque<RecentEntry>),
+    /// The position from which the log is replayed when the replica is reloaded (R26).
+    replay_from: Position,
+    /// Whether the record at `replay_from` is the snapshot's `Installed` record, which must be retained.
+    installed: bool,
+}
+
+impl ReplicaLog {
+    /// Creates the index from the state recovered from the log.
+    #[must_use]
+    pub fn new(loaded: &mut RecoveredReplica) -> Self {
+        Self {
+            offset_index: std::mem::take(&mut loaded.offset_index),
+            epochs: loaded.epochs.clone(),
+            epoch: loaded.epoch,
+            released: loaded.released,
+            recent: (loaded.last.next(), VecDeque::new()),
+            replay_from: loaded.replay_from,
+            installed: loaded.installed,
+        }
+    }
+
+    /// The last entry in the log.
+    #[must_use]
+    pub fn last(&self) -> Offset {
+        Offset(self.recent.0.0 + self.recent.1.len() as u64 - 1)
+    }
+
+    /// Returns the position and epoch of an entry near the end of the log.
+    #[must_use]
+    pub fn recent(&self, offset: Offset) -> Option<RecentEntry> {
+        let at = offset.0.checked_sub(self.recent.0.0)?;
+        self.recent.1.get(usize::try_from(at).ok()?).copied()
+    }
+
+    /// Sets the positions of the last entries after loading.
+    pub fn set_recent(&mut self, tail: VecDeque<RecentEntry>) {
+        self.recent = (Offset(self.last().0 + 1 - tail.len() as u64), tail);
+    }
+
+    /// Records an appended entry. `base` is the last offset in the snapshot, and `applied` the last applied offset.
+    pub fn appended(&mut self, offset: Offset, new: RecentEntry, base: Offset, applied: Offset) {
+        debug_assert_eq!(offset, self.last().next());
+        if offset == base.next() && !self.installed {
+            self.replay_from = new.at;
+        }
+        self.recent.1.push_back(new);
+        self.offset_index.push(offset, new.at);
+        self.epochs.appended(new.epoch, offset);
+        self.epoch = self.epoch.max(new.epoch);
+        while self.recent.1.len() > RECENT_ENTRY_COUNT && self.recent.0 <= applied {
+            self.recent.1.pop_front();
+            self.recent.0 = self.recent.0.next();
+        }
+    }
+
+    /// Discards the entries after `to`, following the truncate record at `record_at`.
+    pub fn truncated(&mut self, to: Offset, record_at: Position) {
+        if to < self.recent.0 {
+            self.recent = (to.next(), VecDeque::new());
+        } else {
+            let left = usize::try_from(to.0 + 1 - self.recent.0.0).unwrap_or(usize::MAX);
+            self.recent.1.truncate(left);
+        }
+        self.offset_index.truncate(to, record_at);
+        self.epochs.truncate(to);
+    }
+
+    /// Records that a local snapshot is active, so that records before `replay_from` are no longer needed.
+    pub fn mark_snapshotted(&mut self, replay_from: Position) {
+        (self.replay_from, self.installed) = (replay_from, false);
+    }
+
+    /// Records that a leader's snapshot has replaced all entries. `at` is the position of the `Installed` record.
+    pub fn installed(&mut self, header: &Header, at: Position) {
+        self.epochs = header.epochs.clone();
+        self.epoch = self.epoch.max(header.last_epoch);
+        self.offset_index = OffsetIndex::default();
+        self.recent = (header.offset.next(), VecDeque::new());
+        (self.replay_from, self.installed, self.released) = (at, true, false);
+    }
+
+    /// Returns the position from which the log is replayed when the replica is reloaded (R26).
+    #[must_use]
+    pub fn replay_from(&self) -> Position {
+        self.replay_from
+    }
+
+    /// Whether the record at [`replay_from`](Self::replay_from) is the `Installed` record of its snapshot.
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        self.installed
+    }
+
+    /// Returns the entries after `offset`, which must not be below the last applied offset.
+    #[must_use]
+    pub fn entries_after(&self, offset: Offset) -> Vec<EntryLocation> {
+        let all = (self.recent.0.0..).map(Offset).zip(&self.recent.1);
+        let later = all.filter(|(o, _)| *o > offset);
+        later.map(|(offset, r)| EntryLocation { offset, epoch: r.epoch, at: r.at }).collect()
+    }
+
+    /// Returns the first offset that is still in the log. A follower that needs an earlier entry needs a snapshot.
+    #[must_use]
+    pub fn floor(&self) -> Offset {
+        self.offset_index.first().map_or(self.recent.0, |first| first.min(self.recent.0))
+    }
+
+    /// Returns the last offset that is no longer in the log.
+    #[must_use]
+    pub fn last_trimmed(&self) -> Offset {
+        Offset(self.floor().0.saturating_sub(1))
+    }
+
+    /// Forgets the positions before `start`, where the log is about to be trimmed. `base` and `applied` are as for
+    /// [`appended`](Self::appended).
+    pub fn trim(&mut self, start: Position, base: Offset, applied: Offset) {
+        let first = base.next();
+        let needed = (self.last() >= first && self.replay_from >= start)
+            .then_some((first, self.replay_from))
+            .filter(|_| !self.installed);
+        self.offset_index.trim(start, needed);
+        while self.recent.1.front().is_some_and(|r| r.at < start) && self.recent.0 <= applied {
+            self.recent.1.pop_front();
+            self.recent.0 = self.recent.0.next();
+        }
+    }
+
+    /// Returns the log position of an entry.
+    ///
+    /// # Errors
+    /// Fails if the entry is missing or cannot be read.
+    pub fn position_of(
+        &self,
+        log: &Log,
+        key: PartitionKey,
+        offset: Offset,
+    ) -> Result<Position, EntryReadError> {
+        if let Some(recent) = self.recent(offset) {
+            return Ok(recent.at);
+        }
+        let found = offset_index::read_entries(log, &self.offset_index, key, offset, offset, 0)?;
+        found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
+    }
+
+    /// Reads up to `budget` bytes of records starting at offset `from`, and at least one record.
+    ///
+    /// # Errors
+    /// Fails if a record cannot be read.
+    pub fn read(
+        &self,
+        log: &Log,
+        key: PartitionKey,
+        from: Offset,
+        budget: usize,
+    ) -> Result<Vec<RecordRef>, EntryReadError> {
+        if self.recent(from).is_none() {
+            return Ok(offset_index::read_entries(
+                log,
+                &self.offset_index,
+                key,
+                from,
+                self.last(),
+                budget,
+            )?);
+        }
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut next = from;
+        while let Some(recent) = self.recent(next) {
+            let record = log.read(recent.at)?;
+            bytes += record.raw().len();
+            if bytes > budget && !records.is_empty() {
+                break;
+            }
+            records.push(record);
+            next = next.next();
+        }
+        Ok(records)
+    }
+}

@@ -1,0 +1,5 @@
+//! The rows of a key across the memtable and the runs.
+
+pub mod error;
+pub mod key_rows;
+pub mod values;

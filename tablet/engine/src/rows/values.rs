@@ -1,0 +1,414 @@
+//! Reads the values of a memtable's rows from the log and from a full snapshot.
+//!
+//! A value's location (`place`) is the position of its length prefix in the log or the snapshot. The two highest bits
+//! encode which of these holds the value, and whether a checksum follows the length.
+//!
+//! **Invariants**
+//! * A lookup pins the files that it needs. A pinned segment is not recycled, and a pinned snapshot stays mapped. A
+//!   segment can be deleted before it is pinned only if the replica has a newer snapshot by then.
+//! * A value's checksum is verified on every read. A value without a checksum is rejected if the disk reports a read
+//!   error for it.
+
+use std::sync::Arc;
+
+use stela_storage::log::{Log, Map, Position, SegmentRef, checksum, prefetch};
+use stela_types::schema::limits;
+
+use super::key_rows::is_in_run;
+use crate::memtable::list::RowPointer;
+use crate::snapshot::Snapshot;
+
+/// The location flag for a value in the snapshot. Log positions are never this large.
+pub const IN_SNAPSHOT: u64 = 1 << 63;
+/// The location flag for a value without its own checksum, as written by earlier versions.
+pub const NO_CHECKSUM: u64 = 1 << 62;
+
+/// A value that cannot be read or fails checksum verification.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the value at {at} of the {file} {reason}")]
+pub struct CorruptValue {
+    file: &'static str,
+    at: u64,
+    reason: &'static str,
+}
+
+/// The maximum size of a value's header, which consists of its length and checksum.
+const MAX_HEADER_BYTES: usize = 8;
+/// The number of bytes that are prefetched per value of a scan.
+const PREFETCH_BYTES: usize = 128;
+/// The number of bytes that are prefetched per value when rows are read in batches.
+const BATCH_PREFETCH_BYTES: usize = 64;
+/// The number of rows by which prefetching runs ahead of a batched read.
+const PREFETCH_DISTANCE_ROWS: usize = 32;
+/// The maximum number of rows in a batch. A batch is verified before any of its rows is used.
+const MAX_BATCH_ROWS: usize = 128;
+/// The approximate maximum size of the values in a batch.
+const MAX_BATCH_BYTES: usize = 16 << 10;
+/// A value of at least this size is requested from the disk as a whole, instead of page by page.
+const LARGE_VALUE_BYTES: usize = 32 << 10;
+const MIN_PAGE_BYTES: usize = 4096;
+/// Values share one `mincore` call if their average distance is at most this, because its cost grows with the range.
+const RESIDENCY_BYTES_PER_VALUE: u64 = 64 * MIN_PAGE_BYTES as u64;
+/// Two reads that are at most this far apart count as sequential.
+const MAX_SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
+
+/// The pinned files from which values are read.
+#[derive(Clone, Debug, Default)]
+pub struct ValueFiles {
+    snapshot: Option<Arc<Snapshot>>,
+    segments: Vec<SegmentRef>,
+}
+
+impl ValueFiles {
+    /// Pins the files that contain the values at `places`.
+    #[must_use]
+    pub fn new(
+        log: &Log,
+        snapshot: Option<&Arc<Snapshot>>,
+        positions: impl Iterator<Item = u64>,
+    ) -> Self {
+        let (mut values, mut held) = (Self::default(), 0..0);
+        for place in positions {
+            if held.contains(&place) || is_in_run(place) {
+                continue;
+            }
+            if place & IN_SNAPSHOT != 0 {
+                if values.snapshot.is_none() {
+                    values.snapshot = snapshot.cloned();
+                }
+            } else if values.segment(position(place)).is_none()
+                && let Ok(segment) = log.hold(position(place))
+            {
+                values.segments.push(segment);
+            }
+            let span = values.span(place);
+            held = span.first..span.first + span.bytes.len() as u64;
+        }
+        values
+    }
+
+    /// Returns the span of the file that contains `place`.
+    #[inline(never)]
+    fn span(&self, place: u64) -> Span<'_> {
+        let contents = if place & IN_SNAPSHOT != 0 {
+            self.snapshot.as_ref().and_then(|snapshot| snapshot.value_section())
+        } else {
+            let contents =
+                self.segment(position(place)).and_then(|(segment, _)| segment.intact_bytes());
+            contents.map(|(first, bytes)| (first.0, bytes))
+        };
+        match contents {
+            Some((first, bytes)) => {
+                Span { first: first | place & (IN_SNAPSHOT | NO_CHECKSUM), bytes }
+            }
+            None => Span::default(),
+        }
+    }
+
+    /// Returns a reader that is optimized for reading many values.
+    #[must_use]
+    pub fn reader(&self) -> ValueReader<'_> {
+        ValueReader { values: self, last: Span::default(), snapshot_read_to: None }
+    }
+
+    #[inline(always)]
+    fn segment(&self, at: Position) -> Option<(&SegmentRef, &[u8])> {
+        // The most recently pinned segment is the most likely match.
+        self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(at)?)))
+    }
+
+    /// Returns the map that contains `place`, and the offset in it.
+    fn locate(&self, place: u64) -> Option<(&Map, usize)> {
+        if place & IN_SNAPSHOT != 0 {
+            Some((self.snapshot.as_ref()?.map(), usize::try_from(position(place).0).ok()?))
+        } else {
+            self.segment(position(place)).map(|(segment, _)| segment.locate(position(place)))
+        }
+    }
+
+    /// Returns whether the values at all `places` can be read without waiting for the disk.
+    #[must_use]
+    pub fn are_resident(&self, mut places: impl Iterator<Item = u64> + Clone) -> bool {
+        self.are_close_and_resident(places.clone()) || places.all(|place| self.is_resident(place))
+    }
+
+    /// Returns whether several values are close together in one file, and everything from the first to the last one is
+    /// resident. That takes two system calls instead of one for each value.
+    fn are_close_and_resident(&self, places: impl Iterator<Item = u64> + Clone) -> bool {
+        let count = places.clone().count() as u64;
+        let first = places.clone().min().unwrap_or(0);
+        let last = places.max().unwrap_or(0);
+        if count <= 2 || last - first > count * RESIDENCY_BYTES_PER_VALUE {
+            return false;
+        }
+
+        let Some((map, start)) = self.locate(first) else { return false };
+        let Some((last_map, end)) = self.locate(last) else { return false };
+        std::ptr::eq(map, last_map) && map.is_resident(start..end) && self.is_resident(last)
+    }
+
+    fn is_resident(&self, place: u64) -> bool {
+        let Some((map, at)) = self.locate(place) else { return true };
+        #[cfg(test)]
+        if crate::tests::simulates_page_fault() {
+            return false;
+        }
+        // A value usually ends in the page of its header, or in the next one.
+        let checked = (at + MAX_HEADER_BYTES).next_multiple_of(MIN_PAGE_BYTES);
+        map.is_resident(at..checked) && {
+            let end = at + stored_len(self.bytes_from(place)).unwrap_or(0);
+            end <= checked || map.is_resident(checked..end)
+        }
+    }
+
+    /// Reads the value at `place` into the page cache.
+    pub fn load(&self, place: u64) {
+        if let Some((map, at)) = self.locate(place) {
+            map.load(at..at + stored_len(self.bytes_from(place)).unwrap_or(0));
+        }
+    }
+
+    fn is_unreadable(&self, place: u64, len: usize) -> bool {
+        let at = position(place);
+        if place & IN_SNAPSHOT != 0 {
+            self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_unreadable(at.0, len))
+        } else {
+            self.segment(at).is_some_and(|(segment, _)| segment.is_unreadable(at, len))
+        }
+    }
+
+    /// Returns the bytes from `place` to the end of its file.
+    #[inline(always)]
+    fn bytes_from(&self, place: u64) -> Option<&[u8]> {
+        if place & IN_SNAPSHOT != 0 {
+            self.snapshot.as_ref().and_then(|s| s.values_from(position(place).0))
+        } else {
+            self.segment(position(place)).map(|(_, bytes)| bytes)
+        }
+    }
+
+    /// Passes the value at `place` to the callback.
+    ///
+    /// # Errors
+    /// Fails if the value is corrupt.
+    pub fn with_value<R>(
+        &self,
+        position: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, CorruptValue> {
+        self.with_value_in(self.bytes_from(position), position, see)
+    }
+
+    #[inline(always)]
+    fn with_value_in<R>(
+        &self,
+        bytes: Option<&[u8]>,
+        position: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, CorruptValue> {
+        if let Some(len) = stored_len(bytes).filter(|len| *len >= LARGE_VALUE_BYTES)
+            && let Some((map, at)) = self.locate(position)
+        {
+            map.read_ahead(at..at + len);
+        }
+        let value = verified_value(bytes, position)?;
+        let result = see(value);
+        self.check_readable(position, value).map(|()| result)
+    }
+
+    /// Checks that the disk could read a value that has no checksum. Call this after the value has been accessed.
+    #[inline(always)]
+    fn check_readable(&self, position: u64, value: &[u8]) -> Result<(), CorruptValue> {
+        if position & NO_CHECKSUM != 0
+            && self.is_unreadable(position, size_of::<u32>() + value.len())
+        {
+            return Err(corrupt_value(position, "cannot be read from disk"));
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the value at `position` without reading or verifying the value.
+    #[must_use]
+    pub fn value_len(&self, position: u64) -> Option<usize> {
+        let (len, rest) = self.bytes_from(position)?.split_first_chunk()?;
+        Some(u32::from_le_bytes(*len) as usize).filter(|len| *len <= rest.len())
+    }
+}
+
+/// The value bytes of one file, and the location of the first byte. The span is empty if the file has corrupt ranges.
+#[derive(Clone, Copy, Default)]
+struct Span<'a> {
+    first: u64,
+    bytes: &'a [u8],
+}
+
+impl<'a> Span<'a> {
+    /// Returns the bytes from `place` onwards, or `None` if `place` is outside the span.
+    #[inline(always)]
+    fn bytes_from(self, position: u64) -> Option<&'a [u8]> {
+        let at = usize::try_from(position.wrapping_sub(self.first)).ok()?;
+        self.bytes.get(at..).filter(|rest| !rest.is_empty())
+    }
+}
+
+/// Reads values sequentially. It caches the file of the last value, which usually contains the next one too.
+pub struct ValueReader<'a> {
+    values: &'a ValueFiles,
+    last: Span<'a>,
+    /// The offset of the last value that was read from the snapshot, or `None` if read-ahead is disabled.
+    snapshot_read_to: Option<usize>,
+}
+
+impl<'a> ValueReader<'a> {
+    /// Enables read-ahead in the snapshot, for a read that follows the order of an index.
+    #[must_use]
+    pub fn with_read_ahead(self) -> Self {
+        Self { snapshot_read_to: Some(0), ..self }
+    }
+
+    #[inline(always)]
+    fn read_ahead(&mut self, place: u64) {
+        if let Some(read_to) = self.snapshot_read_to.as_mut().filter(|_| place & IN_SNAPSHOT != 0)
+            && let Some((map, at)) = self.values.locate(place)
+        {
+            let from = std::mem::replace(read_to, at);
+            if at.wrapping_sub(from) <= MAX_SEQUENTIAL_GAP_BYTES {
+                map.read_ahead_after(from..at);
+            }
+        }
+    }
+
+    /// Returns the bytes from `place` to the end of its file.
+    #[inline(always)]
+    fn bytes_from(&mut self, position: u64) -> Option<&'a [u8]> {
+        if let Some(bytes) = self.last.bytes_from(position) {
+            return Some(bytes);
+        }
+        self.last = self.values.span(position);
+        self.values.bytes_from(position)
+    }
+
+    /// Prefetches `BYTES` bytes at `position`, without changing the cached file.
+    #[inline(always)]
+    fn prefetch<const BYTES: usize>(&self, position: u64) {
+        let bytes = self.last.bytes_from(position).or_else(|| self.values.bytes_from(position));
+        if let Some(first) = bytes.and_then(<[u8]>::first_chunk::<BYTES>) {
+            prefetch(first);
+        }
+    }
+
+    /// Prefetches the start of the value at `position`. The CPU itself prefetches the rest of a long value.
+    #[inline(always)]
+    pub fn prefetch_head(&self, position: u64) {
+        self.prefetch::<PREFETCH_BYTES>(position);
+    }
+
+    /// Passes the value at `place` to the callback.
+    ///
+    /// # Errors
+    /// Fails if the value is corrupt.
+    #[inline(always)]
+    pub fn with_value<R>(
+        &mut self,
+        position: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, CorruptValue> {
+        self.read_ahead(position);
+        self.values.with_value_in(self.bytes_from(position), position, see)
+    }
+
+    /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
+    /// and at most `max_rows` and as many as fit in the L1 cache. The following rows are prefetched.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    #[inline(never)]
+    pub fn with_batch<R>(
+        &mut self,
+        points: &[RowPointer],
+        max_rows: usize,
+        see: impl FnOnce(&[(u64, &[u8])]) -> R,
+    ) -> Result<R, CorruptValue> {
+        let (mut rows, mut count, mut bytes) = ([(0, &[][..]); MAX_BATCH_ROWS], 0, 0);
+        // A local copy of the reader can stay in registers.
+        let mut reader =
+            ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
+        self.read_ahead(points.first().map_or(0, |first| first.position));
+        while count < MAX_BATCH_ROWS.min(max_rows).min(points.len()) && bytes < MAX_BATCH_BYTES {
+            if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
+                reader.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
+            }
+            let RowPointer { ts, position } = points[count];
+            let value = verified_value(reader.bytes_from(position), position)?;
+            rows[count] = (ts, value);
+            (count, bytes) = (count + 1, bytes + value.len());
+        }
+        self.last = reader.last;
+        let result = see(&rows[..count]);
+        for (point, (_, value)) in points.iter().zip(&rows[..count]) {
+            self.values.check_readable(point.position, value)?;
+        }
+        Ok(result)
+    }
+}
+
+/// Returns the unverified size, including the header, of the value at the start of `bytes`.
+#[inline(always)]
+fn stored_len(bytes: Option<&[u8]>) -> Option<usize> {
+    let len = u32::from_le_bytes(*bytes?.first_chunk()?) as usize;
+    (len <= limits::VALUE).then_some(MAX_HEADER_BYTES + len)
+}
+
+fn position(position: u64) -> Position {
+    Position(position & !(IN_SNAPSHOT | NO_CHECKSUM))
+}
+
+#[cold]
+fn corrupt_value(place: u64, reason: &'static str) -> CorruptValue {
+    let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
+    CorruptValue { file, at: position(place).0, reason }
+}
+
+/// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
+#[inline(always)]
+pub fn verified_value(bytes: Option<&[u8]>, position: u64) -> Result<&[u8], CorruptValue> {
+    let missing = || corrupt_value(position, "is missing or truncated");
+    let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
+    let len = u32::from_le_bytes(*len) as usize;
+    if position & NO_CHECKSUM != 0 {
+        return rest.get(..len).ok_or_else(missing);
+    }
+    let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
+    let value = rest.get(..len).ok_or_else(missing)?;
+    if checksum(value) == u32::from_le_bytes(*crc) {
+        Ok(value)
+    } else {
+        Err(corrupt_value(position, "has a checksum mismatch"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_flipped_bit_is_detected() {
+        let mut bytes = 5u32.to_le_bytes().to_vec();
+        bytes.extend(crc32c::crc32c(b"value").to_le_bytes());
+        bytes.extend(b"value and more");
+        assert_eq!(verified_value(Some(&bytes), 7), Ok(&b"value"[..]));
+        for bit in 0..13 * 8 {
+            let mut other = bytes.clone();
+            other[bit / 8] ^= 1 << (bit % 8);
+            assert!(verified_value(Some(&other), 7).is_err(), "bit {bit}");
+        }
+        assert!(verified_value(Some(&bytes[..12]), 7).is_err());
+        assert!(
+            verified_value(None, 7 | IN_SNAPSHOT)
+                .unwrap_err()
+                .to_string()
+                .contains("7 of the snapshot")
+        );
+        assert_eq!(verified_value(Some(b"\x01\0\0\0xy"), 7 | NO_CHECKSUM), Ok(&b"x"[..]));
+    }
+}

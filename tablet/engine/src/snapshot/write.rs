@@ -1,0 +1,140 @@
+//! Writes a full snapshot sequentially, and copies any snapshot file.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use stela_storage::fs::Disk;
+
+use super::checksummed_file::{self, PREAMBLE_BYTES};
+use super::header::Header;
+use super::keys::{RowPointer, Section};
+use super::{KIND, PLAIN, SUMMED};
+use crate::format::Format;
+
+const COPY_BLOCK_BYTES: usize = 1 << 20;
+
+/// Copies the snapshot read from `from` to a new, synced file, transforming its header with `header`. `body` is the
+/// offset at which the source's header starts.
+///
+/// # Errors
+/// Fails on an I/O error, or if the input is not a snapshot that this version can read.
+pub fn copy(
+    disk: &Disk,
+    path: &Path,
+    body: u64,
+    from: &mut dyn Read,
+    header: impl FnOnce(Header) -> Header,
+) -> io::Result<()> {
+    let foreign = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
+    let mut head = [0; PREAMBLE_BYTES];
+    from.read_exact(&mut head)?;
+    let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
+    if head[..8] != KIND.magic || !(PLAIN..=KIND.version).contains(&version) {
+        return Err(foreign("the data is not a snapshot in a format that this version supports"));
+    }
+    let mut file = checksummed_file::Writer::create(disk, path, KIND.magic, version)?;
+    let mut left =
+        body.checked_sub(PREAMBLE_BYTES as u64).ok_or_else(|| foreign("it has no body"))?;
+    let mut block = vec![0; COPY_BLOCK_BYTES];
+    while left > 0 {
+        let len = usize::try_from(left).unwrap_or(COPY_BLOCK_BYTES).min(COPY_BLOCK_BYTES);
+        from.read_exact(&mut block[..len])?;
+        file.extend(&block[..len]);
+        file.flush_if_full()?;
+        left -= len as u64;
+    }
+    let mut tail = Vec::new();
+    from.read_to_end(&mut tail)?;
+    let old = checksummed_file::header(&tail, body).ok_or_else(|| foreign("it has no header"))?;
+    file.finish(&header(serde_json::from_slice(old)?))
+}
+
+/// A snapshot that is being written: values first, then the indexes, one after the other.
+pub struct Writer {
+    format: Format,
+    file: checksummed_file::Writer,
+    values_end: Option<u64>,
+    indexes: Vec<Section>,
+}
+
+impl Writer {
+    /// Creates the file, which must not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be created.
+    pub fn create(disk: &Disk, path: &Path, format: Format) -> io::Result<Self> {
+        let number = match format {
+            Format::Plain => PLAIN,
+            Format::Summed => SUMMED,
+        };
+        let file = checksummed_file::Writer::create(disk, path, KIND.magic, number)?;
+        Ok(Self { format, file, values_end: None, indexes: Vec::new() })
+    }
+
+    /// The format that decides in which order keys are added.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        self.format
+    }
+
+    /// Returns the file offset of the next byte.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.file.position()
+    }
+
+    /// Returns the number of bytes that a value of length `len` takes in a file of this format.
+    #[must_use]
+    pub fn stored_len(format: Format, len: usize) -> u64 {
+        len as u64 + if format == Format::Plain { 4 } else { 8 }
+    }
+
+    /// Appends a value and returns its file offset.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn value(&mut self, value: &[u8]) -> io::Result<u64> {
+        let position = self.file.position();
+        let len = u32::try_from(value.len()).map_err(io::Error::other)?;
+        self.file.extend(&len.to_le_bytes());
+        if self.format != Format::Plain {
+            self.file.extend(&stela_storage::log::checksum(value).to_le_bytes());
+        }
+        self.file.extend(value);
+        self.file.flush_if_full()?;
+        Ok(position)
+    }
+
+    /// Starts the next index.
+    pub fn index(&mut self) {
+        let section = Section::begin(&self.file);
+        self.values_end.get_or_insert(section.from);
+        self.indexes.push(section);
+    }
+
+    /// Appends a key with `count` rows (at least one), newest first. Keys must be added in order.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn key(
+        &mut self,
+        key: &[u8],
+        count: usize,
+        rows: impl Iterator<Item = RowPointer>,
+    ) -> io::Result<()> {
+        match self.indexes.last_mut() {
+            Some(section) => section.key(&mut self.file, key, count, rows),
+            None => Err(io::Error::other("a key was added before any index was started")),
+        }
+    }
+
+    /// Fills in the header's section offsets, completes the file and syncs it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn finish(mut self, header: Header) -> io::Result<()> {
+        let values_end = self.values_end.unwrap_or(self.file.position());
+        let header = Header { values_end, indexes: std::mem::take(&mut self.indexes), ..header };
+        self.file.finish(&header)
+    }
+}

@@ -1,0 +1,267 @@
+//! Applies deletions.
+//!
+//! A deletion selects rows by one index, and may also remove their [twins](super::secondary_entries) from the other indexes.
+//!
+//! **Invariants**
+//! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
+//!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
+//!   beyond the row limit does not reappear when newer rows are deleted.
+//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their twins are gone.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use stela_types::time_unit::Retention;
+
+use super::apply::{EntryProgress, Step};
+use super::secondary_entries::TwinRule;
+use crate::entry::{self, Delete, Deletes, Dimension, RowSelector};
+use crate::memtable::table::{Index, start_hash};
+use crate::rows::error::ReadError;
+use crate::rows::key_rows::{KeyRows, KeyWalk};
+use crate::snapshot::IndexRuns;
+use crate::store::Store;
+
+/// The number of keys that are looked up in one step, without and with runs.
+const KEYS_PER_STEP: usize = 256;
+const KEYS_PER_STEP_WITH_RUNS: usize = 64;
+/// The maximum number of items whose rows are searched together.
+const MAX_HASHES_PER_SEARCH: usize = 65_536;
+/// The maximum number of a key's rows that one step searches for values.
+const SEARCHED_ROWS_PER_STEP: usize = 16_384;
+/// Searching this many rows takes about as long as looking up a key.
+const SEARCHED_ROWS_PER_KEY: usize = 64;
+
+/// Returns the range of positions that a deletion selects.
+fn positions(rows: &mut KeyRows<'_>, which: &RowSelector<'_>) -> Result<Range<usize>, ReadError> {
+    Ok(match *which {
+        RowSelector::Key(_) | RowSelector::Row { ts: None, .. } => 0..rows.count()?,
+        RowSelector::Times { newest, oldest: Some(oldest), .. } => {
+            rows.newer_than(newest)?..rows.newer_than(oldest)?
+        }
+        RowSelector::Times { newest, oldest: None, .. } => {
+            rows.newer_than(newest)?..rows.count()?
+        }
+        RowSelector::Row { ts: Some(ts), .. } => rows.newer_than(ts)?..rows.not_older_than(ts)?,
+        RowSelector::Nothing => 0..0,
+    })
+}
+
+/// An index, a key and a timestamp, where `None` matches any timestamp.
+type RowTarget<'a> = (usize, &'a [u8], Option<u64>);
+
+/// Returns the target and the value hash of a deletion that selects a single row.
+fn single_row_target<'a>(delete: &Delete<'a>) -> Option<(RowTarget<'a>, u64)> {
+    match delete.which {
+        RowSelector::Row { key, ts, hash } => Some(((delete.index, key, ts), hash)),
+        _ => None,
+    }
+}
+
+/// Returns the TTLs that a deletion records for the indexes from which it removes twins.
+fn recorded_ttls(deletes: Deletes<'_>) -> Vec<(usize, Retention)> {
+    let records = deletes.filter(|delete| delete.which == RowSelector::Nothing);
+    records.map(|record| (record.index, record.ttl)).collect()
+}
+
+/// Consumes the next items if they select single rows of `target`, and returns the hashes of their values. A key may have
+/// many rows with the same timestamp, which are then read only once.
+fn take_hashes_of_target<'a>(remaining: &mut Deletes<'a>, target: RowTarget<'a>) -> Vec<u64> {
+    let mut hashes = Vec::new();
+    let mut ahead = *remaining;
+    while hashes.len() < MAX_HASHES_PER_SEARCH
+        && let Some((next_target, hash)) = ahead.next().as_ref().and_then(single_row_target)
+        && next_target == target
+    {
+        hashes.push(hash);
+        *remaining = ahead;
+    }
+    hashes
+}
+
+impl Store {
+    /// Applies the next step of a deletion. Returns whether the deletion is complete.
+    pub(crate) fn delete_rows(
+        &mut self,
+        step: Step<'_>,
+        deletes: Deletes<'_>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        // Entries of the first release do not record the TTLs of other indexes, so default to this replica's TTLs.
+        let mut ttls: Vec<Retention> = self.table.indexes.iter().map(|i| i.retention()).collect();
+        for (index, ttl) in progress.recorded_ttls.get_or_insert_with(|| recorded_ttls(deletes)) {
+            ttls[*index] = *ttl;
+        }
+        let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
+        let twins = TwinRule { ttls: &ttls, now, by_value };
+        let twins = (deletes.everywhere && self.may_have_twins()).then_some(twins);
+        let mut last_item = progress.items + self.keys_per_step();
+        let mut remaining = deletes.resume(progress.next_item);
+        loop {
+            progress.next_item = Some(remaining.bookmark());
+            let Some(delete) = remaining.next() else { break };
+            if delete.which == RowSelector::Nothing {
+                continue;
+            }
+            if progress.items >= last_item {
+                return Ok(false);
+            }
+            if let Some((target, hash)) = single_row_target(&delete) {
+                let further_hashes = take_hashes_of_target(&mut remaining, target);
+                let items = 1 + further_hashes.len();
+                let hashes = further_hashes.into_iter().chain([hash]).collect();
+                let searched =
+                    self.delete_by_value_hash(step, &delete, target, now, &hashes, progress)?;
+                let Some(searched_rows) = searched else { return Ok(false) };
+
+                progress.items += items;
+                progress.unsearched_rows = None;
+                last_item = last_item.saturating_sub(searched_rows / SEARCHED_ROWS_PER_KEY);
+                continue;
+            }
+            if twins.is_some() {
+                self.old_row_use[delete.index].note_search_from(0);
+            }
+            let is_done = match (delete.which.key(), twins) {
+                (Some(key), _) => self.delete_key(step, &delete, key, now, twins, progress)?,
+                (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
+                    self.indexes[delete.index] = Index::default();
+                    self.runs[delete.index] = IndexRuns::default();
+                    self.same_time_rows = None;
+                    true
+                }
+                (None, Some(twins)) => {
+                    self.delete_keys_with_twins(step, &delete, twins, progress)?
+                }
+                (None, None) => {
+                    let rules = self.rules_for_entry(delete.index, &delete.ttl, now);
+                    self.remove_from_keys(step, delete.index, 0..=u64::MAX, progress, |rows| {
+                        let live = rows.count_live(&rules)?;
+                        let selected = positions(rows, &delete.which)?;
+                        Ok([selected.start..selected.end.min(live), live..rows.count()?])
+                    })?
+                }
+            };
+            if !is_done {
+                return Ok(false);
+            }
+            if let RowSelector::Times { key: None, newest, oldest: None } = delete.which {
+                self.old_row_use[delete.index].note_removal_up_to(newest);
+            }
+            progress.finish_item();
+        }
+        Ok(true)
+    }
+
+    fn keys_per_step(&self) -> usize {
+        if self.has_runs() { KEYS_PER_STEP_WITH_RUNS } else { KEYS_PER_STEP }
+    }
+
+    /// Deletes rows from the next batch of keys. Returns whether all keys are done.
+    fn delete_keys_with_twins(
+        &mut self,
+        step: Step<'_>,
+        delete: &Delete<'_>,
+        twins: TwinRule<'_>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        let (last, mut keys) = (progress.key.as_deref().unwrap_or_default(), Vec::new());
+        let (memtable, runs) = (&self.indexes[delete.index], &self.runs[delete.index]);
+        let start = (start_hash(last), last);
+        let mut walk = KeyWalk::new(memtable.iter_from(last), runs.layers(), start, step.access)?;
+        while keys.len() < self.keys_per_step() && walk.advance()? {
+            let key = walk.rows().key();
+            keys.extend((Some(key) != progress.key.as_deref()).then(|| key.to_vec()));
+        }
+        drop(walk);
+        let is_last_batch = keys.len() < self.keys_per_step();
+        for key in keys {
+            if !self.delete_key(step, delete, &key, twins.now, Some(twins), progress)? {
+                return Ok(false);
+            }
+            progress.key = Some(key);
+        }
+        Ok(is_last_batch)
+    }
+
+    /// Deletes the selected rows of a key. Returns `false` if another step is needed.
+    fn delete_key(
+        &mut self,
+        step: Step<'_>,
+        delete: &Delete<'_>,
+        key: &[u8],
+        now: u64,
+        twins: Option<TwinRule<'_>>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        self.expire_key(step, delete.index, key, &delete.ttl, now)?;
+        let mut rows = self.key_rows(step, delete.index, key);
+        let selected = positions(&mut rows, &delete.which)?;
+        if twins.is_some() {
+            self.collect_twins(
+                step,
+                delete.index,
+                &mut rows,
+                selected.clone(),
+                &mut progress.twins,
+            )?;
+        }
+        // Removing twins does not change this index, so the plan stays valid.
+        let is_collected = twins.is_none() || progress.twins.collected_rows() >= selected.len();
+        let removal = is_collected.then(|| rows.removal_of_ranges(&[selected])).transpose()?;
+        drop(rows);
+        if let Some(rule) = twins
+            && !self.remove_twins(step, delete.index, rule, &mut progress.twins)?
+        {
+            return Ok(false);
+        }
+        let Some(removal) = removal else { return Ok(false) };
+        self.remove(delete.index, key, removal);
+        progress.twins = Default::default();
+        Ok(true)
+    }
+
+    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns the number of rows that this
+    /// step has searched, or `None` if another step is needed.
+    fn delete_by_value_hash(
+        &mut self,
+        step: Step<'_>,
+        delete: &Delete<'_>,
+        (index, key, ts): RowTarget<'_>,
+        now: u64,
+        hashes: &HashSet<u64>,
+        progress: &mut EntryProgress,
+    ) -> Result<Option<usize>, ReadError> {
+        self.expire_key(step, index, key, &delete.ttl, now)?;
+        let mut rows = self.key_rows(step, index, key);
+        let selected = positions(&mut rows, &delete.which)?;
+
+        // A few rows among many are looked up by their hashes.
+        if let Some(ts) = ts
+            && self.prefers_lookups(hashes.len(), selected.len())
+        {
+            drop(rows);
+            let wanted: Vec<(u64, usize)> = hashes.iter().map(|hash| (*hash, usize::MAX)).collect();
+            let dimension = Dimension { index, ts, key };
+            let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut 0)? else {
+                return Ok(None);
+            };
+            self.finish_same_time_lookups();
+            self.remove(index, key, removal);
+            return Ok(Some(0));
+        }
+
+        // The search begins with the oldest rows, because their removal does not shift the positions of newer ones.
+        let unsearched = progress.unsearched_rows.unwrap_or(usize::MAX).min(selected.len());
+        let newer = unsearched.saturating_sub(SEARCHED_ROWS_PER_STEP);
+        let candidates = rows.rows_at(selected.start + newer..selected.start + unsearched)?;
+        let is_named = |value: &[u8]| hashes.contains(&entry::hash(value));
+        let found = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
+        let removal = rows.removal_of_rows(&found)?;
+        drop(rows);
+        self.remove(index, key, removal);
+
+        progress.unsearched_rows = Some(newer);
+        Ok((newer == 0).then_some(candidates.len()))
+    }
+}

@@ -1,0 +1,379 @@
+//! Removes the *twins* of deleted rows: their entries in the partition's other indexes.
+//!
+//! Each row is decoded to compute its other keys. Under such a key, the twin is the newest row with the same value, and
+//! with the same timestamp if that is known. Entries from before format level 4 instead match the position of the value,
+//! which gives a different result only for rows whose bytes are identical.
+//!
+//! A missing twin is not an error: it has expired, or is stored in another partition.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use stela_types::row;
+use stela_types::time_unit::Retention;
+
+use super::apply::Step;
+use super::same_time::ValueMatch;
+use crate::entry::{self, Dimension};
+use crate::memtable::list::RowPointer;
+use crate::rows::error::ReadError;
+use crate::rows::key_rows::{KeyRows, Removal};
+use crate::store::Store;
+
+/// The number of deleted rows that are decoded in one step.
+const ROWS_PER_STEP: usize = 256;
+/// The number of rows of other indexes that are examined in one step, during which the shard is locked. Looking up a key
+/// counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
+const CANDIDATES_PER_STEP: usize = 1024;
+const KEY_COST: usize = 8;
+/// The work of finding a key in the runs and decoding its block, in examined rows.
+const RUN_LOOKUP_COST: usize = 64;
+/// If finding a batch of twins examines many keys or other rows, later batches grow up to this size to share that work.
+const MAX_BATCH_ROWS: usize = 16_384;
+
+/// The terms under which an entry removes twins.
+#[derive(Clone, Copy)]
+pub(crate) struct TwinRule<'a> {
+    /// The TTL of each index, and the wall-clock time at which it applies.
+    pub(crate) ttls: &'a [Retention],
+    pub(crate) now: u64,
+    pub(crate) by_value: bool,
+}
+
+/// A deleted row as another index knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Twin {
+    /// The position of the deleted row's value.
+    position: u64,
+    /// The row's timestamp in that index, if known.
+    ts: Option<u64>,
+    hash: u64,
+}
+
+/// Twins by their index and key.
+pub(crate) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
+
+/// The search for twins by value under one key.
+#[derive(Debug)]
+struct ValueSearch {
+    /// The number of rows to find for each timestamp and value hash.
+    wanted: BTreeMap<(Option<u64>, u64), usize>,
+    /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
+    times: Vec<Option<u64>>,
+    /// The rows of the current timestamp that have been examined and kept.
+    passed: usize,
+}
+
+impl ValueSearch {
+    fn new(twins: &[Twin]) -> Self {
+        let mut wanted = BTreeMap::new();
+        twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
+        let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
+        let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
+        Self { wanted, times, passed: 0 }
+    }
+
+    fn is_done(&self) -> bool {
+        self.wanted.is_empty() || self.times.is_empty()
+    }
+
+    /// Returns the timestamp that is searched next, unless all rows must be searched.
+    fn next_time(&self) -> Option<u64> {
+        self.times.last().copied().flatten()
+    }
+
+    /// Iterates over the value hashes to find at a timestamp, each with its number of rows.
+    fn wanted_at(&self, ts: u64) -> impl Iterator<Item = (u64, usize)> {
+        let wanted = self.wanted.range((Some(ts), 0)..=(Some(ts), u64::MAX));
+        wanted.map(|((_, hash), count)| (*hash, *count))
+    }
+}
+
+/// The progress of removing the twins of one key's deleted rows. They are collected and removed in batches.
+#[derive(Debug, Default)]
+pub(crate) struct TwinSearch {
+    /// The number of deleted rows whose twins have been collected, in total and in the current batch.
+    collected: usize,
+    in_batch: usize,
+    /// The number of rows by which a batch may exceed one step.
+    batch_growth: usize,
+    is_batch_complete: bool,
+    twins: Twins,
+    /// The search under the first key of `twins`.
+    current: Option<ValueSearch>,
+    /// The work of the current batch, in examined rows.
+    batch_cost: usize,
+}
+
+impl TwinSearch {
+    pub(crate) fn collected_rows(&self) -> usize {
+        self.collected
+    }
+}
+
+impl Store {
+    /// Returns whether a row can be in more than one index.
+    pub(crate) fn may_have_twins(&self) -> bool {
+        self.table.has_schema() && self.indexes.len() > 1
+    }
+
+    /// Adds the twins of rows of the index `source` to `twins`, including those in deleted indexes that still have rows.
+    /// On an error, `twins` is unchanged.
+    pub(crate) fn add_twins(
+        &self,
+        step: Step<'_>,
+        source: usize,
+        rows: &mut KeyRows<'_>,
+        points: &[RowPointer],
+        twins: &mut Twins,
+    ) -> Result<(), ReadError> {
+        let others = (0..self.indexes.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
+        let others: Vec<usize> = others.collect();
+        let table = &self.table;
+
+        let mut found = Vec::with_capacity(points.len() * others.len());
+        self.visit_values(step, rows, points, |point, value| {
+            // A value that is not a row is in no other index.
+            let Ok(values) = row::decode(&table.columns, value) else { return };
+            let (position, hash) = (point.position, entry::hash(value));
+            for &at in &others {
+                let index = &table.indexes[at];
+                let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
+                found.push(((at, table.key(index, &values)), Twin { position, ts, hash }));
+            }
+        })?;
+
+        for (key, twin) in found {
+            twins.entry(key).or_default().push(twin);
+        }
+        Ok(())
+    }
+
+    /// Adds the twins of the next rows at the positions `selected` to the current batch, unless it is complete.
+    pub(crate) fn collect_twins(
+        &self,
+        step: Step<'_>,
+        source: usize,
+        rows: &mut KeyRows<'_>,
+        selected: Range<usize>,
+        search: &mut TwinSearch,
+    ) -> Result<(), ReadError> {
+        if search.is_batch_complete {
+            return Ok(());
+        }
+        let start = selected.start + search.collected;
+        let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
+        self.add_twins(step, source, rows, &points, &mut search.twins)?;
+        search.collected += points.len();
+        search.in_batch += points.len();
+        search.is_batch_complete = search.in_batch > search.batch_growth
+            || search.collected >= selected.len()
+            || points.is_empty();
+        Ok(())
+    }
+
+    /// Removes twins of a complete batch. Returns whether none remain.
+    pub(crate) fn remove_twins(
+        &mut self,
+        step: Step<'_>,
+        source: usize,
+        rule: TwinRule<'_>,
+        search: &mut TwinSearch,
+    ) -> Result<bool, ReadError> {
+        if !search.is_batch_complete {
+            return Ok(false);
+        }
+        let mut cost = 0;
+        while let Some(first) = search.twins.first_entry() {
+            if cost >= CANDIDATES_PER_STEP {
+                return Ok(false);
+            }
+            let ((index, key), twins) = (first.key().clone(), first.get());
+            self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
+            let (removal, examined) = if rule.by_value {
+                let current = search.current.get_or_insert_with(|| ValueSearch::new(twins));
+                self.find_next_twins(step, index, &key, current)?
+            } else {
+                (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
+            };
+            self.remove(index, &key, removal);
+            // A search by position has no runs to read.
+            let key_cost = examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
+            cost += KEY_COST + key_cost;
+            search.batch_cost += key_cost;
+            if search.current.as_ref().is_none_or(ValueSearch::is_done) {
+                search.current = None;
+                first.remove();
+            }
+        }
+        if search.batch_cost > 4 * search.in_batch * self.indexes.len() {
+            search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
+        }
+        (search.in_batch, search.batch_cost, search.is_batch_complete) = (0, 0, false);
+        Ok(true)
+    }
+
+    /// Returns the removal of all twins of a replaced row under one key, or `None` if that takes another step.
+    pub(crate) fn find_all_twins(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        twins: &[Twin],
+        values_read: &mut usize,
+    ) -> Result<Option<Removal>, ReadError> {
+        let mut search = ValueSearch::new(twins);
+        let [Some(ts)] = search.times[..] else {
+            let (removal, _) = self.find_by_value(step, index, key, &mut search, usize::MAX)?;
+            return Ok(Some(removal));
+        };
+
+        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).collect();
+        self.look_up_hashes(step, &Dimension { index, ts, key }, &wanted, values_read)
+    }
+
+    /// Returns the removal of the newest rows with these value hashes, up to the given number for each. Returns `None`
+    /// if that takes another step.
+    pub(crate) fn look_up_hashes(
+        &mut self,
+        step: Step<'_>,
+        dimension: &Dimension<'_>,
+        wanted: &[(u64, usize)],
+        values_read: &mut usize,
+    ) -> Result<Option<Removal>, ReadError> {
+        let mut found = Vec::new();
+        for &(hash, count) in wanted {
+            let hash = ValueMatch::Hash(hash);
+            match self.find_same_time(step, dimension, hash, count, values_read)? {
+                Some(points) => found.extend(points),
+                None => return Ok(None),
+            }
+        }
+
+        let mut rows = self.key_rows(step, dimension.index, dimension.key);
+        rows.removal_of_rows(&found).map(Some)
+    }
+
+    /// Continues a search by value for one step. The result is as for [`find_by_value`](Self::find_by_value).
+    fn find_next_twins(
+        &mut self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        search: &mut ValueSearch,
+    ) -> Result<(Removal, usize), ReadError> {
+        // A scan is cheaper, unless it has stopped among many rows with the same timestamp.
+        let Some(ts) = search.next_time().filter(|_| search.passed > 0) else {
+            return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
+        };
+        let rows = self.key_rows(step, index, key).count_between(ts..=ts)?;
+        if !self.prefers_lookups(search.wanted_at(ts).count(), rows) {
+            return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
+        }
+
+        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).take(ROWS_PER_STEP).collect();
+        let dimension = Dimension { index, ts, key };
+        let mut values_read = 0;
+        let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut values_read)?
+        else {
+            return Ok((Removal::default(), values_read));
+        };
+        self.finish_same_time_lookups();
+
+        for (hash, _) in &wanted {
+            search.wanted.remove(&(Some(ts), *hash));
+        }
+        if search.wanted_at(ts).next().is_none() {
+            search.times.pop();
+            search.passed = 0;
+        }
+        Ok((removal, values_read + wanted.len()))
+    }
+
+    /// Examines up to `limit` more rows of a key. Returns the removal of the twins among them, which the caller must
+    /// apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
+    fn find_by_value(
+        &self,
+        step: Step<'_>,
+        index: usize,
+        key: &[u8],
+        search: &mut ValueSearch,
+        limit: usize,
+    ) -> Result<(Removal, usize), ReadError> {
+        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        // The timestamps that are finished, and the rows of the last one that precede its candidates.
+        let (mut finished, mut passed, mut first_of_last) = (0, search.passed, 0);
+        for time in search.times.iter().rev() {
+            let capacity = limit - candidates.len();
+            first_of_last = candidates.len();
+            match time {
+                Some(ts) => rows.collect_at_time(*ts, passed, capacity, &mut candidates)?,
+                None => candidates = rows.rows_at(passed..passed.saturating_add(capacity))?,
+            }
+            if candidates.len() == limit {
+                break;
+            }
+            (finished, passed, first_of_last) = (finished + 1, 0, candidates.len());
+        }
+        let (mut taken, mut found, mut examined) = (BTreeMap::new(), Vec::new(), 0);
+        self.visit_values(step, &mut rows, &candidates, |point, value| {
+            let hash = entry::hash(value);
+            let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > taken.get(id);
+            match [(Some(point.ts), hash), (None, hash)].into_iter().find(is_wanted) {
+                Some(id) => {
+                    *taken.entry(id).or_insert(0) += 1;
+                    found.push(point);
+                }
+                None => passed += usize::from(examined >= first_of_last),
+            }
+            examined += 1;
+        })?;
+        let removal = rows.removal_of_rows(&found)?;
+        for (id, count) in taken {
+            let left = search.wanted.remove(&id).unwrap_or(count) - count;
+            search.wanted.extend((left > 0).then_some((id, left)));
+        }
+        search.times.truncate(search.times.len() - finished);
+        search.passed = passed;
+        Ok((removal, examined))
+    }
+
+    /// Finds twins in the memtable by the position of their value. A row that was backfilled or replaced has its own
+    /// copy of the value, so in such tables the remaining twins match every row with the same hash.
+    fn find_by_position(
+        &self,
+        step: Step<'_>,
+        (source, index): (usize, usize),
+        key: &[u8],
+        twins: &[Twin],
+    ) -> Result<Removal, ReadError> {
+        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        match twins.iter().map(|twin| twin.ts).collect::<Option<BTreeSet<u64>>>() {
+            Some(times) => {
+                for ts in times {
+                    rows.collect_at_time(ts, 0, usize::MAX, &mut candidates)?;
+                }
+            }
+            None => candidates = rows.rows_at(0..usize::MAX)?,
+        }
+        let positions: HashSet<u64> = twins.iter().map(|twin| twin.position).collect();
+        let (mut found, others): (Vec<_>, Vec<_>) =
+            candidates.into_iter().partition(|point| positions.contains(&point.position));
+        let was_added = |at: usize| self.table.indexes[at].added.version > 0;
+        let may_be_copied =
+            was_added(source) || was_added(index) || !self.table.options.replace.is_nothing();
+        if may_be_copied && found.len() < twins.len() {
+            let matched: HashSet<u64> = found.iter().map(|point| point.position).collect();
+            let missing = twins.iter().filter(|twin| !matched.contains(&twin.position));
+            let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
+            self.visit_values(step, &mut rows, &others, |point, value| {
+                let hash = entry::hash(value);
+                if alike.contains(&(Some(point.ts), hash)) || alike.contains(&(None, hash)) {
+                    found.push(point);
+                }
+            })?;
+        }
+        rows.removal_of_rows(&found)
+    }
+}

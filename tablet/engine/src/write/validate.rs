@@ -1,0 +1,547 @@
+//! Validates a write completely before anything changes, and encodes it as the body of a log entry.
+
+use std::borrow::Cow;
+use std::cell::LazyCell;
+
+use bytes::Bytes;
+use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::point::Layout;
+use stela_types::row::{self, Field, Value};
+use stela_types::schema::{ColumnType, Index, Table, limits};
+use stela_types::wire::Malformed;
+
+use crate::entry::{Expected, MergeTerms, PutCondition, RowSelector, Writer, hash};
+use crate::format::{Format, LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
+
+/// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
+///
+/// `times` holds the timestamp column of each index. With `expected`, the put is applied only if that is the newest row
+/// of its first key. With `timed`, the entry always records `now`, which the first release cannot read.
+///
+/// # Errors
+/// Fails if the request is invalid.
+pub fn put(
+    table: &Table,
+    times: &[Option<usize>],
+    request: &pb::PutRequest,
+    expected: Option<&Expected>,
+    format: Format,
+    now: u64,
+    timed: bool,
+) -> Result<Bytes, Refusal> {
+    if request.rows.is_empty() {
+        return Err(Malformed("rows").into());
+    }
+    check_id(request.session, request.seq, request.once)?;
+    let size = checked_request_size(request)?;
+    let target = request.target.unwrap_or_default();
+    let failed = |reason: &dyn std::fmt::Display| {
+        Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
+    };
+    let replaces = !table.options.replace.is_nothing();
+    let mut writer = match &request.merge {
+        Some(_) if format == Format::Plain => return Err(old_data_format_error()),
+        Some(_) if expected.is_some() => return Err(Malformed("merge").into()),
+        Some(merge) => start_merging_put(table, request, merge, size, now)?,
+        None => start_put(table, request, expected, format, size, now, timed)?,
+    };
+    let mut integers = Vec::new();
+    for (at, row) in request.rows.iter().enumerate() {
+        if row.value.len() > limits::VALUE {
+            return Err(too_large("a value", row.value.len(), limits::VALUE));
+        }
+        if table.has_schema() {
+            check_row(table, &row.value, &mut integers).map_err(|e| failed(&e))?;
+        }
+        // Only key escapes and `replace=time` need owned values, so decode them on first use.
+        let values = LazyCell::new(|| row::decode(&table.columns, &row.value).unwrap_or_default());
+        let mut seen = [false; limits::INDEXES];
+        let all = match replaces {
+            true => Cow::Owned(complete_dimensions(table, row, &values)),
+            false => Cow::Borrowed(&row.dimensions[..]),
+        };
+        let dimensions = || all.iter().filter(|d| !is_for_deleted_index(table, d));
+        let count = u16::try_from(dimensions().count());
+        let count = count.map_err(|_| Refusal::from(Code::InvalidDimension))?;
+        let Some(first) = dimensions().next() else {
+            if row.dimensions.is_empty() {
+                return Err(Code::InvalidDimension.into());
+            }
+            // The row only had keys for deleted indexes.
+            continue;
+        };
+        if !request.escapes {
+            let has_key = |at| row.dimensions.iter().any(|d| d.index as usize == at);
+            let mut others = table.live_indexes().filter(|(at, _)| !has_key(*at));
+            if let Some((_, index)) = others.find(|(_, index)| table.needs_escapes(index, &values))
+            {
+                return Err(missing_escapes_error(index));
+            }
+        }
+        let ttl = table.indexes.get(first.index as usize).map(Index::retention).unwrap_or_default();
+        writer.row(count, &ttl);
+        for dimension in dimensions() {
+            let index = check_dimension(table, dimension)?;
+            // A row has one key for each index.
+            match seen.get_mut(usize::from(index)) {
+                Some(seen) if !*seen => *seen = true,
+                _ => return Err(Code::InvalidDimension.into()),
+            }
+            if table.indexes[usize::from(index)].may_have_escapes(&dimension.key) {
+                check_escapes(table, dimension, &values)?;
+            }
+            let ts = match times.get(usize::from(index)).copied().flatten() {
+                None => row.time,
+                Some(column) => timestamp_of(integers.get(column).copied().flatten())
+                    .map_err(|reason| failed(&reason))?,
+            };
+            if let Some(Expected::Row { ts: newest, .. }) = expected
+                && ts < *newest
+                && at == 0
+                && dimension.index == row.dimensions[0].index
+            {
+                let text = "the row is older than the one that it should replace";
+                return Err(Refusal::new(Code::InvalidParameter, text));
+            }
+            writer.dimension(index, ts, &dimension.key);
+        }
+        writer.value(&row.value);
+    }
+    Ok(writer.finish())
+}
+
+/// Starts the kind of entry that the table and the condition of a put require.
+fn start_put(
+    table: &Table,
+    request: &pb::PutRequest,
+    expected: Option<&Expected>,
+    format: Format,
+    size: usize,
+    now: u64,
+    timed: bool,
+) -> Result<Writer, Refusal> {
+    let (session, seq) = (request.session, request.seq);
+    let replaces = !table.options.replace.is_nothing();
+    Ok(match (format, request.if_absent, expected) {
+        (Format::Summed, ..) if replaces => {
+            let when = match (expected, request.if_absent) {
+                (Some(row), _) => PutCondition::Newest(now, *row),
+                (None, true) => PutCondition::Absent(now),
+                (None, false) => PutCondition::Always,
+            };
+            let ttls = table.indexes.iter().map(Index::retention);
+            Writer::replacing(session, seq, size, now, &when, ttls)
+        }
+        (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
+        (Format::Summed, false, None) if timed => Writer::put_at(session, seq, size, now),
+        (Format::Summed, false, None) => Writer::put(session, seq, size),
+        (Format::Summed, true, None) => Writer::put_if_absent(session, seq, size, now),
+        (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
+        (Format::Plain, ..) => return Err(old_data_format_error()),
+    })
+}
+
+/// Validates the conditions of a put of points, and starts its entry.
+fn start_merging_put(
+    table: &Table,
+    request: &pb::PutRequest,
+    merge: &pb::Merge,
+    size: usize,
+    now: u64,
+) -> Result<Writer, Refusal> {
+    let mode = pb::MergeMode::try_from(merge.mode).map_err(|_| Malformed("mode"))?;
+    if !table.has_schema()
+        || merge.layout.len() > usize::from(u16::MAX)
+        || merge.expected.len() > request.rows.len()
+    {
+        return Err(Malformed("merge").into());
+    }
+
+    // The reply refers to rows by position, so none may be omitted.
+    for row in &request.rows {
+        let [dimension] = &row.dimensions[..] else { return Err(Code::InvalidDimension.into()) };
+        if is_for_deleted_index(table, dimension) {
+            return Err(Code::IndexNotFound.into());
+        }
+    }
+
+    let expected: Vec<u8> =
+        merge.expected.iter().flat_map(|version| version.to_le_bytes()).collect();
+    let replaces = !table.options.replace.is_nothing();
+    let terms = MergeTerms { mode, replaces, layout: Layout(&merge.layout), expected: &expected };
+    let size = size + merge.layout.len() + expected.len();
+    let ttls = table.indexes.iter().map(Index::retention);
+    Ok(Writer::merging(request.session, request.seq, size, now, &terms, ttls))
+}
+
+/// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). From format level 2, the entry
+/// records the TTL of every affected index.
+///
+/// # Errors
+/// Fails if the request is invalid.
+pub fn delete(
+    table: &Table,
+    request: &pb::DeleteRequest,
+    format: Format,
+    now: u64,
+    level: Level,
+) -> Result<Bytes, Refusal> {
+    check_id(request.session, request.seq, request.once)?;
+    let keys = request.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES);
+    let rows = request.rows.iter().map(|r| r.key.len() + r.value.len() + ITEM_OVERHEAD_BYTES);
+    let size: usize = keys.chain(rows).sum();
+    if size > limits::REQUEST {
+        return Err(too_large("a request", size, limits::REQUEST));
+    }
+    let invalid = |text: String| Refusal::new(Code::InvalidDeletion, text);
+    let times = match (request.ts, request.end_ts) {
+        (None, None) => None,
+        (newest, oldest) => Some((newest.unwrap_or(u64::MAX), oldest)),
+    };
+    if let Some((newest, Some(oldest))) = times
+        && newest < oldest
+    {
+        return Err(invalid(format!("invalid args: ts {newest} is before end_ts {oldest}")));
+    }
+    let (session, seq) = (request.session, request.seq);
+    let everywhere = !request.only_there && request.rows.is_empty();
+    let mut writer = match format {
+        Format::Summed if everywhere && level >= RUNS_LEVEL => {
+            Writer::delete_by_value(session, seq, now)
+        }
+        Format::Summed => Writer::delete(session, seq, now, everywhere),
+        Format::Plain if times.is_none() && request.rows.is_empty() => {
+            Writer::plain_delete(session, seq)
+        }
+        Format::Plain => return Err(old_data_format_error()),
+    };
+    let ttl = |index: u16| {
+        table.indexes.get(usize::from(index)).map(Index::retention).unwrap_or_default()
+    };
+    for dimension in &request.dimensions {
+        let index = check_dimension(table, dimension)?;
+        if is_for_deleted_index(table, dimension) {
+            return Err(Code::IndexNotFound.into());
+        }
+        table.indexes[usize::from(index)].check_key(&dimension.key)?;
+        writer.deletion(index, row_selector(Some(&dimension.key), times), &ttl(index));
+    }
+    for row in &request.rows {
+        let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
+        let index = check_dimension(table, &dimension)?;
+        if !is_for_deleted_index(table, &dimension) {
+            if table.indexes[usize::from(index)].may_have_escapes(&row.key) {
+                check_escapes(
+                    table,
+                    &dimension,
+                    &row::decode(&table.columns, &row.value).unwrap_or_default(),
+                )?;
+            }
+            let row = RowSelector::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
+            writer.deletion(index, row, &ttl(index));
+        }
+    }
+    if request.dimensions.is_empty() && request.rows.is_empty() {
+        if times.is_none() {
+            return Err(invalid("invalid args".into()));
+        }
+        let column = Some(&request.ts_name).filter(|name| !name.is_empty());
+        let mut named = 0;
+        for (at, definition) in table.live_indexes() {
+            if definition.ts.as_ref() == column
+                && let Ok(index) = u16::try_from(at)
+            {
+                writer.deletion(index, row_selector(None, times), &definition.retention());
+                named += 1;
+            }
+        }
+        if named == 0 {
+            return Err(Refusal::new(Code::TsNotFound, Code::TsNotFound.text()));
+        }
+    }
+    if level >= LOGGED_EXPIRY_LEVEL && everywhere && format == Format::Summed && table.has_schema()
+    {
+        for (at, definition) in (0..).zip(&table.indexes) {
+            writer.deletion(at, RowSelector::Nothing, &definition.retention());
+        }
+    }
+    Ok(writer.finish())
+}
+
+/// Rejects a row key from a client that does not escape keys as the index requires.
+fn check_escapes(
+    table: &Table,
+    dimension: &pb::Dimension,
+    values: &[Value],
+) -> Result<(), Refusal> {
+    match table.indexes.get(dimension.index as usize) {
+        Some(index) if table.key(index, values) != dimension.key => {
+            Err(missing_escapes_error(index))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn missing_escapes_error(index: &Index) -> Refusal {
+    let text = format!(
+        r"index {} needs escapes for '|', '\' or a text '-' in a key of this row, which the client does not write: upgrade the client",
+        index.name
+    );
+    Refusal::new(Code::InvalidDimension, text)
+}
+
+/// Completes a row's keys for all indexes, if the table has only one partition. A client may send the key for a
+/// backfilling index in a separate put, and the row could be replaced in between.
+fn complete_dimensions(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
+    let mut all = row.dimensions.clone();
+    let named = |at: u32| row.dimensions.iter().any(|d| d.index == at);
+    if table.partition_num == 1 && table.has_schema() && named(0) {
+        for (at, index) in (0..).zip(&table.indexes) {
+            let key = table.key(index, values);
+            if !index.deleted && !named(at) && (1..=limits::KEY).contains(&key.len()) {
+                all.push(pb::Dimension { index: at, key });
+            }
+        }
+    }
+    all
+}
+
+fn old_data_format_error() -> Refusal {
+    Refusal::new(Code::InvalidParameter, "not while tablets run with --data_format=1")
+}
+
+fn row_selector(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> RowSelector<'_> {
+    match (key, times) {
+        (Some(key), None | Some((u64::MAX, None))) => RowSelector::Key(key),
+        (key, times) => {
+            let (newest, oldest) = times.unwrap_or((u64::MAX, None));
+            RowSelector::Times { key, newest, oldest }
+        }
+    }
+}
+
+/// The approximate size of a row or dimension, excluding its content.
+const ITEM_OVERHEAD_BYTES: usize = 16;
+
+fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
+    let row = |r: &pb::Row| {
+        r.value.len()
+            + r.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES).sum::<usize>()
+    };
+    let size = request.rows.iter().map(row).sum();
+    if size > limits::REQUEST {
+        return Err(too_large("a request", size, limits::REQUEST));
+    }
+    Ok(size + request.rows.len() * ITEM_OVERHEAD_BYTES)
+}
+
+/// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
+fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
+    match once {
+        true if session == 0 || seq != 0 => Err(Malformed("session").into()),
+        false if session != 0 && seq == 0 => Err(Malformed("seq").into()),
+        _ => Ok(()),
+    }
+}
+
+fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
+    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {limit}"))
+}
+
+/// Returns whether a dimension belongs to a deleted index. Clients with an outdated schema still send these.
+fn is_for_deleted_index(table: &Table, dimension: &pb::Dimension) -> bool {
+    table.indexes.get(dimension.index as usize).is_some_and(|i| i.deleted)
+}
+
+fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refusal> {
+    if dimension.key.len() > limits::KEY {
+        return Err(too_large("a key", dimension.key.len(), limits::KEY));
+    }
+    match u16::try_from(dimension.index) {
+        Ok(index) if usize::from(index) < table.indexes.len() && !dimension.key.is_empty() => {
+            Ok(index)
+        }
+        _ => Err(Code::InvalidDimension.into()),
+    }
+}
+
+/// Validates an encoded row. Sets `integers` to the value of each column that could be a timestamp.
+fn check_row(
+    table: &Table,
+    value: &[u8],
+    integers: &mut Vec<Option<i64>>,
+) -> Result<(), row::RowError> {
+    integers.clear();
+    let mut null = None;
+    row::decode_with(&table.columns, value, |column, field| {
+        if column.not_null && field == Field::Null {
+            null.get_or_insert_with(|| column.name.clone());
+        }
+        integers.push(match (column.kind, field) {
+            (ColumnType::BigInt | ColumnType::Timestamp, Field::Whole(integer)) => Some(integer),
+            _ => None,
+        });
+        Ok(())
+    })?;
+    null.map_or(Ok(()), |column| Err(row::RowError::Null(column)))
+}
+
+fn timestamp_of(integer: Option<i64>) -> Result<u64, &'static str> {
+    u64::try_from(integer.ok_or("get ts failed")?).map_err(|_| "ts is negative")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::{Content, Entry};
+    use crate::fixtures::{schemaless_table, table_with_ts_index};
+
+    fn dimension(index: u32, key: &'static [u8]) -> pb::Dimension {
+        pb::Dimension { index, key: Bytes::from_static(key) }
+    }
+
+    fn request(dimensions: Vec<pb::Dimension>, value: impl Into<Bytes>) -> pb::PutRequest {
+        let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0 });
+        let rows = vec![pb::Row { time: 5, dimensions, value: value.into() }];
+        pb::PutRequest { target, rows, ..Default::default() }
+    }
+
+    fn rejection(table: &Table, request: &pb::PutRequest) -> (Code, String) {
+        let times: Vec<_> =
+            table.indexes.iter().map(|i| i.ts.as_ref().and_then(|c| table.column(c))).collect();
+        let refusal = put(table, &times, request, None, Format::Summed, 0, false).unwrap_err();
+        (refusal.code, refusal.text)
+    }
+
+    #[test]
+    fn invalid_requests_get_openmldb_codes_and_messages() {
+        let table = schemaless_table();
+        let invalid = (Code::InvalidDimension, "invalid dimension parameter".to_owned());
+        assert_eq!(rejection(&table, &request(vec![], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(1, b"k")], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(u32::MAX, b"k")], "v")), invalid);
+        assert_eq!(rejection(&table, &request(vec![dimension(0, b"")], "v")), invalid);
+        assert_eq!(
+            rejection(&table, &request(vec![dimension(0, b"k"), dimension(0, b"l")], "v")),
+            invalid
+        );
+        let mut none = request(vec![], "v");
+        none.rows.clear();
+        assert_eq!(rejection(&table, &none).0, Code::Malformed);
+        let mut unnumbered = request(vec![dimension(0, b"k")], "v");
+        unnumbered.session = 3;
+        assert_eq!(rejection(&table, &unnumbered).0, Code::Malformed);
+    }
+
+    #[test]
+    fn size_errors_state_the_limit() {
+        let table = schemaless_table();
+        let large = request(vec![dimension(0, b"k")], vec![0; limits::VALUE + 1]);
+        assert_eq!(
+            rejection(&table, &large),
+            (Code::TooLarge, "a value of 8388609 bytes is too large: at most 8388608".into())
+        );
+        let mut key = request(vec![dimension(0, b"k")], "v");
+        key.rows[0].dimensions[0].key = vec![1; limits::KEY + 1].into();
+        assert_eq!(rejection(&table, &key).0, Code::TooLarge);
+        let mut many = request(vec![dimension(0, b"k")], vec![0; limits::VALUE]);
+        many.rows.push(many.rows[0].clone());
+        assert_eq!(
+            rejection(&table, &many).1,
+            "a request of 16777250 bytes is too large: at most 15728640"
+        );
+    }
+
+    #[test]
+    fn each_dimension_has_the_time_of_its_index() {
+        let table = table_with_ts_index();
+        let times: Vec<_> =
+            table.indexes.iter().map(|i| i.ts.as_ref().and_then(|c| table.column(c))).collect();
+        let row = |ts| row::encode(&table.columns, &[Value::Varchar("a".into()), ts]).unwrap();
+        let good = request(vec![dimension(0, b"a"), dimension(1, b"b")], row(Value::BigInt(77)));
+        let body = put(&table, &times, &good, None, Format::Summed, 0, false).unwrap();
+        let Content::Rows(mut rows) = Entry::parse(&body).unwrap().content() else {
+            panic!("not a put")
+        };
+        let times_of: Vec<_> = rows.next().unwrap().dimensions.map(|d| d.ts).collect();
+        assert_eq!(times_of, [5, 77]);
+
+        let dimensions = || vec![dimension(1, b"b")];
+        let failed = |reason: &str| (Code::PutFailed, format!("7.1: {reason}"));
+        assert_eq!(
+            rejection(&table, &request(dimensions(), row(Value::BigInt(-1)))),
+            failed("ts is negative")
+        );
+        assert_eq!(
+            rejection(&table, &request(dimensions(), row(Value::Null))),
+            failed("get ts failed")
+        );
+        assert_eq!(rejection(&table, &request(dimensions(), "x")), failed("invalid value"));
+        let nameless = row::encode(&[], &[]).unwrap();
+        assert_eq!(rejection(&table, &request(dimensions(), nameless)), failed("invalid value"));
+    }
+
+    #[test]
+    fn key_for_a_deleted_index_is_skipped() {
+        let mut table = table_with_ts_index();
+        table.indexes[1].deleted = true;
+        let times: Vec<_> = table.indexes.iter().map(|_| None).collect();
+        let row = || row::encode(&table.columns, &[Value::Varchar("a".into()), Value::Null]);
+        let both = request(vec![dimension(0, b"a"), dimension(1, b"b")], row().unwrap());
+        let body = put(&table, &times, &both, None, Format::Summed, 0, false).unwrap();
+        let Content::Rows(mut rows) = Entry::parse(&body).unwrap().content() else {
+            panic!("not a put")
+        };
+        let indexes: Vec<_> = rows.next().unwrap().dimensions.map(|d| d.index).collect();
+        assert_eq!(indexes, [0]);
+        // This partition's share of a row may have no other dimension. Rejecting it would leave the outcome of the
+        // entire row unknown.
+        let only = request(vec![dimension(1, b"b")], row().unwrap());
+        let body = put(&table, &times, &only, None, Format::Summed, 0, false).unwrap();
+        let Content::Rows(rows) = Entry::parse(&body).unwrap().content() else {
+            panic!("not a put")
+        };
+        assert_eq!(rows.count(), 0);
+        assert_eq!(rejection(&table, &request(vec![], row().unwrap())).0, Code::InvalidDimension);
+        let dimensions = vec![dimension(1, b"b")];
+        let gone = pb::DeleteRequest { dimensions, ..Default::default() };
+        assert_eq!(
+            delete(&table, &gone, Format::Summed, 0, Level::KNOWN).unwrap_err().code,
+            Code::IndexNotFound
+        );
+    }
+
+    #[test]
+    fn a_row_may_have_fewer_columns_than_the_table_or_more() {
+        let mut table = table_with_ts_index();
+        let values = [Value::Varchar("a".into()), Value::BigInt(7)];
+        let row = row::encode(&table.columns, &values).unwrap();
+        let before = request(vec![dimension(0, b"a")], row);
+        let added = |name: &str, not_null| stela_types::schema::Column {
+            name: name.into(),
+            kind: stela_types::schema::ColumnType::Int,
+            not_null,
+        };
+        table.columns.push(added("c", false));
+        let times = [None, Some(1)];
+        assert!(put(&table, &times, &before, None, Format::Summed, 0, false).is_ok());
+        let wide: Vec<Value> = values.into_iter().chain([Value::Int(3)]).collect();
+        let wide = row::encode(&table.columns, &wide).unwrap();
+        assert!(
+            put(
+                &table_with_ts_index(),
+                &times,
+                &request(vec![dimension(0, b"a")], wide),
+                None,
+                Format::Summed,
+                0,
+                false
+            )
+            .is_ok()
+        );
+        table.columns.push(added("d", true));
+        assert!(put(&table, &times, &before, None, Format::Summed, 0, false).is_err());
+    }
+}
