@@ -46,11 +46,13 @@ impl CommitSet {
             None => [decided, &[]],
             Some(ProposedSet::Removal(set)) if V::ACK_BEFORE_REMOVAL => [set, &[]],
             Some(ProposedSet::Addition(_)) if V::FORGET_CANDIDATE => [decided, &[]],
-            Some(open) => [decided, open.in_sync()],
+            Some(proposal) => [decided, proposal.in_sync()],
         };
+
+        // If both sets name a tablet, the member of the decided set counts.
         let mut others: Vec<Member> = Vec::with_capacity(decided.len() + 1);
-        for member in sets.into_iter().flatten().filter(|m| m.tablet != me) {
-            if others.iter().all(|known| known.tablet != member.tablet) {
+        for member in sets.into_iter().flatten().filter(|member| member.tablet != me) {
+            if others.iter().all(|other| other.tablet != member.tablet) {
                 others.push(*member);
             }
         }
@@ -64,7 +66,7 @@ impl CommitSet {
 
     /// Returns the member on `tablet`, if any.
     pub(crate) fn member(&self, tablet: TabletId) -> Option<&Member> {
-        self.others.iter().find(|m| m.tablet == tablet)
+        self.others.iter().find(|member| member.tablet == tablet)
     }
 
     /// Whether the leader is the only member.

@@ -15,13 +15,16 @@ pub struct Epochs(Vec<(Epoch, Offset)>);
 impl Epochs {
     /// Records that `epoch` starts at the offset `first`.
     pub fn push(&mut self, epoch: Epoch, first: Offset) {
-        debug_assert!(self.0.last().is_none_or(|(_, f)| *f < first), "first offsets ascend");
+        debug_assert!(
+            self.0.last().is_none_or(|(_, last_start)| *last_start < first),
+            "first offsets ascend"
+        );
         self.0.push((epoch, first));
     }
 
     /// Records that an entry of `epoch` was appended at `offset`.
     pub fn appended(&mut self, epoch: Epoch, offset: Offset) {
-        if self.0.last().is_none_or(|(e, _)| *e != epoch) {
+        if self.0.last().is_none_or(|(last_epoch, _)| *last_epoch != epoch) {
             self.push(epoch, offset);
         }
     }
@@ -42,12 +45,14 @@ impl Epochs {
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Epoch {
         // Fast path: the offset is almost always in the last epoch.
-        match self.0.last() {
-            Some((epoch, first)) if *first <= offset => return *epoch,
-            _ => {}
+        if let Some((epoch, first)) = self.0.last()
+            && *first <= offset
+        {
+            return *epoch;
         }
-        let at = self.0.partition_point(|(_, first)| *first <= offset);
-        at.checked_sub(1).map_or(Epoch(0), |i| self.0[i].0)
+
+        let started_count = self.0.partition_point(|(_, first)| *first <= offset);
+        started_count.checked_sub(1).map_or(Epoch(0), |i| self.0[i].0)
     }
 
     /// Epochs and their first offsets, in order.
@@ -70,29 +75,30 @@ impl Epochs {
     /// Returns the last offset that two logs share: the highest one at which both have an entry of the same epoch (R4).
     #[must_use]
     pub fn common_point(&self, last: Offset, other: &Self, other_last: Offset) -> Offset {
-        let (mut mine, mut others) = (self.0.as_slice(), other.0.as_slice());
+        let mut own_starts = self.0.as_slice();
+        let mut other_starts = other.0.as_slice();
         let mut end = last.min(other_last);
+
         while end.0 > 0 {
-            mine = upto(mine, end);
-            others = upto(others, end);
-            let (Some((epoch, first)), Some((other_epoch, other_first))) =
-                (mine.last(), others.last())
-            else {
-                break;
-            };
+            own_starts = starts_up_to(own_starts, end);
+            other_starts = starts_up_to(other_starts, end);
+            let Some((epoch, first)) = own_starts.last() else { break };
+            let Some((other_epoch, other_first)) = other_starts.last() else { break };
             if epoch == other_epoch {
                 return end;
             }
+
             // The epochs differ from `end` down to the later of the two starts, so skip that range.
             let first = (*first).max(*other_first);
             end = Offset(first.0.saturating_sub(1));
         }
+
         Offset(0)
     }
 }
 
 /// Returns the epochs that start at or before `end`.
-fn upto(starts: &[(Epoch, Offset)], end: Offset) -> &[(Epoch, Offset)] {
+fn starts_up_to(starts: &[(Epoch, Offset)], end: Offset) -> &[(Epoch, Offset)] {
     &starts[..starts.partition_point(|(_, first)| *first <= end)]
 }
 

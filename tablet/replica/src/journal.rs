@@ -1,8 +1,8 @@
 //! Tracks what a replica has written to its log, and how much of that is on disk.
 //!
 //! Invariants: offsets have no gaps. Write numbers are never reused within a process. An entry counts as synced only
-//! when its write, or a later one, is reported as synced. [`Journal::is_settled`] is false until the latest epoch record
-//! and truncation are synced (R2, R4), regardless of the table's `sync` option.
+//! when its write, or a later one, is reported as synced. [`Journal::is_settled`] is false until the latest epoch
+//! record and truncation are synced (R2, R4), regardless of the table's `sync` option.
 
 use std::collections::VecDeque;
 
@@ -35,10 +35,13 @@ impl Journal {
     /// Creates the journal from the state of the log on disk.
     pub(crate) fn new(stored: Stored) -> Self {
         let Stored { epoch, epochs, last, written, .. } = stored;
+
+        // Recovery has synced the log at process start. A core that is rebuilt later must wait for the next sync.
         let (synced, unsynced) = match written {
             Write(0) => (last, VecDeque::new()),
             written => (Offset(0), VecDeque::from([(written, last)])),
         };
+
         Self {
             epoch,
             epochs,
@@ -114,6 +117,7 @@ impl Journal {
             self.last = self.last.next();
             self.epochs.appended(epoch, self.last);
         }
+
         let write = self.next_write();
         self.unsynced.push_back((write, self.last));
         write
@@ -122,7 +126,9 @@ impl Journal {
     /// Removes the last entry, which the log has rejected.
     pub(crate) fn revoke(&mut self, write: Write, offset: Offset) {
         debug_assert_eq!(offset, self.last, "writes are revoked from the end");
-        if offset == self.last && self.unsynced.back().is_some_and(|(w, _)| *w == write) {
+        if offset == self.last
+            && self.unsynced.back().is_some_and(|(pending_write, _)| *pending_write == write)
+        {
             self.unsynced.pop_back();
             self.discard_after(Offset(offset.0.saturating_sub(1)));
         }
@@ -131,12 +137,15 @@ impl Journal {
     /// Records that all writes up to `write` are synced.
     pub(crate) fn mark_synced(&mut self, write: Write) {
         self.synced_write = self.synced_write.max(write);
-        while let Some((_, offset)) = self.unsynced.front().filter(|(w, _)| *w <= write) {
+        while let Some((_, offset)) =
+            self.unsynced.front().filter(|(pending_write, _)| *pending_write <= write)
+        {
             self.synced = self.synced.max(*offset);
             self.unsynced.pop_front();
         }
     }
 
+    /// Forgets the entries after `to`, so that a later sync of their writes does not count them as durable.
     fn discard_after(&mut self, to: Offset) {
         self.last = self.last.min(to);
         self.epochs.truncate(self.last);

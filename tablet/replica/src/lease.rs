@@ -34,8 +34,8 @@ pub struct Permits {
 impl Permits {
     /// Records a permit that was requested at `requested_at`, by this tablet's clock.
     pub fn granted(&mut self, conn: Conn, requested_at: Millis) {
-        let known = self.requested.entry(conn).or_default();
-        *known = requested_at.max(*known);
+        let last_request = self.requested.entry(conn).or_default();
+        *last_request = requested_at.max(*last_request);
     }
 
     /// Records the time between the request for a permit and its arrival.
@@ -83,8 +83,8 @@ impl Permits {
 
     /// Returns whether any of these connections lacks a recent permit, so that its follower may be unresponsive.
     pub fn is_any_stale(&self, mut conns: impl Iterator<Item = Conn>, timing: &Timing) -> bool {
-        let old = |asked| self.last_tick.since(asked) >= timing.replica_lag / 4;
-        conns.any(|conn| self.requested_at(conn).is_none_or(old))
+        let is_stale = |requested_at| self.last_tick.since(requested_at) >= timing.replica_lag / 4;
+        conns.any(|conn| self.requested_at(conn).is_none_or(is_stale))
     }
 
     /// Forgets the permits of a closed connection.
@@ -103,7 +103,7 @@ impl Permits {
     /// Returns whether the permit on `conn` is still valid, given that permits last for `length`.
     #[must_use]
     pub fn holds(&self, conn: Conn, now: Millis, length: Duration) -> bool {
-        self.requested_at(conn).is_some_and(|asked| now < asked.plus(length))
+        self.requested_at(conn).is_some_and(|requested_at| now < requested_at.plus(length))
     }
 }
 
@@ -111,7 +111,7 @@ impl Permits {
 #[derive(Clone, Debug)]
 pub struct Grants {
     start: Millis,
-    given: BTreeMap<TabletId, Millis>,
+    granted_at: BTreeMap<TabletId, Millis>,
 }
 
 impl Grants {
@@ -119,19 +119,19 @@ impl Grants {
     /// then.
     #[must_use]
     pub fn new(start: Millis) -> Self {
-        Self { start, given: BTreeMap::new() }
+        Self { start, granted_at: BTreeMap::new() }
     }
 
     /// Grants a permit for all partitions that `peer` leads and that have joined it.
     pub fn grant(&mut self, peer: TabletId, now: Millis) {
-        let known = self.given.entry(peer).or_default();
-        *known = now.max(*known);
+        let last_grant = self.granted_at.entry(peer).or_default();
+        *last_grant = now.max(*last_grant);
     }
 
     /// Returns the time of the last grant to `peer`, or the process start time if there has been none.
     #[must_use]
     pub fn last(&self, peer: TabletId) -> Millis {
-        self.given.get(&peer).copied().unwrap_or_default().max(self.start)
+        self.granted_at.get(&peer).copied().unwrap_or_default().max(self.start)
     }
 
     /// Returns the process start time.
@@ -164,15 +164,15 @@ impl PastGrants {
     /// Records the last grant to a leader that this replica no longer follows.
     pub(crate) fn left(&mut self, leader: TabletId, last_grant: Millis) {
         match self.by_leader.iter_mut().find(|(tablet, _)| *tablet == leader) {
-            Some((_, known)) => *known = last_grant.max(*known),
+            Some((_, granted_at)) => *granted_at = last_grant.max(*granted_at),
             None => self.by_leader.push((leader, last_grant)),
         }
     }
 
     /// Returns the time of the last grant, ignoring a leader that has surrendered (R12).
     pub(crate) fn last(&self, surrendered: Option<TabletId>) -> Millis {
-        let to = self.by_leader.iter().filter(|(tablet, _)| Some(*tablet) != surrendered);
-        to.map(|(_, at)| *at).fold(self.before, Millis::max)
+        let grants = self.by_leader.iter().filter(|(tablet, _)| Some(*tablet) != surrendered);
+        grants.map(|(_, granted_at)| *granted_at).fold(self.before, Millis::max)
     }
 }
 

@@ -77,7 +77,7 @@ impl FollowerProgress {
 
     /// Returns whether `conn` is the follower's current connection.
     pub(crate) fn is_on(&self, conn: Conn) -> bool {
-        self.link.is_some_and(|l| l.conn == conn)
+        self.link.is_some_and(|link| link.conn == conn)
     }
 
     /// Records a new connection, on which the follower must rejoin.
@@ -102,19 +102,19 @@ impl FollowerProgress {
 
     /// Returns the last offset acknowledged in the current handshake.
     pub(crate) fn acked(&self) -> Option<Offset> {
-        self.link.filter(|l| !l.left)?.handshake?.acked
+        self.link.filter(|link| !link.left)?.handshake?.acked
     }
 
     /// Returns the acknowledged offset that counts toward the commit offset, if the follower is trusted and is the
     /// incarnation that `member` names.
     pub(crate) fn counted_offset(&self, member: &Member) -> Option<Offset> {
-        let same_incarnation = self.link.is_some_and(|l| l.incarnation == member.incarnation);
+        let same_incarnation = self.link.is_some_and(|link| link.incarnation == member.incarnation);
         self.acked().filter(|_| same_incarnation && !self.untrusted)
     }
 
     /// Returns the connection on which `incarnation` has joined in this epoch.
     pub(crate) fn joined_connection(&self, incarnation: Incarnation) -> Option<Conn> {
-        let link = self.link.filter(|l| !l.left && l.incarnation == incarnation)?;
+        let link = self.link.filter(|link| !link.left && link.incarnation == incarnation)?;
         link.handshake.map(|_| link.conn)
     }
 
@@ -122,7 +122,10 @@ impl FollowerProgress {
     pub(crate) fn update_lag(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
         match (counted, self.behind) {
             (Some(acked), _) if acked >= last => self.behind = None,
-            (Some(acked), Some((mark, _))) if acked >= mark => self.behind = Some((last, now)),
+            // The follower has reached the awaited offset, so its lag is now measured against the current end.
+            (Some(acked), Some((awaited_offset, _))) if acked >= awaited_offset => {
+                self.behind = Some((last, now))
+            }
             (_, None) => self.behind = Some((last, now)),
             _ => {}
         }

@@ -37,10 +37,19 @@ pub struct FollowerLatencies {
     distances: BTreeMap<TabletId, Duration>,
 }
 
+/// An entry whose acknowledgement is being timed.
+#[derive(Clone, Copy, Debug)]
+struct TimedEntry {
+    key: PartitionKey,
+    offset: Offset,
+    started_at: Millis,
+}
+
+/// The measurements of one follower.
 #[derive(Clone, Debug, Default)]
 struct FollowerLatency {
-    /// The entry that is being timed, and the start of the measurement.
-    timed: Option<(PartitionKey, Offset, Millis)>,
+    /// The entry that is being timed.
+    timed: Option<TimedEntry>,
     /// The network round-trip time.
     round_trip: Duration,
     /// The moving average of the delay, multiplied by `SMOOTHING_DIVISOR`.
@@ -78,14 +87,14 @@ impl FollowerLatencies {
         }
 
         // The estimate rises slowly. If it started at 0, the distance would count as disk latency for seconds.
-        let known = self.round_trip(tablet).max(self.distance(tablet));
-        let pace = self.by_tablet.entry(tablet).or_default();
-        pace.round_trip = sample.min(known + known / 16 + ms(1));
+        let estimate = self.round_trip(tablet).max(self.distance(tablet));
+        let latency = self.by_tablet.entry(tablet).or_default();
+        latency.round_trip = sample.min(estimate + estimate / 16 + ms(1));
     }
 
     /// Returns the recent minimum of the round-trip time, or 0 if it is not known.
     pub(crate) fn round_trip(&self, tablet: TabletId) -> Duration {
-        self.by_tablet.get(&tablet).map_or(Duration::ZERO, |pace| pace.round_trip)
+        self.by_tablet.get(&tablet).map_or(Duration::ZERO, |latency| latency.round_trip)
     }
 
     /// Starts timing an entry that the leader has synced. The follower has acknowledged up to `acked`, and `in_sync` is
@@ -98,28 +107,33 @@ impl FollowerLatencies {
         now: Millis,
         timing: &Timing,
     ) {
-        let timed = self.by_tablet.get(&tablet).and_then(|pace| pace.timed);
-        if timed.is_some_and(|(_, _, since)| now.since(since) < timing.replica_lag) {
+        let timed = self.by_tablet.get(&tablet).and_then(|latency| latency.timed);
+        if timed.is_some_and(|entry| now.since(entry.started_at) < timing.replica_lag) {
             return;
         }
-        let usual = self.typical_delay(tablet);
-        let pace = self.by_tablet.entry(tablet).or_default();
+
+        let typical_delay = self.typical_delay(tablet);
+        let latency = self.by_tablet.entry(tablet).or_default();
+
         // The previous entry is still unacknowledged after `replica_lag`, so record the delay so far.
-        if let Some((.., since)) = timed.filter(|(at, to, _)| *at == key && *to > acked) {
-            let waited = now.since(since).saturating_sub(pace.round_trip);
-            pace.measure(waited, usual, now, timing);
-        }
-        if acked >= offset {
-            pace.timed = None;
-            pace.measure(Duration::ZERO, usual, now, timing);
-        } else {
-            pace.timed = Some((key, offset, now));
-        }
-        if in_sync
-            && pace.scaled_delay
-                > (SMOOTHING_DIVISOR * timing.slow_follower).max(SLOWDOWN_FACTOR * usual)
+        if let Some(entry) = timed
+            && entry.key == key
+            && entry.offset > acked
         {
-            pace.slow.get_or_insert(now);
+            let delay = now.since(entry.started_at).saturating_sub(latency.round_trip);
+            latency.measure(delay, typical_delay, now, timing);
+        }
+
+        // A follower that stored the entry before the leader did has not delayed it.
+        if acked >= offset {
+            latency.timed = None;
+            latency.measure(Duration::ZERO, typical_delay, now, timing);
+        } else {
+            latency.timed = Some(TimedEntry { key, offset, started_at: now });
+        }
+
+        if in_sync && latency.scaled_delay > slow_threshold(typical_delay, timing) {
+            latency.slow.get_or_insert(now);
         }
     }
 
@@ -131,23 +145,24 @@ impl FollowerLatencies {
         now: Millis,
         timing: &Timing,
     ) {
-        let timed = self.by_tablet.get(&tablet).and_then(|pace| pace.timed);
-        let Some((.., since)) = timed.filter(|(at, to, _)| *at == key && *to <= offset) else {
+        let timed = self.by_tablet.get(&tablet).and_then(|latency| latency.timed);
+        let Some(entry) = timed.filter(|entry| entry.key == key && entry.offset <= offset) else {
             return;
         };
-        let usual = self.typical_delay(tablet);
-        let pace = self.by_tablet.entry(tablet).or_default();
-        pace.timed = None;
-        let waited = now.since(since).saturating_sub(pace.round_trip);
-        pace.measure(waited, usual, now, timing);
+
+        let typical_delay = self.typical_delay(tablet);
+        let latency = self.by_tablet.entry(tablet).or_default();
+        latency.timed = None;
+        let delay = now.since(entry.started_at).saturating_sub(latency.round_trip);
+        latency.measure(delay, typical_delay, now, timing);
     }
 
     /// Returns the lower median of the other followers' scaled delays.
     fn typical_delay(&self, tablet: TabletId) -> Duration {
         let others = self.by_tablet.iter().filter(|(other, _)| **other != tablet);
-        let mut waits: Vec<Duration> = others.map(|(_, pace)| pace.scaled_delay).collect();
-        waits.sort_unstable();
-        waits.get(waits.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+        let mut delays: Vec<Duration> = others.map(|(_, latency)| latency.scaled_delay).collect();
+        delays.sort_unstable();
+        delays.get(delays.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// Forgets a follower whose connection has closed, because its next incarnation may have another disk.
@@ -158,9 +173,9 @@ impl FollowerLatencies {
 
     /// Returns whether the follower has been slow for long enough to be removed from the in-sync sets.
     pub(crate) fn should_remove(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
-        let slow = self.slow_since(tablet, now, timing);
+        let slow_since = self.slow_since(tablet, now, timing);
         !timing.slow_follower.is_zero()
-            && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
+            && slow_since.is_some_and(|since| now.since(since) >= timing.slow_for)
     }
 
     /// Returns whether the follower has been slow since `time` or earlier, and for longer than a single stall would
@@ -172,10 +187,10 @@ impl FollowerLatencies {
         now: Millis,
         timing: &Timing,
     ) -> bool {
-        let slow = self.slow_since(tablet, now, timing);
+        let slow_since = self.slow_since(tablet, now, timing);
         let has_lasted = |since: Millis| now.since(since) >= timing.replica_lag;
         !timing.slow_follower.is_zero()
-            && slow.is_some_and(|since| since <= time && has_lasted(since))
+            && slow_since.is_some_and(|since| since <= time && has_lasted(since))
     }
 
     /// Returns the followers that have been slow for long enough to be removed.
@@ -192,27 +207,34 @@ impl FollowerLatencies {
     }
 
     fn slow_since(&self, tablet: TabletId, now: Millis, timing: &Timing) -> Option<Millis> {
-        let pace = self.by_tablet.get(&tablet)?;
-        pace.slow.filter(|_| now.since(pace.measured) < EXPIRY_PERIODS * timing.slow_for)
+        let latency = self.by_tablet.get(&tablet)?;
+        latency.slow.filter(|_| now.since(latency.measured) < EXPIRY_PERIODS * timing.slow_for)
     }
 
     /// Returns the slow followers with their average write delay.
     pub fn slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = (TabletId, Duration)> {
-        let slow = self.by_tablet.iter().filter(move |(t, _)| !self.is_fast(**t, now, timing));
-        slow.map(|(tablet, pace)| (*tablet, pace.scaled_delay / SMOOTHING_DIVISOR))
+        let slow =
+            self.by_tablet.iter().filter(move |(tablet, _)| !self.is_fast(**tablet, now, timing));
+        slow.map(|(tablet, latency)| (*tablet, latency.scaled_delay / SMOOTHING_DIVISOR))
     }
 }
 
 impl FollowerLatency {
-    fn measure(&mut self, waited: Duration, usual: Duration, now: Millis, timing: &Timing) {
-        self.scaled_delay = self.scaled_delay - self.scaled_delay / SMOOTHING_DIVISOR + waited;
+    /// Adds a sample to the moving average.
+    fn measure(&mut self, delay: Duration, typical_delay: Duration, now: Millis, timing: &Timing) {
+        self.scaled_delay = self.scaled_delay - self.scaled_delay / SMOOTHING_DIVISOR + delay;
         self.measured = now;
-        if self.scaled_delay
-            < (SMOOTHING_DIVISOR * timing.slow_follower / 2).max(SLOWDOWN_FACTOR * usual / 2)
-        {
+
+        // Recovery requires half the threshold, so that a follower near it does not flap.
+        if self.scaled_delay < slow_threshold(typical_delay, timing) / 2 {
             self.slow = None;
         }
     }
+}
+
+/// Returns the scaled delay above which a follower is slow, given the typical scaled delay of the others.
+fn slow_threshold(typical_delay: Duration, timing: &Timing) -> Duration {
+    (SMOOTHING_DIVISOR * timing.slow_follower).max(SLOWDOWN_FACTOR * typical_delay)
 }
 
 #[cfg(test)]

@@ -62,14 +62,15 @@ pub(super) struct CommonState {
 impl CommonState {
     pub(super) fn new(me: Identity, stored: Stored, now: Millis) -> Self {
         // A replica without a stored epoch has never joined a leader, so it has granted no permits.
-        let given =
+        let past_grants =
             if stored.epoch == Epoch(0) { PastGrants::default() } else { PastGrants::since(now) };
+
         Self {
             me,
             view: None,
             commit: stored.commit.max(stored.snapshot).min(stored.last),
             lease_until: Millis::default(),
-            past_grants: given,
+            past_grants,
             floor: stored.floor,
             snapshot: stored.snapshot.max(stored.floor),
             corrupt: stored.corrupt,
@@ -84,8 +85,8 @@ impl CommonState {
 
     /// The highest known epoch.
     pub(super) fn known_epoch(&self) -> Epoch {
-        let viewed = self.view.as_ref().map_or(Epoch(0), |v| v.epoch);
-        self.log.epoch().max(viewed)
+        let view_epoch = self.view.as_ref().map_or(Epoch(0), |view| view.epoch);
+        self.log.epoch().max(view_epoch)
     }
 
     /// Returns whether `view` names this incarnation as the leader.
@@ -114,6 +115,7 @@ impl CommonState {
     /// Advances the commit offset to `to`, or to the end of the local log if that is shorter.
     pub(super) fn advance_commit(&mut self, to: Offset, out: &mut Vec<Output>) {
         self.caught_up |= to <= self.log.last();
+
         let to = to.min(self.log.last());
         if to > self.commit {
             self.commit = to;
@@ -136,7 +138,7 @@ impl CommonState {
     /// Clears the diverged mark once a later epoch is known, because the new leader may have the missing entries or may
     /// be this replica.
     pub(super) fn clear_divergence_before(&mut self, epoch: Epoch, out: &mut Vec<Output>) {
-        if self.diverged_in.is_some_and(|contradicted| contradicted < epoch) {
+        if self.diverged_in.is_some_and(|diverged_epoch| diverged_epoch < epoch) {
             self.diverged_in = None;
             out.push(Output::TakesPart);
         }

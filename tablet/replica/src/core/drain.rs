@@ -48,6 +48,7 @@ impl Leader {
     ) {
         let Drain::Until(deadline) = self.drain else { return };
         let is_drained = base.commit == base.log.last() || self.has_blocked_entries::<V>(base);
+
         if now >= deadline {
             self.drain = Drain::Off;
         } else if self.serving && is_drained {

@@ -74,6 +74,7 @@ impl Leader {
             return EligibilityChange::default();
         }
 
+        // The next entry can only be acknowledged once no replica that may lack it is eligible (R47).
         if self.can_acknowledge_more::<V>(in_sync, view, base) {
             return EligibilityChange { revoked: eligible, commit_limit: None };
         }
@@ -82,13 +83,12 @@ impl Leader {
             self.follower(*tablet)
                 .is_some_and(|follower| follower.untrusted || follower.is_incomplete)
         };
-        EligibilityChange {
-            revoked: eligible.into_iter().filter(has_lost_entries).collect(),
-            commit_limit: self
-                .missing_commit_limit(view, base)
-                .filter(|limit| *limit <= base.commit || !self.defers_tail(view, base, now))
-                .map(|offset| base.log.entry_at(offset)),
-        }
+        let revoked = eligible.into_iter().filter(has_lost_entries).collect();
+        let commit_limit = self
+            .missing_commit_limit(view, base)
+            .filter(|limit| *limit <= base.commit || !self.defers_tail(view, base, now))
+            .map(|offset| base.log.entry_at(offset));
+        EligibilityChange { revoked, commit_limit }
     }
 
     /// Returns whether `in_sync` meets the table's minimums, and all of its members have an uncommitted entry.
@@ -98,20 +98,20 @@ impl Leader {
         view: &View,
         base: &CommonState,
     ) -> bool {
-        let own = base.log.durable_offset::<V>(base.me.options.sync);
+        let own_offset = base.log.durable_offset::<V>(base.me.options.sync);
         let others = in_sync.iter().filter(|member| member.tablet != base.me.tablet);
 
         self.serving
-            && self.replicated_offset(own, others).is_some_and(|offset| offset > base.commit)
+            && self.replicated_offset(own_offset, others).is_some_and(|offset| offset > base.commit)
             && self.minimums_of(in_sync, view, base).are_met()
     }
 
     /// Returns the commit limit that the leader must record, if any (R48). It proposes one only while eligible replicas
     /// already hold back the commit offset, so that it never commits past a limit whose outcome is unknown.
     fn missing_commit_limit(&self, view: &View, base: &CommonState) -> Option<Offset> {
-        let needed = if self.serving { base.commit } else { self.initial_commit(base) };
+        let required_limit = if self.serving { base.commit } else { self.initial_commit(base) };
         if view.eligibility.replicas.is_empty()
-            || base.commit_limit().is_some_and(|limit| limit >= needed)
+            || base.commit_limit().is_some_and(|limit| limit >= required_limit)
         {
             return None;
         }
@@ -120,7 +120,7 @@ impl Leader {
         // successor from committing later entries. It would only delay a revocation that is imminent.
         let will_revoke = self.serving && self.minimums.are_met() && base.log.last() > base.commit;
         let is_useful = base.log.last() > Offset(0) && !will_revoke;
-        (is_useful || view.eligibility.commit_limit.is_some()).then_some(needed)
+        (is_useful || view.eligibility.commit_limit.is_some()).then_some(required_limit)
     }
 
     /// Returns whether a new leader waits before it commits entries that too few replicas may have (R48). It could not
@@ -138,7 +138,8 @@ impl Leader {
             return false;
         }
 
-        let confirmed = self.followers.iter().filter(|f| f.acked() >= Some(self.barrier_offset));
+        let confirmed =
+            self.followers.iter().filter(|follower| follower.acked() >= Some(self.barrier_offset));
         let holders = confirmed.map(|follower| follower.tablet).chain([base.me.tablet]);
         !Minimums::of_tablets(holders, view, options).are_met()
     }

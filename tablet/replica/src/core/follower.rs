@@ -92,7 +92,7 @@ impl Follower {
 
     /// Returns whether the follower is waiting for a snapshot.
     pub(super) fn awaits_snapshot(&self) -> bool {
-        self.handshake.is_some_and(|j| j.stage == JoinStage::Fetching)
+        self.handshake.is_some_and(|handshake| handshake.stage == JoinStage::Fetching)
     }
 
     /// Leaves the current epoch because a higher one is known. The old leader must be notified before it gets another
@@ -105,9 +105,9 @@ impl Follower {
         out: &mut Vec<Output>,
     ) {
         self.record_grants(base, ctx);
-        out.extend(
-            self.greeted.drain(..).map(|conn| Output::SendLeader(conn, ToLeader::Left { epoch })),
-        );
+        for conn in self.greeted.drain(..) {
+            out.push(Output::SendLeader(conn, ToLeader::Left { epoch }));
+        }
         self.handshake = None;
     }
 
@@ -123,9 +123,10 @@ impl Follower {
     ) {
         if self.greeted.contains(&conn) {
             self.record_grants(base, ctx);
-            self.greeted.retain(|c| *c != conn);
+            self.greeted.retain(|greeted_conn| *greeted_conn != conn);
         }
-        if self.handshake.is_some_and(|j| j.conn == conn) {
+
+        if self.handshake.is_some_and(|handshake| handshake.conn == conn) {
             self.handshake = None;
             if let Some(other) = self.greeted.last() {
                 self.start_handshake(*other, base, out);
@@ -136,7 +137,9 @@ impl Follower {
     /// Records the last permit granted to the leader. A permit covers this partition only on connections on which
     /// `Hello` was sent.
     fn record_grants(&self, base: &mut CommonState, ctx: StepContext<'_>) {
-        if let Some((peer, _)) = self.leader.filter(|_| !self.greeted.is_empty()) {
+        if let Some((peer, _)) = self.leader
+            && !self.greeted.is_empty()
+        {
             base.past_grants.left(peer, ctx.env.grants.last(peer));
         }
     }
@@ -173,15 +176,19 @@ impl Follower {
         if base.diverged_in.is_some() {
             return;
         }
+
         let leader = (sender.peer, sender.incarnation);
         if epoch > base.log.epoch() {
             self.leave(epoch, base, ctx, out);
             base.store_epoch(epoch, false, out);
             *self = Self { leader: Some(leader), ..Self::default() };
-        } else if !V::RESUME_EPOCH && self.leader.is_some_and(|known| known != leader) {
+        } else if !V::RESUME_EPOCH
+            && self.leader.is_some_and(|current_leader| current_leader != leader)
+        {
             // An epoch belongs to one incarnation of one tablet (R1).
             return;
         }
+
         self.leader = Some(leader);
         self.start_handshake(sender.conn, base, out);
     }
@@ -201,12 +208,15 @@ impl Follower {
         if !self.greeted.contains(&conn) {
             self.greeted.push(conn);
         }
-        let (epoch, history, last) = (base.log.epoch(), base.log.epochs().clone(), base.log.last());
-        let rebuild = base.corrupt || self.snapshot_conflicts;
-        out.push(Output::SendLeader(
-            conn,
-            ToLeader::Hello { epoch, nonce, history, last, rebuild },
-        ));
+
+        let hello = ToLeader::Hello {
+            epoch: base.log.epoch(),
+            nonce,
+            history: base.log.epochs().clone(),
+            last: base.log.last(),
+            rebuild: base.corrupt || self.snapshot_conflicts,
+        };
+        out.push(Output::SendLeader(conn, hello));
     }
 
     /// Handles a message of the stored epoch, or of any epoch under mutation B3.
@@ -225,40 +235,45 @@ impl Follower {
         {
             return self.append_unchecked::<V>(entries, *commit, base, out);
         }
+
+        // A message counts only if this epoch's leader sent it on the connection of the current handshake.
         if self.leader != Some((sender.peer, sender.incarnation)) {
             return;
         }
-        let Some(joining) = self.handshake else {
+        let Some(handshake) = self.handshake else {
             // The joined connection has closed, so start a handshake on this one.
             return self.start_handshake(sender.conn, base, out);
         };
-        if joining.conn != sender.conn {
+        if handshake.conn != sender.conn {
             return;
         }
+
         match message {
             ToFollower::CommonPoint { nonce, offset, unclean, .. } => {
-                let expected =
-                    joining.awaits_reply(nonce) && !base.corrupt && !self.snapshot_conflicts;
-                if expected || (V::REPEAT_TRUNCATE && joining.stage != JoinStage::Storing) {
-                    self.truncate_divergent_tail::<V>(joining, offset, unclean, base, out);
+                let is_expected =
+                    handshake.awaits_reply(nonce) && !base.corrupt && !self.snapshot_conflicts;
+                if is_expected || (V::REPEAT_TRUNCATE && handshake.stage != JoinStage::Storing) {
+                    self.truncate_divergent_tail::<V>(handshake, offset, unclean, base, out);
                 }
             }
             ToFollower::NeedSnapshot { nonce, common, offset, unclean, .. } => {
-                if joining.awaits_reply(nonce) && !self.check_divergence(common, unclean, base, out)
+                if handshake.awaits_reply(nonce)
+                    && !self.check_divergence(common, unclean, base, out)
                 {
-                    self.handshake = Some(JoinHandshake { stage: JoinStage::Fetching, ..joining });
+                    self.handshake =
+                        Some(JoinHandshake { stage: JoinStage::Fetching, ..handshake });
                     let Sender { peer, incarnation, .. } = sender;
                     out.push(Output::FetchSnapshot { peer, incarnation, common, offset });
                 }
             }
             // Records of the previous handshake may still arrive between `Hello` and its reply.
             ToFollower::Records { prev, entries, commit, .. } => {
-                if matches!(joining.stage, JoinStage::Joined(_)) {
-                    self.append::<V>(joining.conn, prev, &entries, commit, base, out);
+                if matches!(handshake.stage, JoinStage::Joined(_)) {
+                    self.append::<V>(handshake.conn, prev, &entries, commit, base, out);
                 }
             }
             ToFollower::Commit { commit, .. } => {
-                if matches!(joining.stage, JoinStage::Joined(_)) {
+                if matches!(handshake.stage, JoinStage::Joined(_)) {
                     base.advance_commit(commit, out);
                 }
             }
@@ -277,10 +292,12 @@ impl Follower {
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
+
         // A correct leader never reports a common point past the end of the follower's log.
         if common_offset > last {
             return;
         }
+
         if common_offset < last {
             if !V::REPEAT_TRUNCATE && self.check_divergence(common_offset, unclean, base, out) {
                 return;
@@ -291,11 +308,13 @@ impl Follower {
                 self.snapshot_conflicts = true;
                 return self.send_hello(handshake.conn, base, out);
             }
+
             let write = base.log.truncate(common_offset);
             out.push(Output::Truncate { write, to: common_offset });
             // Only an unclean election can roll back committed entries (R16).
             base.commit = base.commit.min(common_offset);
         }
+
         self.handshake = Some(JoinHandshake { stage: JoinStage::Joined(None), ..handshake });
         self.acknowledge::<V>(base, out);
     }
@@ -304,24 +323,23 @@ impl Follower {
     /// (R4). Either this replica or the leader has then lost data, so the replica is neither truncated nor rebuilt.
     fn check_divergence(
         &mut self,
-        to: Offset,
+        common_offset: Offset,
         unclean: bool,
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) -> bool {
-        let floor = if unclean { self.acked } else { self.acked.max(base.commit) };
-        if to >= floor {
+        let protected_offset = if unclean { self.acked } else { self.acked.max(base.commit) };
+        if common_offset >= protected_offset {
             return false;
         }
+
         self.handshake = None;
         let epoch = base.log.epoch();
-        base.mark_diverged(
-            format!(
-                "the leader of epoch {epoch} has this copy's entries up to {to} only, but those up to {floor} are \
-                 committed or acknowledged"
-            ),
-            out,
+        let reason = format!(
+            "the leader of epoch {epoch} has this copy's entries up to {common_offset} only, but those up to \
+             {protected_offset} are committed or acknowledged"
         );
+        base.mark_diverged(reason, out);
         true
     }
 
@@ -335,14 +353,16 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        let Some(present) = count_present_entries(base, prev, entries) else {
+        let Some(present_count) = count_present_entries(base, prev, entries) else {
             // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
             // the leader ships from the common point.
             return self.send_hello(conn, base, out);
         };
-        self.append_from::<V>(present, entries, commit, base, out);
+
+        self.append_from::<V>(present_count, entries, commit, base, out);
     }
 
+    /// Appends `entries[from..]`, acknowledges what is durable, and adopts the leader's commit offset.
     fn append_from<V: Mutations>(
         &mut self,
         from: usize,
@@ -356,6 +376,7 @@ impl Follower {
             base.has_received_tail = true;
             out.push(Output::Append { write, from, to: entries.len() });
         }
+
         self.acknowledge::<V>(base, out);
         base.advance_commit(commit, out);
     }
@@ -381,10 +402,12 @@ impl Follower {
         else {
             return;
         };
+
         let offset = base.log.durable_offset::<V>(base.me.options.sync);
         if *last_ack == Some(offset) || !(base.log.is_settled() || V::ACK_BEFORE_SYNC) {
             return;
         }
+
         *last_ack = Some(offset);
         self.acked = self.acked.max(offset);
         let ack = ToLeader::Ack { epoch: base.log.epoch(), nonce: *nonce, offset };
@@ -398,23 +421,31 @@ fn count_present_entries(
     prev: (Offset, Epoch),
     entries: &[(Offset, Epoch)],
 ) -> Option<usize> {
-    let (epochs, last) = (base.log.epochs(), base.log.last());
-    if prev.0 > last || epochs.epoch_at(prev.0) != prev.1 {
+    let epochs = base.log.epochs();
+    let last = base.log.last();
+    let (mut prev_offset, mut prev_epoch) = prev;
+    if prev_offset > last || epochs.epoch_at(prev_offset) != prev_epoch {
         return None;
     }
-    let mut before = prev;
-    let mut present = 0;
+
+    let mut present_count = 0;
     for (offset, epoch) in entries {
-        if *offset != before.0.next() || *epoch < before.1 || *epoch > base.log.epoch() {
+        // Offsets must be contiguous, and epochs must neither decrease nor exceed the leader's.
+        if *offset != prev_offset.next() || *epoch < prev_epoch || *epoch > base.log.epoch() {
             return None;
         }
+
+        // An entry that is shipped again must match the stored one.
         if *offset <= last {
             if epochs.epoch_at(*offset) != *epoch {
                 return None;
             }
-            present += 1;
+            present_count += 1;
         }
-        before = (*offset, *epoch);
+
+        prev_offset = *offset;
+        prev_epoch = *epoch;
     }
-    Some(present)
+
+    Some(present_count)
 }

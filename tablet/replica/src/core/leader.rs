@@ -60,17 +60,26 @@ pub(super) struct Leader {
     pub(super) running_since: Millis,
 }
 
+/// The contents of a follower's [`ToLeader::Hello`] in the leader's epoch.
+struct JoinRequest {
+    nonce: u64,
+    history: Epochs,
+    last: Offset,
+    rebuild: bool,
+}
+
 impl Leader {
     /// Creates a newly elected leader. Its view must be set, and its epoch is about to be stored.
     pub(super) fn new<V: Mutations>(base: &CommonState, ctx: StepContext<'_>) -> Self {
-        let start = base.log.last();
-        let surrendered = base.view.as_ref().and_then(|v| v.surrendered);
-        let granted = base.past_grants.last(surrendered).max(ctx.env.grants.start());
+        // A former leader may still read with a permit from this replica, unless it has surrendered (R11, R12).
+        let surrendered = base.view.as_ref().and_then(|view| view.surrendered);
+        let last_grant = base.past_grants.last(surrendered).max(ctx.env.grants.start());
         let wait =
             if V::SKIP_GRANT_WAIT { Duration::ZERO } else { base.me.timing.read_lease_grantor };
+
         let mut leader = Self {
-            barrier_offset: start,
-            wait_until: granted.plus(wait),
+            barrier_offset: base.log.last(),
+            wait_until: last_grant.plus(wait),
             elected_at: ctx.now,
             announced: false,
             serving: false,
@@ -95,48 +104,56 @@ impl Leader {
     pub(super) fn update_followers<V: Mutations>(&mut self, base: &CommonState, now: Millis) {
         let Some(view) = &base.view else { return };
         let me = base.me.tablet;
-        self.followers.retain(|f| hosts_replica(f.tablet, view));
-        for tablet in view.replicas.iter().copied().chain(view.in_sync.iter().map(|m| m.tablet)) {
+
+        // The leader tracks every other tablet that hosts a replica or is still in the in-sync set.
+        self.followers.retain(|follower| hosts_replica(follower.tablet, view));
+        for tablet in
+            view.replicas.iter().copied().chain(view.in_sync.iter().map(|member| member.tablet))
+        {
             if tablet != me && self.follower(tablet).is_none() {
                 self.followers.push(FollowerProgress::new(tablet, base.log.last(), now));
             }
         }
-        self.followers.sort_by_key(|f| f.tablet);
-        let former = std::mem::take(&mut self.commit_set);
+        self.followers.sort_by_key(|follower| follower.tablet);
+
+        // Distrust applies only inside the commit set. The time of a removal delays the follower's return.
+        let former_set = std::mem::take(&mut self.commit_set);
         self.commit_set = CommitSet::new::<V>(
             me,
             &view.in_sync,
-            self.pending_proposal.as_ref().map(|o| &o.proposed),
+            self.pending_proposal.as_ref().map(|proposal| &proposal.proposed),
         );
         for follower in &mut self.followers {
             if self.commit_set.member(follower.tablet).is_none() {
                 follower.reset_membership();
-                if former.member(follower.tablet).is_some() {
+                if former_set.member(follower.tablet).is_some() {
                     follower.removed_at = Some(now);
                 }
             } else {
                 follower.is_incomplete = false;
             }
         }
+
         self.refresh_minimums(base);
     }
 
     pub(super) fn follower(&self, tablet: TabletId) -> Option<&FollowerProgress> {
-        self.followers.iter().find(|f| f.tablet == tablet)
+        self.followers.iter().find(|follower| follower.tablet == tablet)
     }
 
     /// Returns the status of each follower.
     pub(super) fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
-        self.followers.iter().map(|f| FollowerStatus {
-            tablet: f.tablet,
-            acked: f.acked().unwrap_or_default(),
-            in_sync: self.commit_set.member(f.tablet).is_some(),
+        self.followers.iter().map(|follower| FollowerStatus {
+            tablet: follower.tablet,
+            acked: follower.acked().unwrap_or_default(),
+            in_sync: self.commit_set.member(follower.tablet).is_some(),
         })
     }
 
     /// Returns the status of each follower that has sent an acknowledgement in this epoch.
     pub(super) fn joined_followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
-        let joined = self.followers.iter().filter_map(|f| Some((f.tablet, f.acked()?)));
+        let joined =
+            self.followers.iter().filter_map(|follower| Some((follower.tablet, follower.acked()?)));
         joined.map(|(tablet, acked)| FollowerStatus {
             tablet,
             acked,
@@ -146,13 +163,18 @@ impl Leader {
 
     /// Returns the connections to the followers.
     pub(super) fn links(&self) -> Vec<(TabletId, Link)> {
-        self.followers.iter().filter_map(|f| Some((f.tablet, f.link?))).collect()
+        self.followers
+            .iter()
+            .filter_map(|follower| Some((follower.tablet, follower.link?)))
+            .collect()
     }
 
     /// Takes over the connections from this tablet's previous epoch as leader. The followers must rejoin.
     pub(super) fn adopt_links(&mut self, links: Vec<(TabletId, Link)>) {
         for (tablet, link) in links {
-            if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == tablet) {
+            if let Some(follower) =
+                self.followers.iter_mut().find(|follower| follower.tablet == tablet)
+            {
                 follower.connected(link.conn, link.incarnation, link.since);
             }
         }
@@ -168,7 +190,7 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == peer) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.tablet == peer) {
             follower.connected(conn, incarnation, ctx.now);
             if self.announced {
                 send_lead(follower, base.log.epoch(), ctx.now, out);
@@ -185,7 +207,7 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
-        if let Some(follower) = self.followers.iter_mut().find(|f| f.is_on(conn)) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.is_on(conn)) {
             follower.disconnected(last, ctx.now);
             self.propose_membership::<V>(base, ctx, out);
         }
@@ -205,7 +227,10 @@ impl Leader {
             }
             self.propose_membership::<V>(base, ctx, out);
         }
+
         self.advance::<V>(base, ctx, out);
+
+        // An entry that has just become durable may allow the leader to revoke eligibility (R47).
         if !base.eligible_replicas().is_empty() {
             self.propose_membership::<V>(base, ctx, out);
         }
@@ -221,13 +246,18 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         let own_epoch = base.log.epoch();
-        let Some(index) = self.followers.iter_mut().position(|f| f.is_on(conn)) else { return };
+        let Some(index) = self.followers.iter_mut().position(|follower| follower.is_on(conn))
+        else {
+            return;
+        };
         if !self.announced {
             return;
         }
+
         match message {
             ToLeader::Hello { epoch, nonce, history, last, rebuild } if epoch == own_epoch => {
-                self.on_hello(index, nonce, (&history, last), rebuild, base, out);
+                self.on_hello(index, &JoinRequest { nonce, history, last, rebuild }, base, out);
+
                 // The follower may have rejoined without entries that it had acknowledged.
                 self.refresh_minimums(base);
                 self.propose_membership::<V>(base, ctx, out);
@@ -235,7 +265,8 @@ impl Leader {
             ToLeader::Ack { epoch, nonce, offset }
                 if epoch == own_epoch || (V::OLD_ACKS && epoch < own_epoch) =>
             {
-                if self.on_ack(index, (epoch < own_epoch, nonce), offset, base, ctx.now) {
+                let is_old_epoch = epoch < own_epoch;
+                if self.on_ack(index, is_old_epoch, nonce, offset, base, ctx.now) {
                     self.advance::<V>(base, ctx, out);
                     if self.has_candidates(base) || !base.eligible_replicas().is_empty() {
                         self.propose_membership::<V>(base, ctx, out);
@@ -260,40 +291,52 @@ impl Leader {
     fn on_hello(
         &mut self,
         index: usize,
-        nonce: u64,
-        (history, last): (&Epochs, Offset),
-        rebuild: bool,
+        request: &JoinRequest,
         base: &CommonState,
         out: &mut Vec<Output>,
     ) {
+        let JoinRequest { nonce, ref history, last, rebuild } = *request;
         let follower = &mut self.followers[index];
         let in_commit_set = self.commit_set.member(follower.tablet).is_some();
         if !in_commit_set {
             follower.reset_membership();
         }
-        let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return };
+        let Some(link) = follower.link.as_mut().filter(|link| !link.left) else { return };
+
+        let conn = link.conn;
+        let epoch = base.log.epoch();
         let offset = base.log.epochs().common_point(base.log.last(), history, last);
+
         // A follower that lacks entries which it acknowledged has lost data, and no longer counts (R6).
         follower.untrusted |= offset < follower.highest_acked;
-        let (conn, epoch) = (link.conn, base.log.epoch());
-        // An unclean election after the follower's last entry may roll back entries that it knows as committed (R16).
-        let known = history.last().map_or(Epoch(0), |(epoch, _)| epoch);
-        let unclean = base.view.as_ref().is_some_and(|v| v.last_unclean > known);
         follower.is_incomplete = !in_commit_set && (rebuild || offset < base.commit);
+
+        // An unclean election after the follower's last entry may roll back entries that it knows as committed (R16).
+        let last_epoch = history.last().map_or(Epoch(0), |(epoch, _)| epoch);
+        let unclean = base.view.as_ref().is_some_and(|view| view.last_unclean > last_epoch);
+
         if rebuild || offset < base.floor {
             link.handshake = None;
             out.push(Output::StopShip(conn));
+
             // A possible member of the in-sync set and an eligible replica can be elected, so they must keep their data
             // until the meta group has decided otherwise. They get `Lead` again later.
             if in_commit_set {
                 follower.untrusted = true;
             } else if !base.eligible_replicas().contains(&follower.tablet) {
-                let (common, offset) = (offset, base.floor);
-                let need = ToFollower::NeedSnapshot { epoch, nonce, common, offset, unclean };
-                out.push(Output::SendFollower(conn, need));
+                let reply = ToFollower::NeedSnapshot {
+                    epoch,
+                    nonce,
+                    common: offset,
+                    offset: base.floor,
+                    unclean,
+                };
+                out.push(Output::SendFollower(conn, reply));
             }
             return;
         }
+
+        // The log still reaches back to the common point, so the follower can catch up from it.
         link.handshake = Some(Handshake { nonce, acked: None });
         out.push(Output::SendFollower(
             conn,
@@ -311,31 +354,38 @@ impl Leader {
     fn on_ack(
         &mut self,
         index: usize,
-        (old, nonce): (bool, u64),
+        is_old_epoch: bool,
+        nonce: u64,
         offset: Offset,
         base: &CommonState,
         now: Millis,
     ) -> bool {
         let last = base.log.last();
         let follower = &mut self.followers[index];
-        let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return false };
-        let joining = match &mut link.handshake {
+        let Some(link) = follower.link.as_mut().filter(|link| !link.left) else { return false };
+
+        let handshake = match &mut link.handshake {
             // Mutation B9.
-            joining if old => joining.get_or_insert(Handshake { nonce: 0, acked: None }),
-            Some(joining) if joining.nonce == nonce => joining,
+            handshake if is_old_epoch => {
+                handshake.get_or_insert(Handshake { nonce: 0, acked: None })
+            }
+            Some(handshake) if handshake.nonce == nonce => handshake,
             _ => return false,
         };
+
         // No replica can have entries that this log does not have.
-        if offset > last || joining.acked.is_some_and(|known| known >= offset) {
+        if offset > last || handshake.acked.is_some_and(|acked| acked >= offset) {
             return false;
         }
-        joining.acked = Some(offset);
+
+        handshake.acked = Some(offset);
         follower.highest_acked = follower.highest_acked.max(offset);
-        let counted = match self.commit_set.member(follower.tablet) {
+
+        let counted_offset = match self.commit_set.member(follower.tablet) {
             Some(member) => follower.counted_offset(member),
             None => Some(offset),
         };
-        follower.update_lag(counted, last, now);
+        follower.update_lag(counted_offset, last, now);
         true
     }
 
@@ -348,8 +398,10 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         for follower in &mut self.followers {
-            let joining = follower.link.and_then(|link| link.handshake);
-            if joining.is_some_and(|j| j.acked.is_none_or(|acked| acked < base.floor)) {
+            let handshake = follower.link.and_then(|link| link.handshake);
+            if handshake
+                .is_some_and(|handshake| handshake.acked.is_none_or(|acked| acked < base.floor))
+            {
                 follower.restart_handshake(base.log.epoch(), ctx.now, out);
             }
         }
@@ -368,12 +420,15 @@ impl Leader {
             // Resending restarts the handshake, which takes two round trips.
             let resend_interval =
                 base.me.timing.propose_again + 2 * ctx.env.paces.distance(follower.tablet);
-            let silent = follower.link.is_some_and(|l| {
-                !l.left
-                    && l.handshake.is_none_or(|j| j.acked.is_none())
-                    && l.lead_sent_at.is_some_and(|told| now.since(told) >= resend_interval)
+            let is_silent = follower.link.is_some_and(|link| {
+                !link.left
+                    && link.handshake.is_none_or(|handshake| handshake.acked.is_none())
+                    && link
+                        .lead_sent_at
+                        .is_some_and(|sent_at| now.since(sent_at) >= resend_interval)
             });
-            if silent {
+
+            if is_silent {
                 send_lead(follower, base.log.epoch(), now, out);
             }
         }

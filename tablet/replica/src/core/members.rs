@@ -1,7 +1,9 @@
 //! Decides which replicas should be in the in-sync set, and proposes changes (R7, R8).
 //!
 //! Invariants: at most one proposal is pending. It is resent unchanged until the partition's version changes or the
-//! proposal is rejected. Meanwhile the commit set includes every replica that may be in the in-sync set (see `commit`).
+//! proposal is rejected. Meanwhile the commit set includes every replica that may be in the in-sync set
+//! (see [`commit`](crate::commit)).
+//!
 //! A leader adds a follower only after its barrier, once the follower has acknowledged the commit offset in this epoch.
 //! The proposal names the incarnation that sent this acknowledgement.
 //!
@@ -12,7 +14,7 @@
 //!   group would rather elect that follower while it appears healthy (R20b);
 //! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
 //!   members that are receiving a large message stay, because a new leader would only send the same message over the
-//!   same slow links. In a new partition, a responsive member also gets the time that creating its table may take.
+//!   same slow network. In a new partition, a responsive member also gets the time that creating its table may take.
 //!   A distant member also gets the round trips that connecting takes (R7d);
 //! * as soon as it falls behind another follower, if a majority remains that satisfies `min_insync` and
 //!   `min_insync_zones` ([`stragglers`](crate::stragglers));
@@ -56,7 +58,8 @@ impl PendingProposal {
     }
 
     fn send(&self, base: &CommonState, out: &mut Vec<Output>) {
-        let (epoch, in_sync) = (base.log.epoch(), self.proposed.in_sync().to_vec());
+        let epoch = base.log.epoch();
+        let in_sync = self.proposed.in_sync().to_vec();
         let eligibility = self.eligibility.clone();
         out.push(Output::Propose { epoch, expected: self.expected, in_sync, eligibility });
     }
@@ -73,17 +76,21 @@ impl Leader {
         let now = ctx.now;
         let last = base.log.last();
         for follower in &mut self.followers {
-            let counted = match self.commit_set.member(follower.tablet) {
+            let counted_offset = match self.commit_set.member(follower.tablet) {
                 Some(member) => follower.counted_offset(member),
                 None => follower.acked(),
             };
-            follower.update_lag(counted, last, now);
+            follower.update_lag(counted_offset, last, now);
         }
+
         self.advance::<V>(base, ctx, out);
+
+        // The core sets no timers, so ticks retry the messages that may have been lost.
         if self.announced && !self.superseded {
             self.resend_lead(base, ctx, out);
             self.resend_proposal(base, base.me.timing.propose_again, now, out);
         }
+
         self.propose_membership::<V>(base, ctx, out);
         self.fail_waiting(base, now, out);
     }
@@ -97,23 +104,26 @@ impl Leader {
     ) {
         self.pending_proposal = None;
         self.rejected = None;
+
         if let Some(view) = &base.view {
-            let gone = self
+            let obsolete_links = self
                 .followers
                 .iter()
-                .filter(|f| !hosts_replica(f.tablet, view))
-                .filter_map(|f| f.link);
-            out.extend(gone.map(|link| Output::StopShip(link.conn)));
+                .filter(|follower| !hosts_replica(follower.tablet, view))
+                .filter_map(|follower| follower.link);
+            out.extend(obsolete_links.map(|link| Output::StopShip(link.conn)));
+
             // A replica outside the set may have been deleted and recreated while this leader missed views. Its earlier
             // acknowledgements then mean nothing, so it must rejoin (R8).
-            let outside = |f: &&mut FollowerProgress| {
-                view.replicas.contains(&f.tablet)
-                    && view.in_sync.iter().all(|m| m.tablet != f.tablet)
-            };
-            for follower in self.followers.iter_mut().filter(outside).filter(|_| !V::KEEP_JOINED) {
-                follower.restart_handshake(base.log.epoch(), ctx.now, out);
+            for follower in &mut self.followers {
+                let is_outside = view.replicas.contains(&follower.tablet)
+                    && view.in_sync.iter().all(|member| member.tablet != follower.tablet);
+                if is_outside && !V::KEEP_JOINED {
+                    follower.restart_handshake(base.log.epoch(), ctx.now, out);
+                }
             }
         }
+
         self.on_membership_changed::<V>(base, ctx, out);
     }
 
@@ -127,15 +137,22 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if applied || !self.pending_proposal.as_ref().is_some_and(|o| o.proposes(expected, in_sync))
+        if applied
+            || !self
+                .pending_proposal
+                .as_ref()
+                .is_some_and(|proposal| proposal.proposes(expected, in_sync))
         {
             return;
         }
-        let until = ctx.now.plus(base.me.timing.propose_again);
-        self.rejected = self.pending_proposal.take().map(|open| (open, until));
+
+        // Remembering the rejection keeps the leader from repeating the same proposal immediately.
+        let retry_at = ctx.now.plus(base.me.timing.propose_again);
+        self.rejected = self.pending_proposal.take().map(|proposal| (proposal, retry_at));
         self.on_membership_changed::<V>(base, ctx, out);
     }
 
+    /// Rebuilds the commit set after a proposal is settled, which may unblock commits and the next proposal.
     fn on_membership_changed<V: Mutations>(
         &mut self,
         base: &mut CommonState,
@@ -155,12 +172,12 @@ impl Leader {
         now: Millis,
         out: &mut Vec<Output>,
     ) {
-        if let Some(open) = &mut self.pending_proposal
+        if let Some(proposal) = &mut self.pending_proposal
             && !self.superseded
-            && now.since(open.sent_at) >= min_age
+            && now.since(proposal.sent_at) >= min_age
         {
-            open.sent_at = now;
-            open.send(base, out);
+            proposal.sent_at = now;
+            proposal.send(base, out);
         }
     }
 
@@ -179,6 +196,8 @@ impl Leader {
             return;
         }
         let Some(view) = &base.view else { return };
+
+        // Only one proposal may be pending, so the most urgent change goes first.
         let proposed = self
             .mark_untrusted_proposal(view, ctx)
             .or_else(|| self.removal_proposal(view, base, ctx))
@@ -195,11 +214,13 @@ impl Leader {
         if self.was_rejected(view.version, &proposed, ctx.now) {
             return;
         }
-        let open =
+
+        let proposal =
             PendingProposal { expected: view.version, proposed, eligibility, sent_at: ctx.now };
-        open.send(base, out);
-        self.pending_proposal = Some(open);
+        proposal.send(base, out);
+        self.pending_proposal = Some(proposal);
         self.update_followers::<V>(base, ctx.now);
+
         // Only mutation B1 can commit here, by not waiting for the member being removed. Otherwise a proposal never
         // shrinks the commit set.
         self.advance::<V>(base, ctx, out);
@@ -207,13 +228,19 @@ impl Leader {
 
     /// Returns a proposal that marks the members that lost acknowledged entries as untrusted (R6).
     fn mark_untrusted_proposal(&self, view: &View, ctx: StepContext<'_>) -> Option<ProposedSet> {
-        let lost = |m: &Member| self.follower(m.tablet).is_some_and(|f| f.untrusted);
-        if view.in_sync.iter().all(|m| m.untrusted || !lost(m)) {
+        let has_lost_entries = |member: &Member| {
+            self.follower(member.tablet).is_some_and(|follower| follower.untrusted)
+        };
+        if view.in_sync.iter().all(|member| member.untrusted || !has_lost_entries(member)) {
             return None;
         }
-        let marked = |m: &Member| Member { untrusted: m.untrusted || lost(m), ..*m };
-        let set = ProposedSet::Removal(view.in_sync.iter().map(marked).collect());
-        Some(set).filter(|p| !self.was_rejected(view.version, p, ctx.now))
+
+        let mark = |member: &Member| Member {
+            untrusted: member.untrusted || has_lost_entries(member),
+            ..*member
+        };
+        let proposed = ProposedSet::Removal(view.in_sync.iter().map(mark).collect());
+        (!self.was_rejected(view.version, &proposed, ctx.now)).then_some(proposed)
     }
 
     /// Returns a proposal without the members that must be removed (R7).
@@ -224,28 +251,37 @@ impl Leader {
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
         let me = base.me.tablet;
-        let stays = |m: &Member, broken_for| {
-            m.tablet == me || !self.should_remove(m, broken_for, base, ctx)
+        let is_healthy = |member: &Member, reconnect_grace| {
+            member.tablet == me || !self.should_remove(member, reconnect_grace, base, ctx)
         };
-        let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, Duration::ZERO));
-        let stays = |m: &Member, broken_for| {
-            stays(m, broken_for) || (!others_stay && self.is_receiving(m, base, ctx))
+
+        // A leader that would be left alone gives its members time to reconnect or to receive a large message.
+        let others_stay = view
+            .in_sync
+            .iter()
+            .any(|member| member.tablet != me && is_healthy(member, Duration::ZERO));
+        let stays = |member: &Member, reconnect_grace| {
+            is_healthy(member, reconnect_grace)
+                || (!others_stay && self.is_receiving(member, base, ctx))
         };
-        let broken_for = if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
+        let reconnect_grace =
+            if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
+
         // Avoid the allocation in the common case that all members stay.
-        if view.in_sync.iter().all(|m| stays(m, broken_for)) {
+        if view.in_sync.iter().all(|member| stays(member, reconnect_grace)) {
             return None;
         }
 
+        // If the meta group has rejected the set with substitutes, the plain removal is the fallback.
         let remaining: Vec<Member> =
-            view.in_sync.iter().filter(|m| stays(m, broken_for)).copied().collect();
+            view.in_sync.iter().filter(|member| stays(member, reconnect_grace)).copied().collect();
         let substitutes =
             self.followers.iter().filter(|_| ctx.env.stragglers.is_enabled(&base.me.timing));
         let proposals = [
             self.with_substitutes(remaining.clone(), substitutes, view, base, ctx),
             ProposedSet::Removal(remaining),
         ];
-        proposals.into_iter().find(|p| !self.was_rejected(view.version, p, ctx.now))
+        proposals.into_iter().find(|proposal| !self.was_rejected(view.version, proposal, ctx.now))
     }
 
     /// Returns a proposal without the stragglers, if enough responsive members remain or can replace them (R7c).
@@ -265,7 +301,8 @@ impl Leader {
         let remaining: Vec<Member> =
             view.in_sync.iter().filter(|member| !straggles(member)).copied().collect();
         let has_joined = |member: &Member| {
-            self.follower(member.tablet).is_some_and(|f| f.counted_offset(member).is_some())
+            self.follower(member.tablet)
+                .is_some_and(|follower| follower.counted_offset(member).is_some())
         };
         if !remaining.iter().all(|member| is_leader(member) || has_joined(member)) {
             return None;
@@ -323,41 +360,50 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
-        let (me, timing) = (base.me.tablet, &base.me.timing);
+        let me = base.me.tablet;
+        let timing = &base.me.timing;
         let paces = &ctx.env.paces;
+
         // A predecessor that is slow right after its handover has most likely lost the leadership for that reason.
         let is_slow_predecessor = |tablet: TabletId| {
             let shortly_after = self.elected_at.plus(timing.slow_for);
             view.surrendered == Some(tablet)
                 && paces.is_slow_since(tablet, shortly_after, ctx.now, timing)
         };
-        let slow = |m: &Member| {
-            m.tablet != me
-                && (paces.should_remove(m.tablet, ctx.now, timing) || is_slow_predecessor(m.tablet))
+        let is_slow = |member: &Member| {
+            member.tablet != me
+                && (paces.should_remove(member.tablet, ctx.now, timing)
+                    || is_slow_predecessor(member.tablet))
         };
-        if !self.serving || !view.in_sync.iter().any(slow) {
+        if !self.serving || !view.in_sync.iter().any(is_slow) {
             return None;
         }
-        let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
-        let enough = self.is_sufficient(&in_sync, view, base);
-        Some(ProposedSet::Removal(in_sync))
-            .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
+
+        let in_sync: Vec<Member> =
+            view.in_sync.iter().filter(|member| !is_slow(member)).copied().collect();
+        let proposed = ProposedSet::Removal(in_sync);
+        let is_acceptable = self.is_sufficient(proposed.in_sync(), view, base)
+            && !self.was_rejected(view.version, &proposed, ctx.now);
+        is_acceptable.then_some(proposed)
     }
 
+    /// Returns whether a member is untrusted, lagging or silent, or has been disconnected for `reconnect_grace`.
     fn should_remove(
         &self,
         member: &Member,
-        broken_for: Duration,
+        reconnect_grace: Duration,
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> bool {
         let Some(follower) = self.follower(member.tablet) else { return false };
         let lag = base.me.timing.replica_lag;
-        let broken =
-            follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= broken_for);
+        let is_disconnected =
+            follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= reconnect_grace);
+
+        // A member gets extra time to create the replicas of a new table, and to connect from a distance (R7d).
         let is_new = base.log.epoch() == Epoch(1) && !self.serving;
         let max_lag = if is_new { lag + base.me.creation_time } else { lag };
-        let behind = follower.behind_since().is_some_and(|since| {
+        let is_lagging = follower.behind_since().is_some_and(|since| {
             let includes_connecting = follower.link.is_none_or(|link| since <= link.since);
             let allowance = if includes_connecting {
                 ctx.env.paces.join_allowance(member.tablet)
@@ -366,18 +412,23 @@ impl Leader {
             };
             self.has_elapsed(since, max_lag + allowance, ctx.now)
         });
+
         member.untrusted
             || follower.untrusted
-            || broken
-            || behind
+            || is_disconnected
+            || is_lagging
             || self.is_silent(follower, lag, ctx)
     }
 
     /// Whether a trusted member has recently reported progress on a large message.
     fn is_receiving(&self, member: &Member, base: &CommonState, ctx: StepContext<'_>) -> bool {
-        let follower = self.follower(member.tablet).filter(|f| !f.untrusted && !member.untrusted);
-        let reported = follower.and_then(|f| ctx.env.permits.receiving(f.link?.conn));
-        reported.is_some_and(|reported| ctx.now.since(reported) < base.me.timing.replica_lag)
+        let follower = self
+            .follower(member.tablet)
+            .filter(|follower| !follower.untrusted && !member.untrusted);
+        let reported_at =
+            follower.and_then(|follower| ctx.env.permits.receiving(follower.link?.conn));
+        reported_at
+            .is_some_and(|reported_at| ctx.now.since(reported_at) < base.me.timing.replica_lag)
     }
 
     /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
@@ -389,6 +440,7 @@ impl Leader {
         })
     }
 
+    /// Returns whether `lag` has passed since `since`, counting only the time after this process was last paused.
     fn has_elapsed(&self, since: Millis, lag: Duration, now: Millis) -> bool {
         now.since(since.max(self.running_since)) >= lag
     }
@@ -403,14 +455,16 @@ impl Leader {
         if !self.serving && !V::ADD_BEFORE_BARRIER {
             return None;
         }
-        let candidates =
-            self.followers.iter().filter_map(|f| self.addable_member(f, view, base, ctx));
-        let sets = candidates.map(|member| {
+
+        let candidates = self
+            .followers
+            .iter()
+            .filter_map(|follower| self.addable_member(follower, view, base, ctx));
+        let mut proposals = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
             ProposedSet::Addition(set)
         });
-        let mut sets = sets.filter(|p| !self.was_rejected(view.version, p, ctx.now));
-        sets.next()
+        proposals.find(|proposal| !self.was_rejected(view.version, proposal, ctx.now))
     }
 
     /// Returns the member for a follower that is ready, and is not kept out for being slow or recently removed.
@@ -448,10 +502,11 @@ impl Leader {
 
         let caught_up = follower.acked()? >= base.commit;
         let responsive = ctx.env.permits.is_responsive(link.conn, ctx.now, timing);
-        let behind = follower
+        let is_lagging = follower
             .behind_since()
             .is_some_and(|since| self.has_elapsed(since, timing.replica_lag, ctx.now));
-        let is_ready = may_be_added(follower.tablet, view) && caught_up && responsive && !behind;
+        let is_ready =
+            may_be_added(follower.tablet, view) && caught_up && responsive && !is_lagging;
         is_ready.then_some(Member {
             tablet: follower.tablet,
             incarnation: link.incarnation,
@@ -462,24 +517,27 @@ impl Leader {
     /// Whether a connected replica may be added to the set.
     pub(super) fn has_candidates(&self, base: &CommonState) -> bool {
         base.view.as_ref().is_some_and(|view| {
-            self.followers.iter().any(|f| f.acked().is_some() && may_be_added(f.tablet, view))
+            self.followers
+                .iter()
+                .any(|follower| follower.acked().is_some() && may_be_added(follower.tablet, view))
         })
     }
 
+    /// Returns whether the meta group has rejected this proposal too recently for a retry.
     fn was_rejected(&self, version: Version, proposed: &ProposedSet, now: Millis) -> bool {
-        let rejected = self.rejected.as_ref().filter(|(_, until)| now < *until);
-        rejected.is_some_and(|(open, _)| open.proposes(version, proposed.in_sync()))
+        let rejected = self.rejected.as_ref().filter(|(_, retry_at)| now < *retry_at);
+        rejected.is_some_and(|(proposal, _)| proposal.proposes(version, proposed.in_sync()))
     }
 }
 
 /// Returns whether the tablet hosts a replica of the partition or is still in the in-sync set.
 pub(super) fn hosts_replica(tablet: TabletId, view: &View) -> bool {
-    view.replicas.contains(&tablet) || view.in_sync.iter().any(|m| m.tablet == tablet)
+    view.replicas.contains(&tablet) || view.in_sync.iter().any(|member| member.tablet == tablet)
 }
 
 /// Returns whether the tablet hosts a replica that is neither in the in-sync set nor held.
 fn may_be_added(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet)
         && !view.held.contains(&tablet)
-        && view.in_sync.iter().all(|m| m.tablet != tablet)
+        && view.in_sync.iter().all(|member| member.tablet != tablet)
 }

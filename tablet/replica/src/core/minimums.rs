@@ -52,11 +52,13 @@ impl Leader {
         view: &View,
         base: &CommonState,
     ) -> Minimums {
-        let is_trusted = |m: &&Member| {
-            m.tablet == base.me.tablet
-                || !(m.untrusted || self.follower(m.tablet).is_some_and(|f| f.untrusted))
+        let is_trusted = |member: &&Member| {
+            member.tablet == base.me.tablet
+                || !(member.untrusted
+                    || self.follower(member.tablet).is_some_and(|follower| follower.untrusted))
         };
-        let trusted = members.iter().filter(is_trusted).map(|m| m.tablet);
+
+        let trusted = members.iter().filter(is_trusted).map(|member| member.tablet);
         Minimums::of_tablets(trusted, view, &base.me.options)
     }
 

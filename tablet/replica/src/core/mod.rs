@@ -2,18 +2,18 @@
 //! meta group has elected it (R1).
 //!
 //! Invariants, with the modules that maintain them:
-//! * no message is sent in an epoch before that epoch is synced (R2): `base`, `journal`;
-//! * a follower's log equals its leader's up to the offset that it acknowledges (R3-R5): `follower`;
+//! * no message is sent in an epoch before that epoch is synced (R2): [`base`], [`journal`](crate::journal);
+//! * a follower's log equals its leader's up to the offset that it acknowledges (R3-R5): [`follower`];
 //! * a leader commits only entries that its entire commit set has, and only after its barrier, the point at which that
-//!   set has confirmed the log that the leader inherited (R6, R9, R10): `serve`;
+//!   set has confirmed the log that the leader inherited (R6, R9, R10): [`serve`];
 //! * a leader reads only with a permit from every member of its commit set, and a new leader waits until the permits
-//!   that it granted as a follower have expired (R11): `serve`;
+//!   that it granted as a follower have expired (R11): [`serve`];
 //! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
-//!   R8): `members`;
+//!   R8): [`members`];
 //! * a leader admits writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
-//!   (R36): `minimums`;
+//!   (R36): [`minimums`];
 //! * a leader commits nothing that a replica which may still be elected lacks, even outside the in-sync set (R47, R48):
-//!   `eligibility`.
+//!   [`eligibility`].
 //!
 //! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
 //! write fails, it discards the other outputs and rebuilds the core from the log.
@@ -98,78 +98,77 @@ impl<V: Mutations> Replica<V> {
             // A lease extension creates no work for a quiescent leader.
             leader.quiescent &= matches!(input, Input::Tick | Input::MetaLease(_));
         }
-        match input {
-            Input::View(view) => self.view_changed(view, ctx, out),
-            Input::Options(options) => {
-                self.base.me.options = options;
-                match &mut self.role {
-                    Role::Follower(follower) => follower.on_synced::<V>(&mut self.base, out),
+
+        self.dispatch(input, ctx, out);
+    }
+
+    /// Applies an input to the common state, and passes it to the current role.
+    fn dispatch(&mut self, input: Input, ctx: StepContext<'_>, out: &mut Vec<Output>) {
+        let base = &mut self.base;
+        match (input, &mut self.role) {
+            // Only these inputs can change the role.
+            (Input::View(view), _) => self.view_changed(view, ctx, out),
+            (Input::FromLeader { conn, peer, incarnation, message }, _) => {
+                self.on_leader_message(Sender { conn, peer, incarnation }, message, ctx, out);
+            }
+
+            // These inputs concern both roles.
+            (Input::Options(options), role) => {
+                base.me.options = options;
+                match role {
+                    Role::Follower(follower) => follower.on_synced::<V>(base, out),
                     Role::Leader(leader) => {
-                        leader.refresh_minimums(&self.base);
-                        leader.advance::<V>(&mut self.base, ctx, out);
+                        leader.refresh_minimums(base);
+                        leader.advance::<V>(base, ctx, out);
                     }
                 }
             }
-            Input::MetaLease(until) => {
-                self.base.lease_until = self.base.lease_until.max(until);
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_lease_renewed::<V>(&mut self.base, ctx, out);
+            (Input::MetaLease(until), role) => {
+                base.lease_until = base.lease_until.max(until);
+                if let Role::Leader(leader) = role {
+                    leader.on_lease_renewed::<V>(base, ctx, out);
                 }
             }
-            Input::Connected { conn, peer, incarnation } => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_connected(conn, peer, incarnation, &self.base, ctx, out);
-                }
-            }
-            Input::Disconnected(conn) => match &mut self.role {
-                Role::Follower(follower) => {
-                    follower.on_disconnected(conn, &mut self.base, ctx, out)
-                }
-                Role::Leader(leader) => leader.on_disconnected::<V>(conn, &mut self.base, ctx, out),
+            (Input::Disconnected(conn), role) => match role {
+                Role::Follower(follower) => follower.on_disconnected(conn, base, ctx, out),
+                Role::Leader(leader) => leader.on_disconnected::<V>(conn, base, ctx, out),
             },
-            Input::FromLeader { conn, peer, incarnation, message } => {
-                self.on_leader_message(Sender { conn, peer, incarnation }, message, ctx, out);
-            }
-            Input::FromFollower { conn, message } => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_message::<V>(conn, message, &mut self.base, ctx, out);
+            (Input::Synced(write), role) => {
+                base.log.mark_synced(write);
+                match role {
+                    Role::Follower(follower) => follower.on_synced::<V>(base, out),
+                    Role::Leader(leader) => leader.on_synced::<V>(base, ctx, out),
                 }
             }
-            Input::Synced(write) => {
-                self.base.log.mark_synced(write);
-                match &mut self.role {
-                    Role::Follower(follower) => follower.on_synced::<V>(&mut self.base, out),
-                    Role::Leader(leader) => leader.on_synced::<V>(&mut self.base, ctx, out),
+            (Input::Snapshot(to), _) => base.snapshot = base.snapshot.max(to),
+            (Input::Floor(to), role) => {
+                base.floor = base.floor.max(to);
+                base.snapshot = base.snapshot.max(to);
+                if let Role::Leader(leader) = role {
+                    leader.on_floor_moved(base, ctx, out);
                 }
             }
-            Input::Snapshot(to) => self.base.snapshot = self.base.snapshot.max(to),
-            Input::Floor(to) => {
-                self.base.floor = self.base.floor.max(to);
-                self.base.snapshot = self.base.snapshot.max(to);
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_floor_moved(&self.base, ctx, out);
-                }
+
+            // The remaining inputs concern only a leader.
+            (_, Role::Follower(_)) => {}
+            (Input::Connected { conn, peer, incarnation }, Role::Leader(leader)) => {
+                leader.on_connected(conn, peer, incarnation, base, ctx, out);
             }
-            Input::Verdict { expected, in_sync, applied } => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_verdict::<V>(expected, &in_sync, applied, &mut self.base, ctx, out);
-                }
+            (Input::FromFollower { conn, message }, Role::Leader(leader)) => {
+                leader.on_message::<V>(conn, message, base, ctx, out);
             }
-            Input::NameserverChanged => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.resend_proposal(&self.base, Duration::ZERO, ctx.now, out);
-                }
+            (Input::Verdict { expected, in_sync, applied }, Role::Leader(leader)) => {
+                leader.on_verdict::<V>(expected, &in_sync, applied, base, ctx, out);
             }
-            Input::Drain { epoch, deadline } => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.start_drain::<V>(epoch, deadline, &mut self.base, ctx, out);
-                }
+            (Input::NameserverChanged, Role::Leader(leader)) => {
+                leader.resend_proposal(base, Duration::ZERO, ctx.now, out);
             }
-            Input::Tick => {
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.tick::<V>(&mut self.base, ctx, out);
-                    leader.quiescent = leader.is_quiescent(&self.base);
-                }
+            (Input::Drain { epoch, deadline }, Role::Leader(leader)) => {
+                leader.start_drain::<V>(epoch, deadline, base, ctx, out);
+            }
+            (Input::Tick, Role::Leader(leader)) => {
+                leader.tick::<V>(base, ctx, out);
+                leader.quiescent = leader.is_quiescent(base);
             }
         }
     }
@@ -177,25 +176,30 @@ impl<V: Mutations> Replica<V> {
     /// Handles a decision of the meta group. Older decisions, from a nameserver that lags behind, are ignored (R7).
     fn view_changed(&mut self, view: View, ctx: StepContext<'_>, out: &mut Vec<Output>) {
         let base = &mut self.base;
-        if base.view.as_ref().is_some_and(|known| view.version <= known.version) {
+        if base.view.as_ref().is_some_and(|current_view| view.version <= current_view.version) {
             return;
         }
+
         let epoch = view.epoch;
-        let elected = CommonState::is_elected(&view, &base.me)
+        let is_elected = CommonState::is_elected(&view, &base.me)
             || (V::RESUME_EPOCH && view.leader == base.me.tablet);
-        let known = base.known_epoch();
+        let known_epoch = base.known_epoch();
         base.view = Some(view);
         base.clear_divergence_before(epoch, out);
-        let stored = base.log.epoch();
+
+        // A leader keeps its role until a view names a later epoch.
+        let stored_epoch = base.log.epoch();
         if let Role::Leader(leader) = &mut self.role
-            && epoch <= stored
+            && epoch <= stored_epoch
         {
             return leader.on_view_changed::<V>(base, ctx, out);
         }
-        let fresh = epoch > stored || (V::RESUME_EPOCH && epoch == stored);
-        if elected && fresh && !base.is_quarantined() {
+
+        // A replica leads only in an epoch that it has not entered before, so it never resumes one (R1).
+        let is_new_epoch = epoch > stored_epoch || (V::RESUME_EPOCH && epoch == stored_epoch);
+        if is_elected && is_new_epoch && !base.is_quarantined() {
             self.become_leader(epoch, ctx, out);
-        } else if epoch > known {
+        } else if epoch > known_epoch {
             self.leave_epoch(epoch, ctx, out);
         }
     }
@@ -203,14 +207,16 @@ impl<V: Mutations> Replica<V> {
     /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
     /// R10).
     fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
-        let former = match &mut self.role {
+        let former_links = match &mut self.role {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader.links()),
         };
+
         self.leave_epoch(epoch, ctx, out);
         self.base.store_epoch(epoch, true, out);
+
         let mut leader = Leader::new::<V>(&self.base, ctx);
-        leader.adopt_links(former.unwrap_or_default());
+        leader.adopt_links(former_links.unwrap_or_default());
         self.role = Role::Leader(Box::new(leader));
     }
 
@@ -225,6 +231,7 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
+    /// Handles a leader's message. Only `Lead` can move the replica to a later epoch.
     fn on_leader_message(
         &mut self,
         sender: Sender,
@@ -232,7 +239,8 @@ impl<V: Mutations> Replica<V> {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        let (stored, known) = (self.base.log.epoch(), self.base.known_epoch());
+        let stored_epoch = self.base.log.epoch();
+        let known_epoch = self.base.known_epoch();
         let epoch = match &message {
             ToFollower::Lead { epoch }
             | ToFollower::CommonPoint { epoch, .. }
@@ -240,15 +248,19 @@ impl<V: Mutations> Replica<V> {
             | ToFollower::Records { epoch, .. }
             | ToFollower::Commit { epoch, .. } => *epoch,
         };
+
         if let ToFollower::Lead { .. } = message {
-            if epoch < known {
+            if epoch < known_epoch {
                 // Notify the stale leader that this replica no longer acknowledges or grants it permits (R3, R11).
-                return out.push(Output::SendLeader(sender.conn, ToLeader::Left { epoch: known }));
+                return out
+                    .push(Output::SendLeader(sender.conn, ToLeader::Left { epoch: known_epoch }));
             }
             if !self.may_follow(sender, epoch) {
                 return;
             }
-            if epoch > stored && matches!(self.role, Role::Leader(_)) {
+
+            // A leader may hear from its successor before it receives the view that deposes it.
+            if epoch > stored_epoch && matches!(self.role, Role::Leader(_)) {
                 self.leave_epoch(epoch, ctx, out);
             }
             if let Role::Follower(follower) = &mut self.role {
@@ -256,9 +268,9 @@ impl<V: Mutations> Replica<V> {
             }
         } else if let Role::Follower(follower) = &mut self.role {
             // Ignore messages of an epoch that this replica has left or never joined (R3).
-            let current = epoch == stored && epoch == known;
-            let unchecked = V::NO_EPOCH_CHECK && matches!(message, ToFollower::Records { .. });
-            if current || unchecked {
+            let is_current = epoch == stored_epoch && epoch == known_epoch;
+            let is_unchecked = V::NO_EPOCH_CHECK && matches!(message, ToFollower::Records { .. });
+            if is_current || is_unchecked {
                 follower.on_message::<V>(sender, message, &mut self.base, out);
             }
         }
@@ -266,10 +278,10 @@ impl<V: Mutations> Replica<V> {
 
     /// Returns whether `sender` may be the leader in `epoch`, according to the last known view.
     fn may_follow(&self, sender: Sender, epoch: Epoch) -> bool {
-        let named = self.base.view.as_ref().filter(|v| v.epoch == epoch);
+        let epoch_view = self.base.view.as_ref().filter(|view| view.epoch == epoch);
         V::RESUME_EPOCH
-            || named.is_none_or(|v| {
-                (v.leader, v.leader_incarnation) == (sender.peer, sender.incarnation)
+            || epoch_view.is_none_or(|view| {
+                (view.leader, view.leader_incarnation) == (sender.peer, sender.incarnation)
             })
     }
 
@@ -280,8 +292,13 @@ impl<V: Mutations> Replica<V> {
         if !allows_leader_ack::<V>(&self.base.me.options) {
             return Ack::All;
         }
-        let table = self.base.me.options.ack;
-        if V::WEAKER_LEVEL && table == Ack::Leader { table } else { requested.unwrap_or(table) }
+
+        let table_level = self.base.me.options.ack;
+        if V::WEAKER_LEVEL && table_level == Ack::Leader {
+            table_level
+        } else {
+            requested.unwrap_or(table_level)
+        }
     }
 
     /// Assigns an offset to a client write. `level` determines which replicas must have the write before it is
@@ -323,7 +340,8 @@ impl<V: Mutations> Replica<V> {
     /// before it (R11).
     ///
     /// `since` is the arrival time of the read. A table with [`Read::Confirm`](stela_types::schema::Read::Confirm)
-    /// needs permits that were requested after that time. For other tables, such permits count even if they have expired.
+    /// needs permits that were requested after that time. For other tables, such permits count even if they have
+    /// expired.
     ///
     /// # Errors
     /// Fails if the read could be stale. [`Refusal::LeaseExpired`] and [`Refusal::NotServing`] are usually transient.
@@ -340,10 +358,10 @@ impl<V: Mutations> Replica<V> {
     /// Starts measuring how long the followers take to store the entries that the leader has just synced.
     pub fn time_followers(&self, paces: &mut FollowerLatencies, now: Millis) {
         let Role::Leader(leader) = &self.role else { return };
-        let (base, me) = (&self.base, &self.base.me);
-        let entry = (me.key, base.log.durable_offset::<V>(me.options.sync));
-        for FollowerStatus { tablet, acked, in_sync: counts } in leader.joined_followers() {
-            paces.start_timing(tablet, entry, (acked, counts), now, &me.timing);
+        let me = &self.base.me;
+        let entry = (me.key, self.base.log.durable_offset::<V>(me.options.sync));
+        for FollowerStatus { tablet, acked, in_sync } in leader.joined_followers() {
+            paces.start_timing(tablet, entry, (acked, in_sync), now, &me.timing);
         }
     }
 
@@ -354,11 +372,10 @@ impl<V: Mutations> Replica<V> {
             return;
         };
 
-        for follower in leader
-            .joined_followers()
-            .filter(|follower| follower.in_sync && follower.acked < furthest)
-        {
-            stragglers.await_entry(follower.tablet, self.base.me.key, furthest);
+        for follower in leader.joined_followers() {
+            if follower.in_sync && follower.acked < furthest {
+                stragglers.await_entry(follower.tablet, self.base.me.key, furthest);
+            }
         }
     }
 
@@ -509,16 +526,19 @@ impl<V: Mutations> Replica<V> {
     /// Returns the leader known to this replica.
     #[must_use]
     pub fn leader(&self) -> Option<(TabletId, Incarnation)> {
-        let (base, me) = (&self.base, &self.base.me);
+        let base = &self.base;
+        let me = &base.me;
         let follower = match &self.role {
             Role::Leader(_) => return Some((me.tablet, me.incarnation)),
             Role::Follower(follower) => follower,
         };
-        let viewed = base.view.as_ref();
-        let announced =
-            follower.leader().filter(|_| viewed.is_none_or(|v| v.epoch <= base.log.epoch()));
-        announced
-            .or_else(|| viewed.map(|v| (v.leader, v.leader_incarnation)))
+
+        // A leader's own announcement takes precedence, unless the view has a later epoch.
+        let view = base.view.as_ref();
+        let announced_leader =
+            follower.leader().filter(|_| view.is_none_or(|view| view.epoch <= base.log.epoch()));
+        announced_leader
+            .or_else(|| view.map(|view| (view.leader, view.leader_incarnation)))
             // This tablet is not leading: either an earlier incarnation was the leader, or the election has not been
             // applied yet.
             .filter(|(tablet, _)| *tablet != me.tablet)
@@ -538,6 +558,6 @@ impl<V: Mutations> Replica<V> {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader),
         };
-        leader.into_iter().flat_map(|l| l.followers())
+        leader.into_iter().flat_map(|leader| leader.followers())
     }
 }

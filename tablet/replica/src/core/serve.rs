@@ -48,7 +48,7 @@ impl Leader {
             && self.pending_proposal.is_none()
             && self.drain == Drain::Off
             && self.acknowledged == base.log.last()
-            && self.followers.iter().all(|f| f.link.is_none())
+            && self.followers.iter().all(|follower| follower.link.is_none())
     }
 
     /// Returns whether no work is in progress: every follower is either a member that has all entries, or a
@@ -76,28 +76,37 @@ impl Leader {
         if !self.announced || self.has_surrendered() {
             return;
         }
-        let own = base.log.durable_offset::<V>(base.me.options.sync);
-        let reached = self.replicated_offset(own, self.commit_set.others().iter());
+
+        let own_offset = base.log.durable_offset::<V>(base.me.options.sync);
+        let replicated = self.replicated_offset(own_offset, self.commit_set.others().iter());
+
+        // A new leader first commits the inherited entries that a predecessor may have acknowledged (R10).
         if !self.serving {
             let skips_barrier = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
-            if !skips_barrier && !self.has_passed_barrier::<V>(reached, base, ctx.now) {
+            if !skips_barrier && !self.has_passed_barrier::<V>(replicated, base, ctx.now) {
                 return;
             }
+
             self.serving = true;
             out.push(Output::Serving { epoch: base.log.epoch(), start: self.barrier_offset });
             if !V::SERVE_OLD_COMMIT {
                 self.commit(self.initial_commit(base), base, ctx.now, out);
             }
         }
-        if let Some(reached) = reached
+
+        // An entry commits once the entire commit set has it, unless an eligible replica holds it back (R6, R47).
+        if let Some(replicated) = replicated
             && self.may_commit(base, ctx.now)
         {
-            self.commit(reached.min(base.max_commit::<V>()), base, ctx.now, out);
+            self.commit(replicated.min(base.max_commit::<V>()), base, ctx.now, out);
         }
+
+        // Acknowledgements trail the commit offset while too few replicas or zones are in sync (R36).
         if base.commit > self.acknowledged && self.may_acknowledge::<V>(base, ctx.now).is_ok() {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
         }
+
         self.try_surrender::<V>(base, ctx.now, out);
     }
 
@@ -130,27 +139,34 @@ impl Leader {
     /// in this epoch.
     pub(super) fn replicated_offset<'a>(
         &self,
-        own: Offset,
+        own_offset: Offset,
         mut others: impl Iterator<Item = &'a Member>,
     ) -> Option<Offset> {
-        others.try_fold(own, |least, member| {
+        others.try_fold(own_offset, |min_offset, member| {
             let acked = self.follower(member.tablet)?.counted_offset(member)?;
-            Some(least.min(acked))
+            Some(min_offset.min(acked))
         })
     }
 
+    /// Advances the commit offset to `to`, and sends it to the followers that have joined.
     fn commit(&mut self, to: Offset, base: &mut CommonState, now: Millis, out: &mut Vec<Output>) {
         if to <= base.commit {
             return;
         }
+
         base.advance_commit(to, out);
         self.last_progress = now;
         self.waiters_failed = false;
-        let (epoch, commit) = (base.log.epoch(), base.commit);
-        let joined = self.followers.iter().filter_map(|f| f.link).filter(|l| l.handshake.is_some());
-        out.extend(
-            joined.map(|l| Output::SendFollower(l.conn, ToFollower::Commit { epoch, commit })),
-        );
+
+        let epoch = base.log.epoch();
+        let commit = base.commit;
+        for follower in &self.followers {
+            if let Some(link) = &follower.link
+                && link.handshake.is_some()
+            {
+                out.push(Output::SendFollower(link.conn, ToFollower::Commit { epoch, commit }));
+            }
+        }
     }
 
     /// A leader that is alone needs the lease to commit, because another leader may have been elected without its
@@ -203,16 +219,21 @@ impl Leader {
         if !self.minimums.are_met() {
             return Err(Refusal::NotEnoughInSync);
         }
+
         // Inherited entries after a commit limit commit only once no replica is eligible.
         if base.commit < self.barrier_offset && !base.eligible_replicas().is_empty() {
             return Err(Refusal::NotServing);
         }
+
         if self.is_stalled(base, now) || (level == Ack::Leader && !base.has_lease(now)) {
             return Err(Refusal::LeaseExpired);
         }
+
+        // A stall is measured from the first write that waits, so idle time does not count.
         if base.commit == base.log.last() {
             self.last_progress = now;
         }
+
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
         base.has_received_tail = false;
@@ -233,8 +254,10 @@ impl Leader {
 
     /// Whether there is no lease, and writes have waited too long for the commit offset (R9).
     fn is_stalled(&self, base: &CommonState, now: Millis) -> bool {
-        let since = now.since(self.last_progress.max(self.running_since));
-        !base.has_lease(now) && base.commit < base.log.last() && since >= base.me.timing.replica_lag
+        let stall_time = now.since(self.last_progress.max(self.running_since));
+        !base.has_lease(now)
+            && base.commit < base.log.last()
+            && stall_time >= base.me.timing.replica_lag
     }
 
     /// Fails the writes that have waited too long without a lease, once per stall.
@@ -265,22 +288,28 @@ impl Leader {
 
         // A confirmation does not depend on clock rates, only on the order of this replica's own steps (R38).
         let permits = ctx.env.permits;
-        let confirms = |conn| permits.requested_at(conn).is_some_and(|asked| asked > since);
-        let permitted = |conn| match base.me.options.read {
+        let confirms =
+            |conn| permits.requested_at(conn).is_some_and(|requested_at| requested_at > since);
+        let has_permit = |conn| match base.me.options.read {
             // The permits of a distant follower expire in transit.
             Read::Permit => {
                 permits.holds(conn, ctx.now, base.me.timing.read_lease) || confirms(conn)
             }
             Read::Confirm => confirms(conn),
         };
-        let all = self.commit_set.others().iter().all(|member| {
+        let has_all_permits = self.commit_set.others().iter().all(|member| {
             let follower = self.follower(member.tablet);
-            follower.and_then(|f| f.joined_connection(member.incarnation)).is_some_and(permitted)
+            follower
+                .and_then(|follower| follower.joined_connection(member.incarnation))
+                .is_some_and(has_permit)
         });
 
         // An eligible replica grants no permits, so only the lease shows that it has not replaced this leader (R50).
         let may_be_replaced = !base.eligible_replicas().is_empty() && !base.has_lease(ctx.now);
-        if all && self.may_commit(base, ctx.now) && (!may_be_replaced || V::READ_WITHOUT_LEASE) {
+        if has_all_permits
+            && self.may_commit(base, ctx.now)
+            && (!may_be_replaced || V::READ_WITHOUT_LEASE)
+        {
             Ok(())
         } else {
             Err(Refusal::LeaseExpired)
