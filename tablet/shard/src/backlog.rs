@@ -4,14 +4,14 @@
 //! than the limit. Each entry that the leader appends therefore allows one entry to be shipped outside the limit, as it
 //! would be to an in-sync follower. The throttled entries then shrink the lag at the full rate of the limit.
 
-/// Exempt entries are shipped in runs of at least this size, because each run needs a lookup in the log.
-const MIN_EXEMPT_RUN_BYTES: usize = 32 << 10;
+/// Exempt entries are shipped in batches of at least this size, because each batch needs a lookup in the log.
+const MIN_EXEMPT_BATCH_BYTES: usize = 32 << 10;
 
 /// The part of a follower's lag that may only be shipped within the bandwidth limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Backlog {
     entries: u64,
-    /// The mean size of the entries in the last run, or 0 before the first run.
+    /// The mean size of the entries in the last batch, or 0 before the first batch.
     entry_bytes: usize,
 }
 
@@ -34,18 +34,19 @@ impl Backlog {
         if self.is_empty() {
             return usize::MAX;
         }
+
         let entries = usize::try_from(unshipped.saturating_sub(self.entries));
         let bytes = entries.unwrap_or(usize::MAX).saturating_mul(self.entry_bytes);
-        if bytes < MIN_EXEMPT_RUN_BYTES { 0 } else { bytes }
+        if bytes < MIN_EXEMPT_BATCH_BYTES { 0 } else { bytes }
     }
 
-    /// Records a run that was shipped outside the limit, after which `unshipped` entries remain.
+    /// Records a batch that was shipped outside the limit, after which `unshipped` entries remain.
     pub fn on_exempt_run(&mut self, entries: usize, bytes: usize, unshipped: u64) {
         self.entries = self.entries.min(unshipped);
         self.entry_bytes = bytes.checked_div(entries).unwrap_or(self.entry_bytes);
     }
 
-    /// Records a run that was shipped within the limit.
+    /// Records a batch that was shipped within the limit.
     pub fn on_throttled_run(&mut self, entries: usize, bytes: usize) {
         self.entries = self.entries.saturating_sub(entries as u64);
         self.entry_bytes = bytes.checked_div(entries).unwrap_or(self.entry_bytes);

@@ -9,7 +9,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Ack;
 
 use super::core::Core as _;
-use super::host::{Host, WriteFailure};
+use super::host::{Host, Waiter, WriteFailure};
 use super::outputs::{commit, fail_all_waiters};
 use super::replica::{Queue as _, Received as _, Replica, RequestId};
 use super::restart::suspend_after_write_failure;
@@ -80,74 +80,92 @@ pub fn flush<H: Host>(host: &mut H) {
     while !records.as_slice().is_empty() {
         match host.append(records.as_slice()) {
             Ok(appended) => {
-                for (at, (key, record)) in appended.positions.into_iter().zip(records.by_ref()) {
-                    on_record_written(host, key, record, at, appended.end);
+                for (position, (key, record)) in
+                    appended.positions.into_iter().zip(records.by_ref())
+                {
+                    on_record_written(host, key, record, position, appended.end);
                 }
             }
             // Later records may depend on the failed one, so they fail too.
-            Err(e) => return on_append_failed(host, records.collect(), &e),
+            Err(error) => return on_append_failed(host, records.collect(), &error),
         }
     }
 }
 
+/// Updates the replica for a record that is now in the log at `position`, in a batch that ends at `end`.
 fn on_record_written<H: Host>(
     host: &mut H,
     key: PartitionKey,
     record: Record<H::Replica>,
-    at: Position,
+    position: Position,
     end: Position,
 ) {
     let replica = host.shard().partitions.get_mut(&key);
     let write = match record {
         Record::New { admitted, waiter, .. } => {
-            if let Some(p) = replica {
-                p.appended(admitted.offset, admitted.epoch, at);
+            if let Some(replica) = replica {
+                replica.appended(admitted.offset, admitted.epoch, position);
             }
-            let shard = host.shard();
-            shard.wake(key);
-            shard.wait(key, admitted.offset, waiter);
-            apply_if_leader_ack(host, key);
-            if host.shard().is_suspended(key) {
-                // An entry could not be applied. The earlier waiters were failed then, so fail this one too.
-                fail_all_waiters(host, key, WriteFailure::NotLeading);
-            }
-            for outgoing in host.shard().outgoing.values_mut() {
-                if outgoing.ships.contains_key(&key) {
-                    outgoing.queue.fill(|b| b.dirty(key));
-                }
-            }
-            host.changed(key);
+            on_client_write_appended(host, key, admitted.offset, waiter);
             admitted.write
         }
         Record::Received { entry, write } => {
-            if let Some(p) = replica {
+            if let Some(replica) = replica {
                 let RequestId { session, seq } = entry.request();
-                p.appended(entry.offset(), entry.epoch(), at);
-                p.dedup.appended(entry.offset(), session, seq);
+                replica.appended(entry.offset(), entry.epoch(), position);
+                replica.dedup.appended(entry.offset(), session, seq);
             }
             apply_if_leader_ack(host, key);
             write
         }
         Record::Epoch { epoch, write, .. } => {
-            if let Some(p) = replica {
-                p.entered_epoch(epoch);
+            if let Some(replica) = replica {
+                replica.entered_epoch(epoch);
             }
             write
         }
         Record::Truncate { to, write } => {
-            host.truncated(key, to, at);
+            host.truncated(key, to, position);
             write
         }
         Record::Purge => return host.purged(key, end),
     };
+
     let shard = host.shard();
-    if let Some(p) = shard.partitions.get_mut(&key) {
-        p.health.reset_backoff();
+    if let Some(replica) = shard.partitions.get_mut(&key) {
+        replica.health.reset_backoff();
     }
+
+    // A batch is synced as a unit, so consecutive writes of a partition in it need only the last write number.
     match shard.unsynced.back_mut() {
         Some(last) if (last.key, last.end) == (key, end) => last.write = write,
         _ => shard.unsynced.push_back(Unsynced { end, key, write }),
     }
+}
+
+/// Registers the caller of a write that is now in the log, and schedules the entry for shipping.
+fn on_client_write_appended<H: Host>(
+    host: &mut H,
+    key: PartitionKey,
+    offset: Offset,
+    waiter: Waiter<H>,
+) {
+    let shard = host.shard();
+    shard.wake(key);
+    shard.wait(key, offset, waiter);
+
+    apply_if_leader_ack(host, key);
+    if host.shard().is_suspended(key) {
+        // An entry could not be applied. The earlier waiters were failed then, so fail this one too.
+        fail_all_waiters(host, key, WriteFailure::NotLeading);
+    }
+
+    for outgoing in host.shard().outgoing.values_mut() {
+        if outgoing.ships.contains_key(&key) {
+            outgoing.queue.fill(|outbox| outbox.dirty(key));
+        }
+    }
+    host.changed(key);
 }
 
 /// Rolls back a record that the log rejected, and all records after it.
@@ -156,36 +174,39 @@ fn on_append_failed<H: Host>(
     records: Vec<(PartitionKey, Record<H::Replica>)>,
     error: &AppendError,
 ) {
-    let mut failed = BTreeSet::new();
+    // A core can only revoke its last entry, so the records are undone in reverse order.
+    let mut failed_partitions = BTreeSet::new();
     for (key, record) in records.into_iter().rev() {
         match record {
             Record::New { admitted, waiter, .. } => {
                 let mut waiters = vec![waiter];
-                if let Some(p) = host.shard().partitions.get_mut(&key) {
-                    p.core.revoke(admitted);
-                    p.dedup.truncated(Offset(admitted.offset.0.saturating_sub(1)));
+                if let Some(replica) = host.shard().partitions.get_mut(&key) {
+                    replica.core.revoke(admitted);
+                    replica.dedup.truncated(Offset(admitted.offset.0.saturating_sub(1)));
                     // Retries of this write may have arrived in the same batch.
-                    waiters.extend(p.waiting.remove(admitted.offset));
+                    waiters.extend(replica.waiting.remove(admitted.offset));
                 }
                 host.fail_waiters(key, waiters, WriteFailure::NotWritten(error));
             }
             Record::Received { .. } | Record::Epoch { .. } | Record::Truncate { .. } => {
-                failed.insert(key);
+                failed_partitions.insert(key);
             }
             // The host retries a purge.
             Record::Purge => {}
         }
     }
-    for key in failed {
+
+    // Other records cannot be revoked, so their cores must be rebuilt from the log.
+    for key in failed_partitions {
         suspend_after_write_failure(host, key);
     }
 }
 
 /// Makes new entries visible immediately if the table has `ack=leader` (R34).
 pub fn apply_if_leader_ack<H: Host>(host: &mut H, key: PartitionKey) {
-    let Some(p) = host.shard().partitions.get(&key) else { return };
-    if p.options().ack == Ack::Leader {
-        let last = p.last();
+    let Some(replica) = host.shard().partitions.get(&key) else { return };
+    if replica.options().ack == Ack::Leader {
+        let last = replica.last();
         commit(host, key, last);
     }
 }

@@ -14,31 +14,39 @@ use stela_types::wire::View;
 /// Declares the trait, and implements it for [`Replica`] and for a boxed core whose mutations are chosen at run time.
 macro_rules! core {
     (
-        asks { $(fn $ask:ident($($a:ident: $at:ty),*) $(-> $answer:ty)?;)* }
-        changes { $(fn $change:ident($($c:ident: $ct:ty),*) $(-> $outcome:ty)?;)* }
+        queries { $(fn $query:ident($($query_arg:ident: $query_type:ty),*) $(-> $answer:ty)?;)* }
+        changes { $(fn $change:ident($($change_arg:ident: $change_type:ty),*) $(-> $outcome:ty)?;)* }
     ) => {
         /// The replication state machine of a replica. The methods are documented on [`Replica`].
         #[allow(missing_docs)]
         pub trait Core {
-            $(fn $ask(&self, $($a: $at),*) $(-> $answer)?;)*
-            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)?;)*
+            $(fn $query(&self, $($query_arg: $query_type),*) $(-> $answer)?;)*
+            $(fn $change(&mut self, $($change_arg: $change_type),*) $(-> $outcome)?;)*
         }
 
         impl<V: Mutations> Core for Replica<V> {
-            $(fn $ask(&self, $($a: $at),*) $(-> $answer)? { Self::$ask(self, $($a),*) })*
-            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)? { Self::$change(self, $($c),*) })*
+            $(fn $query(&self, $($query_arg: $query_type),*) $(-> $answer)? {
+                Self::$query(self, $($query_arg),*)
+            })*
+            $(fn $change(&mut self, $($change_arg: $change_type),*) $(-> $outcome)? {
+                Self::$change(self, $($change_arg),*)
+            })*
         }
 
         impl Core for Box<dyn Core> {
-            $(fn $ask(&self, $($a: $at),*) $(-> $answer)? { (**self).$ask($($a),*) })*
-            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)? { (**self).$change($($c),*) })*
+            $(fn $query(&self, $($query_arg: $query_type),*) $(-> $answer)? {
+                (**self).$query($($query_arg),*)
+            })*
+            $(fn $change(&mut self, $($change_arg: $change_type),*) $(-> $outcome)? {
+                (**self).$change($($change_arg),*)
+            })*
         }
     };
 }
 
 core! {
-    asks {
-        fn ack_level(asked: Option<Ack>) -> Ack;
+    queries {
+        fn ack_level(requested: Option<Ack>) -> Ack;
         fn leader_ack_offset(now: Millis) -> Option<Offset>;
         fn may_wait(now: Millis) -> Result<(), Refusal>;
         fn may_acknowledge(now: Millis) -> Result<(), Refusal>;

@@ -1,9 +1,11 @@
 //! Deduplicates retried writes by their request IDs (R32). The state is determined by the partition's log alone.
 //!
 //! **Invariants**
-//! * For each session, the last [`SEQUENCE_WINDOW`] sequence numbers are remembered with their offsets. For each partition, the
-//!   [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never time.
-//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last [`SINGLE_REQUEST_WINDOW`] entries.
+//! * For each session, the last [`SEQUENCE_WINDOW`] sequence numbers are remembered with their offsets. For each
+//!   partition, the [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never
+//!   time.
+//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last
+//!   [`SINGLE_REQUEST_WINDOW`] entries.
 //! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
 //!   commit, because committed entries are never truncated.
 //! * The same log therefore yields the same state on a leader, on a follower, and after a restart.
@@ -59,28 +61,30 @@ struct SingleRequests {
 }
 
 impl SingleRequests {
-    fn appended(&mut self, at: Offset, session: u64) {
-        self.offsets.insert(session, at);
-        self.order.push_back((at, session));
+    fn appended(&mut self, offset: Offset, session: u64) {
+        self.offsets.insert(session, offset);
+        self.order.push_back((offset, session));
     }
 
     fn truncated(&mut self, to: Offset) {
-        while let Some((at, session)) = self.order.back().copied().filter(|(at, _)| *at > to) {
+        while let Some((offset, session)) =
+            self.order.back().copied().filter(|(offset, _)| *offset > to)
+        {
             self.order.pop_back();
-            self.forget(at, session);
+            self.forget(offset, session);
         }
     }
 
     fn committed(&mut self, to: Offset) {
-        let old = |(at, _): &(Offset, u64)| at.0 + SINGLE_REQUEST_WINDOW <= to.0;
-        while let Some((at, session)) = self.order.front().copied().filter(old) {
+        let is_expired = |(offset, _): &(Offset, u64)| offset.0 + SINGLE_REQUEST_WINDOW <= to.0;
+        while let Some((offset, session)) = self.order.front().copied().filter(is_expired) {
             self.order.pop_front();
-            self.forget(at, session);
+            self.forget(offset, session);
         }
     }
 
-    fn forget(&mut self, at: Offset, session: u64) {
-        if self.offsets.get(&session) == Some(&at) {
+    fn forget(&mut self, offset: Offset, session: u64) {
+        if self.offsets.get(&session) == Some(&offset) {
             self.offsets.remove(&session);
         }
     }
@@ -97,7 +101,9 @@ impl Hasher for SessionHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+        for byte in bytes {
+            self.write_u64((*byte).into());
+        }
     }
 
     fn write_u64(&mut self, number: u64) {
@@ -128,14 +134,15 @@ struct Session {
     last: Offset,
     /// The highest sequence number.
     highest: u64,
-    /// Sequence numbers and their offsets, ascending. A number that leaves the window is removed once the entry that
-    /// moved the window is committed.
+    /// Sequence numbers and their offsets, ascending. A number that leaves the remembered range is removed once the
+    /// entry that displaced it is committed.
     seen: VecDeque<(u64, Offset)>,
 }
 
+/// The information needed to revert one uncommitted entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Undo {
-    at: Offset,
+    offset: Offset,
     session: u64,
     seq: u64,
     /// The session's previous last offset and highest sequence number, or `None` if the session was new.
@@ -145,19 +152,27 @@ struct Undo {
 }
 
 impl Session {
-    fn position(&self, seq: u64, at: Offset) -> usize {
+    /// Returns the index at which a request must be inserted to keep `seen` sorted.
+    fn position(&self, seq: u64, offset: Offset) -> usize {
         match self.seen.back() {
-            Some(back) if *back >= (seq, at) => self.seen.partition_point(|s| *s < (seq, at)),
+            Some(back) if *back >= (seq, offset) => {
+                self.seen.partition_point(|request| *request < (seq, offset))
+            }
             _ => self.seen.len(),
         }
     }
 
+    /// Returns the offset of the latest entry with the sequence number `seq`.
     fn find(&self, seq: u64) -> Option<Offset> {
         if seq > self.highest {
             return None;
         }
-        let end = self.seen.partition_point(|(s, _)| *s <= seq);
-        self.seen.get(end.checked_sub(1)?).filter(|(s, _)| *s == seq).map(|(_, at)| *at)
+
+        let end = self.seen.partition_point(|(seen_seq, _)| *seen_seq <= seq);
+        self.seen
+            .get(end.checked_sub(1)?)
+            .filter(|(seen_seq, _)| *seen_seq == seq)
+            .map(|(_, offset)| *offset)
     }
 }
 
@@ -168,41 +183,46 @@ impl DedupSnapshot {
         Self { committed, ..Self::default() }
     }
 
-    /// Validates the state for a snapshot at the offset `at`.
+    /// Validates the state for a snapshot at the offset `offset`.
     ///
     /// # Errors
     /// Returns a description of the inconsistency.
-    pub fn check(&self, at: Offset) -> Result<(), &'static str> {
-        let mut lasts: Vec<Offset> = self.sessions.values().map(|s| s.last).collect();
-        lasts.sort_unstable();
-        let is_valid = |s: &Session| {
-            s.since <= s.last && s.last <= at && s.seen.iter().is_sorted_by(|a, b| a < b)
-        };
-        if self.committed != at || self.sessions.len() > MAX_SESSIONS {
+    pub fn check(&self, offset: Offset) -> Result<(), &'static str> {
+        if self.committed != offset || self.sessions.len() > MAX_SESSIONS {
             return Err("the request ids are not those of the last entry");
         }
-        if !lasts.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(is_valid) {
+
+        // An entry belongs to one session, so no two sessions may end at the same offset.
+        let mut last_offsets: Vec<Offset> =
+            self.sessions.values().map(|session| session.last).collect();
+        last_offsets.sort_unstable();
+        let is_valid = |session: &Session| {
+            session.since <= session.last
+                && session.last <= offset
+                && session.seen.iter().is_sorted_by(|a, b| a < b)
+        };
+        if !last_offsets.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(is_valid) {
             return Err("the request ids are not in order");
         }
+
         let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0);
-        if !in_order || self.once.last().is_some_and(|(last, _)| *last > at) {
+        if !in_order || self.once.last().is_some_and(|(last, _)| *last > offset) {
             return Err("the ids of single requests are not in order");
         }
+
         Ok(())
     }
 }
 
 impl From<&DedupSnapshot> for Dedup {
-    fn from(remembered: &DedupSnapshot) -> Self {
-        let DedupSnapshot { sessions, forgotten, committed, once } = remembered;
-        let known = once.iter().map(|(at, session)| (*session, *at)).collect();
+    fn from(snapshot: &DedupSnapshot) -> Self {
+        let DedupSnapshot { sessions, forgotten, committed, once } = snapshot;
+        let offsets = once.iter().map(|(offset, session)| (*session, *offset)).collect();
+
         Self {
-            single_requests: SingleRequests {
-                offsets: known,
-                order: once.iter().copied().collect(),
-            },
+            single_requests: SingleRequests { offsets, order: once.iter().copied().collect() },
             sessions: sessions.clone().into_iter().collect(),
-            order: sessions.iter().map(|(session, known)| (known.last, *session)).collect(),
+            order: sessions.iter().map(|(session, state)| (state.last, *session)).collect(),
             undo: VecDeque::new(),
             forgotten: *forgotten,
             committed: *committed,
@@ -216,7 +236,11 @@ impl Dedup {
     pub fn to_snapshot(&self) -> DedupSnapshot {
         debug_assert!(self.undo.is_empty(), "all is committed");
         DedupSnapshot {
-            sessions: self.sessions.iter().map(|(s, known)| (*s, known.clone())).collect(),
+            sessions: self
+                .sessions
+                .iter()
+                .map(|(session, state)| (*session, state.clone()))
+                .collect(),
             forgotten: self.forgotten,
             committed: self.committed,
             once: self.single_requests.order.iter().copied().collect(),
@@ -230,108 +254,129 @@ impl Dedup {
         if session == 0 {
             return RequestStatus::New;
         }
+
         if seq == 0 {
             return match self.single_requests.offsets.get(&session) {
                 None => RequestStatus::New,
-                Some(at) if *at <= self.committed => RequestStatus::Committed(*at),
-                Some(at) => RequestStatus::Pending(*at),
+                Some(offset) if *offset <= self.committed => RequestStatus::Committed(*offset),
+                Some(offset) => RequestStatus::Pending(*offset),
             };
         }
-        let Some(known) = self.sessions.get(&session) else {
-            let new = seq == 1 && !(is_retry && self.forgotten > 0);
-            return if new { RequestStatus::New } else { RequestStatus::Unknown };
+
+        // An unknown session may have been evicted, together with the record of this request.
+        let Some(state) = self.sessions.get(&session) else {
+            let is_new = seq == 1 && !(is_retry && self.forgotten > 0);
+            return if is_new { RequestStatus::New } else { RequestStatus::Unknown };
         };
-        if seq.saturating_add(SEQUENCE_WINDOW) <= known.highest {
+        if seq.saturating_add(SEQUENCE_WINDOW) <= state.highest {
             return RequestStatus::Unknown;
         }
-        match known.find(seq) {
+
+        match state.find(seq) {
             None => RequestStatus::New,
-            Some(at) if at <= self.committed => RequestStatus::Committed(at),
-            Some(at) => RequestStatus::Pending(at),
+            Some(offset) if offset <= self.committed => RequestStatus::Committed(offset),
+            Some(offset) => RequestStatus::Pending(offset),
         }
     }
 
-    /// Records the request ID of an entry that was appended at `at`, which must be above all earlier offsets.
-    pub fn appended(&mut self, at: Offset, session: u64, seq: u64) {
+    /// Records the request ID of an entry that was appended at `offset`, which must be above all earlier offsets.
+    pub fn appended(&mut self, offset: Offset, session: u64, seq: u64) {
         if session == 0 {
             return;
         }
         if seq == 0 {
-            return self.single_requests.appended(at, session);
+            return self.single_requests.appended(offset, session);
         }
-        let known = self.sessions.get(&session).map(|s| (s.last, s.highest));
-        let evicted = if known.is_none() && self.sessions.len() >= MAX_SESSIONS {
+
+        // The session becomes the most recent one. A new session may displace the least recent one.
+        let previous = self.sessions.get(&session).map(|state| (state.last, state.highest));
+        let evicted = if previous.is_none() && self.sessions.len() >= MAX_SESSIONS {
             self.evict()
         } else {
             None
         };
-        if let Some((last, _)) = known {
+        if let Some((last, _)) = previous {
             self.order.remove(&last);
         }
-        self.order.insert(at, session);
-        let entry = self.sessions.entry(session).or_insert_with(|| Session {
-            since: at,
-            last: at,
+        self.order.insert(offset, session);
+
+        let state = self.sessions.entry(session).or_insert_with(|| Session {
+            since: offset,
+            last: offset,
             highest: 0,
             seen: VecDeque::new(),
         });
-        entry.last = at;
-        entry.highest = entry.highest.max(seq);
-        let position = entry.position(seq, at);
-        entry.seen.insert(position, (seq, at));
-        self.undo.push_back(Undo { at, session, seq, before: known, evicted });
+        state.last = offset;
+        state.highest = state.highest.max(seq);
+        let position = state.position(seq, offset);
+        state.seen.insert(position, (seq, offset));
+
+        self.undo.push_back(Undo { offset, session, seq, before: previous, evicted });
     }
 
+    /// Removes and returns the session that appended least recently.
     fn evict(&mut self) -> Option<Box<(u64, Session)>> {
         let (_, session) = self.order.pop_first()?;
         self.forgotten += 1;
-        self.sessions.remove(&session).map(|known| Box::new((session, known)))
+        self.sessions.remove(&session).map(|state| Box::new((session, state)))
     }
 
     /// Reverts the entries after `to`.
     pub fn truncated(&mut self, to: Offset) {
-        while self.undo.back().is_some_and(|u| u.at > to) {
+        while self.undo.back().is_some_and(|undo| undo.offset > to) {
             let Some(undo) = self.undo.pop_back() else { break };
-            self.order.remove(&undo.at);
-            match undo.before {
-                None => drop(self.sessions.remove(&undo.session)),
-                Some((last, highest)) => {
-                    self.order.insert(last, undo.session);
-                    if let Some(known) = self.sessions.get_mut(&undo.session) {
-                        known.last = last;
-                        known.highest = highest;
-                        known.seen.retain(|seen| *seen != (undo.seq, undo.at));
-                    }
-                }
-            }
-            if let Some((session, known)) = undo.evicted.map(|e| *e) {
-                self.forgotten -= 1;
-                self.order.insert(known.last, session);
-                self.sessions.insert(session, known);
-            }
+            self.revert(undo);
         }
+
         self.committed = self.committed.min(to);
         self.single_requests.truncated(to);
+    }
+
+    /// Reverts the last appended entry, and restores the session that it evicted.
+    fn revert(&mut self, undo: Undo) {
+        self.order.remove(&undo.offset);
+        match undo.before {
+            None => drop(self.sessions.remove(&undo.session)),
+            Some((last, highest)) => {
+                self.order.insert(last, undo.session);
+                if let Some(state) = self.sessions.get_mut(&undo.session) {
+                    state.last = last;
+                    state.highest = highest;
+                    state.seen.retain(|request| *request != (undo.seq, undo.offset));
+                }
+            }
+        }
+
+        if let Some(evicted) = undo.evicted {
+            let (session, state) = *evicted;
+            self.forgotten -= 1;
+            self.order.insert(state.last, session);
+            self.sessions.insert(session, state);
+        }
     }
 
     /// Marks the entries up to `to` as committed, and drops their undo records.
     pub fn committed(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
         self.single_requests.committed(to);
-        while self.undo.front().is_some_and(|u| u.at <= to) {
+
+        while self.undo.front().is_some_and(|undo| undo.offset <= to) {
             let Some(undo) = self.undo.pop_front() else { break };
             // Skip a session that was evicted and recreated since this entry.
-            let Some(known) = self.sessions.get_mut(&undo.session).filter(|s| s.since <= undo.at)
+            let Some(state) =
+                self.sessions.get_mut(&undo.session).filter(|state| state.since <= undo.offset)
             else {
                 continue;
             };
+
+            // The entry can no longer be reverted, so the sequence numbers that it displaced are not needed again.
             let highest = undo.before.map_or(undo.seq, |(_, highest)| highest.max(undo.seq));
-            while known
+            while state
                 .seen
                 .front()
                 .is_some_and(|(seq, _)| seq.saturating_add(SEQUENCE_WINDOW) <= highest)
             {
-                known.seen.pop_front();
+                state.seen.pop_front();
             }
         }
     }

@@ -20,12 +20,13 @@ pub enum Error {
 }
 
 /// Appends a framed message to the send buffer.
-pub fn put(message: &impl Message, to: &mut BytesMut) {
+pub fn put(message: &impl Message, buffer: &mut BytesMut) {
     let length = message.encoded_len();
-    to.reserve(HEADER_BYTES + length);
-    to.put_u8(MESSAGE_KIND);
-    to.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    let encoded = message.encode(to);
+    buffer.reserve(HEADER_BYTES + length);
+    buffer.put_u8(MESSAGE_KIND);
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+
+    let encoded = message.encode(buffer);
     debug_assert!(encoded.is_ok(), "the buffer grows as needed");
 }
 
@@ -33,10 +34,15 @@ pub fn put(message: &impl Message, to: &mut BytesMut) {
 ///
 /// # Errors
 /// Fails if the frame is malformed or longer than `max_len`. The stream is unusable afterwards.
-pub fn take<M: Message + Default>(from: &mut BytesMut, max_len: usize) -> Result<Option<M>, Error> {
-    let Some((head, rest)) = from.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let [kind, length @ ..] = *head;
+pub fn take<M: Message + Default>(
+    buffer: &mut BytesMut,
+    max_len: usize,
+) -> Result<Option<M>, Error> {
+    let Some((header, rest)) = buffer.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let [kind, length @ ..] = *header;
     let length = u32::from_be_bytes(length) as usize;
+
+    // The length is checked first, so that an oversized message is rejected before it is buffered.
     if length > max_len {
         return Err(Error::TooLong(length));
     }
@@ -46,9 +52,10 @@ pub fn take<M: Message + Default>(from: &mut BytesMut, max_len: usize) -> Result
     if kind != MESSAGE_KIND {
         return Err(Error::Malformed(format!("unknown frame kind {kind}")));
     }
-    from.advance(HEADER_BYTES);
-    let message = M::decode(from.split_to(length).freeze());
-    message.map(Some).map_err(|e| Error::Malformed(e.to_string()))
+
+    buffer.advance(HEADER_BYTES);
+    let message = M::decode(buffer.split_to(length).freeze());
+    message.map(Some).map_err(|error| Error::Malformed(error.to_string()))
 }
 
 #[cfg(test)]

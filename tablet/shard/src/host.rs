@@ -1,7 +1,7 @@
 //! The environment that runs a shard: the tablet, with its log, store and network, or the simulation.
 //!
-//! A host value represents one critical section. It gives access to the shard and to the [`PendingWork`] accumulated so far,
-//! which [`finish`](super::step::finish) executes at the end of the section.
+//! A host value represents one critical section. It gives access to the shard and to the [`PendingWork`] accumulated so
+//! far, which [`finish`](super::step::finish) executes at the end of the critical section.
 
 use stela_replica::message::{Conn, Output, Timing, Write};
 use stela_storage::log::{AppendError, Appended, Position};
@@ -40,7 +40,7 @@ pub trait Host {
     /// Returns the shard's state.
     fn shard(&mut self) -> &mut Shard<Self::Replica>;
 
-    /// Returns the work accumulated in this section.
+    /// Returns the work accumulated in this critical section.
     fn work(&mut self) -> &mut PendingWork<Self::Replica>;
 
     /// Returns the current time by the tablet's clock.
@@ -67,8 +67,8 @@ pub trait Host {
     /// Fails if they cannot be saved, in which case they must not be truncated.
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError>;
 
-    /// Called when the record at `at` has truncated the entries after `to`.
-    fn truncated(&mut self, key: PartitionKey, to: Offset, at: Position);
+    /// Called when the record at `position` has truncated the entries after `to`.
+    fn truncated(&mut self, key: PartitionKey, to: Offset, position: Position);
 
     /// Called when the record that ends at `end` has invalidated all records of a deleted replica.
     fn purged(&mut self, key: PartitionKey, end: Position);
@@ -81,7 +81,7 @@ pub trait Host {
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError>;
 
     /// Acknowledges writes.
-    fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter<Self>>)>);
+    fn acknowledge(&mut self, key: PartitionKey, writes: Vec<(Offset, Vec<Waiter<Self>>)>);
 
     /// Fails the callers of writes that this replica will not acknowledge. `waiters` may be empty.
     fn fail_waiters(

@@ -48,8 +48,8 @@ impl FollowerOutbox {
     /// Takes the contents of one message, including the commit offsets. Later commit offsets are held back as before.
     #[must_use]
     pub fn take_batch(&mut self) -> Self {
-        let wait = std::mem::take(&mut self.commits_wait);
-        std::mem::replace(self, Self { commits_wait: wait, ..Self::default() })
+        let commits_wait = std::mem::take(&mut self.commits_wait);
+        std::mem::replace(self, Self { commits_wait, ..Self::default() })
     }
 
     /// Merges the outbox of another shard into this one.
@@ -71,7 +71,9 @@ impl FollowerOutbox {
     /// Queues a core's message for a partition of the table created at `created_index`. It replaces an earlier message
     /// of the same kind, because each carries the full state.
     pub fn message(&mut self, key: PartitionKey, created_index: u64, message: ToFollower) {
-        let (tid, pid) = (key.tid.0, key.pid.0);
+        let tid = key.tid.0;
+        let pid = key.pid.0;
+
         match message {
             ToFollower::Lead { epoch } => {
                 self.leads.insert(key, pb::Lead { tid, pid, epoch: epoch.0, created_index });
@@ -84,7 +86,7 @@ impl FollowerOutbox {
                 self.common_points.insert(key, point);
             }
             ToFollower::NeedSnapshot { epoch, nonce, common, offset, unclean } => {
-                let need = pb::NeedSnapshot {
+                let reply = pb::NeedSnapshot {
                     tid,
                     pid,
                     epoch: epoch.0,
@@ -94,7 +96,7 @@ impl FollowerOutbox {
                     unclean,
                 };
                 self.common_points.remove(&key);
-                self.need_snapshots.insert(key, need);
+                self.need_snapshots.insert(key, reply);
             }
             ToFollower::Commit { epoch, commit } => {
                 self.commits.insert(key, pb::Commit { tid, pid, epoch: epoch.0, commit: commit.0 });
@@ -149,21 +151,24 @@ impl LeaderOutbox {
     /// included, so the grant may be too (R11).
     #[must_use]
     pub fn take_batch(&mut self) -> Self {
-        let mut epochs = 0;
-        let too_many = self.hellos.iter().find(|(_, hello)| {
-            epochs += hello.history.len() + 2;
-            epochs > MAX_EPOCHS_PER_MESSAGE
+        let mut epoch_count = 0;
+        let first_excess = self.hellos.iter().find(|(_, hello)| {
+            epoch_count += hello.history.len() + 2;
+            epoch_count > MAX_EPOCHS_PER_MESSAGE
         });
-        let later = match too_many.map(|(key, _)| *key) {
+
+        let deferred_hellos = match first_excess.map(|(key, _)| *key) {
             Some(key) => self.hellos.split_off(&key),
             None => BTreeMap::new(),
         };
-        std::mem::replace(self, Self { hellos: later, ..Self::default() })
+        std::mem::replace(self, Self { hellos: deferred_hellos, ..Self::default() })
     }
 
     /// Adds a core's message, which replaces an earlier one of its kind.
     pub fn message(&mut self, key: PartitionKey, message: ToLeader) {
-        let (tid, pid) = (key.tid.0, key.pid.0);
+        let tid = key.tid.0;
+        let pid = key.pid.0;
+
         match message {
             ToLeader::Hello { epoch, nonce, history, last, rebuild } => {
                 let history = starts(&history);
@@ -215,15 +220,15 @@ impl ShipCursor {
         last.0.saturating_sub(self.prev.0.0)
     }
 
-    /// Returns the header of a run of entries that starts at the cursor, and advances the cursor past `last`, the run's
-    /// last entry.
+    /// Returns the header of a batch of entries that starts at the cursor, and advances the cursor past `last`, the
+    /// batch's last entry.
     pub fn run<C: Core>(
         &mut self,
         key: PartitionKey,
         core: &C,
         last: Option<(Offset, Epoch)>,
     ) -> pb::Run {
-        let run = pb::Run {
+        let header = pb::Run {
             tid: key.tid.0,
             pid: key.pid.0,
             epoch: core.epoch().0,
@@ -232,10 +237,12 @@ impl ShipCursor {
             commit: core.commit().0,
             ..pb::Run::default()
         };
-        if let Some(last) = last {
-            (self.next, self.prev) = (last.0.next(), last);
+
+        if let Some((offset, epoch)) = last {
+            self.next = offset.next();
+            self.prev = (offset, epoch);
         }
-        run
+        header
     }
 }
 

@@ -40,6 +40,7 @@ pub(crate) fn enqueue_output<H: Host>(
     }
 }
 
+/// Queues the truncation after `to`, unless the entries that it removes cannot be saved (R4).
 fn save_and_truncate<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write: Write) {
     match host.save_tail(key, to) {
         Ok(()) => host.work().write(key, Record::Truncate { to, write }),
@@ -51,69 +52,76 @@ fn save_and_truncate<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write
 /// Executes a deferred output. All earlier records must be in the log.
 pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: Output) {
     host.on_output(key, &output);
+
     let shard = host.shard();
     let replica = shard.partitions.get_mut(&key);
     match output {
         Output::SendFollower(conn, message) => {
-            if let Some(o) = shard.outgoing.get_mut(&conn)
-                && let Some(p) = replica
+            if let Some(outgoing) = shard.outgoing.get_mut(&conn)
+                && let Some(replica) = replica
             {
-                let created = p.created_index();
-                o.queue.fill(|b| b.message(key, created, message));
+                let created_index = replica.created_index();
+                outgoing.queue.fill(|outbox| outbox.message(key, created_index, message));
             }
         }
         Output::SendLeader(conn, message) => {
-            if let Some(i) = shard.incoming.get_mut(&conn) {
-                if let Some(p) = replica {
-                    p.record_sent(conn, &message);
+            if let Some(incoming) = shard.incoming.get_mut(&conn) {
+                if let Some(replica) = replica {
+                    replica.record_sent(conn, &message);
                 }
-                i.queue.fill(|b| b.message(key, message));
+                incoming.queue.fill(|outbox| outbox.message(key, message));
             }
         }
         Output::Ship { conn, from, prev } => {
-            if let Some(o) = shard.outgoing.get_mut(&conn) {
-                let lag = replica.map_or(0, |p| p.core.last().0.saturating_sub(prev.0.0));
-                o.ships.insert(key, ShipCursor { next: from, prev, backlog: Backlog::new(lag) });
-                o.queue.fill(|b| b.dirty(key));
+            if let Some(outgoing) = shard.outgoing.get_mut(&conn) {
+                let lag =
+                    replica.map_or(0, |replica| replica.core.last().0.saturating_sub(prev.0.0));
+                outgoing
+                    .ships
+                    .insert(key, ShipCursor { next: from, prev, backlog: Backlog::new(lag) });
+                outgoing.queue.fill(|outbox| outbox.dirty(key));
             }
         }
         Output::StopShip(conn) => {
-            if let Some(o) = shard.outgoing.get_mut(&conn) {
-                o.ships.remove(&key);
+            if let Some(outgoing) = shard.outgoing.get_mut(&conn) {
+                outgoing.ships.remove(&key);
             }
         }
+
         Output::Propose { epoch, expected, in_sync, eligibility } => {
             shard.proposals.insert(key, Proposal { epoch, expected, in_sync, eligibility });
         }
         Output::Committed(to) => commit(host, key, to),
         Output::Acknowledged(to) => {
-            if let Some(p) = replica {
-                p.release_writes(to);
+            if let Some(replica) = replica {
+                replica.release_writes(to);
             }
             acknowledge(host, key);
         }
         Output::Serving { epoch, start } => {
-            if let Some(p) = replica {
-                p.mark_joined(epoch);
-                p.served = Some((epoch, start));
+            if let Some(replica) = replica {
+                replica.mark_joined(epoch);
+                replica.served = Some((epoch, start));
             }
         }
+
         Output::SteppedDown => {
             fail_all_waiters(host, key, WriteFailure::NotLeading);
             host.shard().stop_shipping(key);
         }
         Output::FailWaiting => fail_all_waiters(host, key, WriteFailure::NoLease),
         Output::Quarantined(reason) => {
-            if let Some(p) = replica {
-                let epoch = p.core.epoch();
-                p.health.mark_diverged(epoch, reason);
+            if let Some(replica) = replica {
+                let epoch = replica.core.epoch();
+                replica.health.mark_diverged(epoch, reason);
             }
         }
         Output::TakesPart => {
-            if let Some(p) = replica {
-                p.health.clear_divergence();
+            if let Some(replica) = replica {
+                replica.health.clear_divergence();
             }
         }
+
         // The host handles these outputs.
         Output::FetchSnapshot { .. } | Output::Surrendered(_) => {}
         // `enqueue_output` has already turned these into records.
@@ -124,23 +132,30 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
 /// Applies the entries up to `to`, on leaders and followers alike, and acknowledges them. Work that takes too long for
 /// one critical section continues in later ones.
 pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
-    let Some(p) = host.shard().partitions.get_mut(&key).filter(|p| p.health.is_intact()) else {
+    let Some(replica) =
+        host.shard().partitions.get_mut(&key).filter(|replica| replica.health.is_intact())
+    else {
         return;
     };
-    p.advance_committed(to);
-    if p.is_loading() {
+
+    // A store that is still loading applies the entries later.
+    replica.advance_committed(to);
+    if replica.is_loading() {
         return;
     }
+
     if let Err(reason) = host.apply(key) {
-        let next = host.shard().partitions.get(&key).map_or(to, |p| p.applied.next());
+        let next = host.shard().partitions.get(&key).map_or(to, |replica| replica.applied.next());
         return quarantine(
             host,
             key,
             format!("committed entry {next} cannot be applied: {reason}"),
         );
     }
+
+    // The host continues with the remaining entries in a later critical section.
     let shard = host.shard();
-    if shard.partitions.get(&key).is_some_and(|p| p.is_behind()) {
+    if shard.partitions.get(&key).is_some_and(|replica| replica.is_behind()) {
         shard.behind.insert(key);
     }
     acknowledge(host, key);
@@ -149,9 +164,9 @@ pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
 /// Acknowledges the writes that the core has released and that are visible to reads.
 fn acknowledge<H: Host>(host: &mut H, key: PartitionKey) {
     let replica = host.shard().partitions.get_mut(&key);
-    let done = replica.map(|p| p.take_acknowledged()).unwrap_or_default();
-    if !done.is_empty() {
-        host.acknowledge(key, done);
+    let writes = replica.map(|replica| replica.take_acknowledged()).unwrap_or_default();
+    if !writes.is_empty() {
+        host.acknowledge(key, writes);
     }
 }
 
@@ -160,24 +175,28 @@ pub(crate) fn acknowledge_early<H: Host>(host: &mut H) {
     if host.shard().early.is_empty() {
         return;
     }
+
     let now = host.now();
     for key in std::mem::take(&mut host.shard().early) {
         let shard = host.shard();
-        let Some(p) = shard.partitions.get_mut(&key) else { continue };
-        let stored = p.core.leader_ack_offset(now).map(|to| to.min(p.applied));
-        let done = stored.map(|to| p.waiting.take_early(to)).unwrap_or_default();
-        if p.waiting.any_early() {
+        let Some(replica) = shard.partitions.get_mut(&key) else { continue };
+
+        // A write must also be applied, so that its caller can read it after the acknowledgement.
+        let ack_offset = replica.core.leader_ack_offset(now).map(|to| to.min(replica.applied));
+        let writes = ack_offset.map(|to| replica.waiting.take_early(to)).unwrap_or_default();
+
+        if replica.waiting.any_early() {
             shard.early.insert(key);
         }
-        if !done.is_empty() {
-            host.acknowledge(key, done);
+        if !writes.is_empty() {
+            host.acknowledge(key, writes);
         }
     }
 }
 
 /// Fails all callers that wait for a write on this replica.
 pub fn fail_all_waiters<H: Host>(host: &mut H, key: PartitionKey, failure: WriteFailure<'_>) {
-    let Some(p) = host.shard().partitions.get_mut(&key) else { return };
-    let waiters = p.waiting.take().collect();
+    let Some(replica) = host.shard().partitions.get_mut(&key) else { return };
+    let waiters = replica.waiting.take().collect();
     host.fail_waiters(key, waiters, failure);
 }

@@ -16,8 +16,8 @@ use super::waiting::{WaitList, Waiter};
 
 /// A position in a partition's history, as readers see it.
 ///
-/// An unclean election can reuse offsets, so positions are ordered by the number of unclean elections first. The derived
-/// ordering depends on the order of the fields.
+/// An unclean election can reuse offsets, so positions are ordered by the number of unclean elections first. The
+/// derived ordering depends on the order of the fields.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ReadPosition {
     /// The number of unclean elections before this position.
@@ -75,8 +75,8 @@ pub trait Replica: DerefMut<Target = ReplicaState<Self::Core, Self::Waiter>> {
     /// Returns the meta log index at which the table was created.
     fn created_index(&self) -> u64;
 
-    /// Called when an entry has been appended to the log at `at`.
-    fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position);
+    /// Called when an entry has been appended to the log at `position`.
+    fn appended(&mut self, offset: Offset, epoch: Epoch, position: Position);
 
     /// Called when the record that starts `epoch` has been appended.
     fn entered_epoch(&mut self, epoch: Epoch);
@@ -202,9 +202,10 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
         let mut newly_blocked = None;
         while self.applied < self.committed {
             let next = self.applied.next();
-            let applied = apply(next)?;
+            let outcome = apply(next)?;
             let out_of_time = out_of_time();
-            match applied {
+
+            match outcome {
                 Applied::Done | Applied::Existed => {}
                 Applied::Partly if out_of_time => break,
                 Applied::Partly => continue,
@@ -213,16 +214,18 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
                     return Err(ApplyError::InvalidEntry(reason.into()));
                 }
                 Applied::NotYet => {
-                    let before = std::mem::replace(&mut self.blocked_at, next);
-                    newly_blocked = (before != next).then_some(next);
+                    let previously_blocked = std::mem::replace(&mut self.blocked_at, next);
+                    newly_blocked = (previously_blocked != next).then_some(next);
                     break;
                 }
             }
+
             self.applied = next;
             if out_of_time {
                 break;
             }
         }
+
         self.dedup.committed(self.applied);
         Ok(newly_blocked)
     }
@@ -275,8 +278,8 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
         }
     }
 
-    /// Records a message from the leader on `conn`. A leader that replies with `NeedSnapshot` does not count the replica
-    /// as joined until its next `Hello`, so the stream can stay open while the snapshot is installed.
+    /// Records a message from the leader on `conn`. A leader that replies with `NeedSnapshot` does not count the
+    /// replica as joined until its next `Hello`, so the stream can stay open while the snapshot is installed.
     pub(crate) fn record_received(&mut self, conn: Conn, message: &ToFollower) {
         if let ToFollower::NeedSnapshot { nonce, .. } = message
             && self.greeted.get(&conn) == Some(nonce)

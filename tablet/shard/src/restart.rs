@@ -13,16 +13,19 @@ use super::step::step;
 
 /// Suspends a replica after a write that its core depends on has failed. The delay gives a full disk time to recover.
 pub fn suspend_after_write_failure<H: Host>(host: &mut H, key: PartitionKey) {
-    let pause =
-        host.shard().partitions.get_mut(&key).map_or(Duration::ZERO, |p| p.health.next_pause());
+    let pause = host
+        .shard()
+        .partitions
+        .get_mut(&key)
+        .map_or(Duration::ZERO, |replica| replica.health.next_pause());
     suspend(host, key, pause);
 }
 
 /// Quarantines a corrupt replica. Its core is rebuilt in a state in which it neither serves reads nor leads (R30).
 pub fn quarantine<H: Host>(host: &mut H, key: PartitionKey, reason: String) {
     host.on_corruption(key, &reason);
-    let Some(p) = host.shard().partitions.get_mut(&key) else { return };
-    p.health.mark_corrupt(reason);
+    let Some(replica) = host.shard().partitions.get_mut(&key) else { return };
+    replica.health.mark_corrupt(reason);
     suspend(host, key, Duration::ZERO);
 }
 
@@ -30,11 +33,14 @@ pub fn quarantine<H: Host>(host: &mut H, key: PartitionKey, reason: String) {
 pub fn suspend<H: Host>(host: &mut H, key: PartitionKey, length: Duration) {
     let until = host.now().plus(length);
     fail_all_waiters(host, key, WriteFailure::NotLeading);
-    host.work().deferred.retain(|(k, _)| *k != key);
+    host.work().deferred.retain(|(output_key, _)| *output_key != key);
+
     let shard = host.shard();
-    let Some(p) = shard.partitions.get_mut(&key) else { return };
-    let view = p.core.view().cloned();
-    p.health.suspend(until, view);
+    let Some(replica) = shard.partitions.get_mut(&key) else { return };
+    let view = replica.core.view().cloned();
+    replica.health.suspend(until, view);
+
+    // The stopped core must neither propose nor ship.
     shard.suspended.insert(key);
     shard.proposals.remove(&key);
     shard.stop_shipping(key);
@@ -46,7 +52,10 @@ pub fn resume_expired<H: Host>(host: &mut H) {
     let now = host.now();
     let shard = host.shard();
     let partitions = &shard.partitions;
-    shard.suspended.retain(|key| partitions.get(key).is_some_and(|p| p.health.is_suspended()));
+    shard
+        .suspended
+        .retain(|key| partitions.get(key).is_some_and(|replica| replica.health.is_suspended()));
+
     let expired = shard.suspended.iter().filter(|key| partitions[*key].health.may_resume(now));
     for key in expired.copied().collect::<Vec<_>>() {
         resume(host, key);
@@ -60,12 +69,22 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
     if !shard.is_suspended(key) {
         return;
     }
-    let written = shard.unsynced.iter().rev().find(|u| u.key == key).map_or(Write(0), |u| u.write);
+
+    // The new core must not count the old core's unsynced writes as durable.
+    let written = shard
+        .unsynced
+        .iter()
+        .rev()
+        .find(|unsynced| unsynced.key == key)
+        .map_or(Write(0), |unsynced| unsynced.write);
     if !host.restart(key, written) {
         return;
     }
-    let Some(p) = host.shard().partitions.get_mut(&key) else { return };
-    let (view, greeted) = (p.health.resume(), p.take_greeted());
+
+    let Some(replica) = host.shard().partitions.get_mut(&key) else { return };
+    let view = replica.health.resume();
+    let greeted = replica.take_greeted();
+
     // On these streams, a permit would cover this partition although the new core has not joined there. Close and
     // forget them immediately, so that a late frame gets no reply (R11). Other streams stay open: only other partitions
     // have joined on them, and this partition's leader will resend `Lead`.
@@ -74,6 +93,7 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
             host.close(conn, incoming);
         }
     }
+
     host.changed(key);
     if let Some(view) = view {
         apply_view(host, view);
@@ -83,33 +103,39 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
 /// Passes a view from the meta group to its replica. Returns whether the replica has become the leader.
 pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     let key = view.key;
-    let (led, before) = leadership(host, key);
+    let (was_leader, former_replicas) = leadership(host, key);
     step(host, key, Input::View(view), &[]);
-    if let Some(p) = host.shard().partitions.get_mut(&key) {
-        p.count_uncleans();
+    if let Some(replica) = host.shard().partitions.get_mut(&key) {
+        replica.count_uncleans();
         // The nameserver may be waiting for this proof, which names the view (R48).
-        if p.core.eligible_version().is_some() {
+        if replica.core.eligible_version().is_some() {
             host.changed(key);
         }
     }
-    let (leads, followers) = leadership(host, key);
-    if !leads {
+
+    let (is_leader, replicas) = leadership(host, key);
+    if !is_leader {
         return false;
     }
     let until = host.lease_until();
     step(host, key, Input::MetaLease(until), &[]);
+
     // Announce the connections that were opened before this replica needed them.
-    let new = |tablet| followers.contains(tablet) && !(led && before.contains(tablet));
-    let conns = host.shard().outgoing.iter().filter(|(_, o)| new(&o.peer));
-    let conns: Vec<_> = conns.map(|(conn, o)| (*conn, o.peer, o.incarnation)).collect();
+    let is_new_follower =
+        |tablet| replicas.contains(tablet) && !(was_leader && former_replicas.contains(tablet));
+    let conns =
+        host.shard().outgoing.iter().filter(|(_, outgoing)| is_new_follower(&outgoing.peer));
+    let conns: Vec<_> =
+        conns.map(|(conn, outgoing)| (*conn, outgoing.peer, outgoing.incarnation)).collect();
     for (conn, peer, incarnation) in conns {
         step(host, key, Input::Connected { conn, peer, incarnation }, &[]);
     }
-    !led
+
+    !was_leader
 }
 
 /// Returns whether the replica is the leader, and the tablets that host its partition.
 fn leadership<H: Host>(host: &mut H, key: PartitionKey) -> (bool, Vec<TabletId>) {
-    let Some(p) = host.shard().partitions.get(&key) else { return (false, Vec::new()) };
-    (p.core.leads(), p.core.view().map_or(Vec::new(), |view| view.replicas.clone()))
+    let Some(replica) = host.shard().partitions.get(&key) else { return (false, Vec::new()) };
+    (replica.core.leads(), replica.core.view().map_or(Vec::new(), |view| view.replicas.clone()))
 }

@@ -12,11 +12,13 @@ use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::position::Position;
+use stela_types::schema::Ack;
 use stela_types::wire::Member;
 
 use super::core::Core as _;
 use super::outbox::ShipCursor;
 use super::replica::Replica;
+use super::waiting::Waiter as _;
 
 /// A proposal for the meta group (R7).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -133,19 +135,21 @@ impl<R: Replica> Shard<R> {
     /// Returns whether the replica exists and is suspended.
     #[must_use]
     pub fn is_suspended(&self, key: PartitionKey) -> bool {
-        self.partitions.get(&key).is_some_and(|p| p.health.is_suspended())
+        self.partitions.get(&key).is_some_and(|replica| replica.health.is_suspended())
     }
 
     /// Returns the tablets that host replicas of the partitions led here, including this tablet.
     pub fn followers_wanted(&self) -> impl Iterator<Item = TabletId> {
-        let led = self.partitions.values().filter(|p| p.core.leads());
-        led.filter_map(|p| p.core.view()).flat_map(|v| v.replicas.iter().copied())
+        let leaders = self.partitions.values().filter(|replica| replica.core.leads());
+        leaders
+            .filter_map(|replica| replica.core.view())
+            .flat_map(|view| view.replicas.iter().copied())
     }
 
     /// Schedules a replica for the next tick.
     pub(crate) fn wake(&mut self, key: PartitionKey) {
-        if let Some(p) = self.partitions.get_mut(&key)
-            && !std::mem::replace(&mut p.awake, true)
+        if let Some(replica) = self.partitions.get_mut(&key)
+            && !std::mem::replace(&mut replica.awake, true)
         {
             self.awake.push(key);
         }
@@ -153,22 +157,24 @@ impl<R: Replica> Shard<R> {
 
     /// Registers a caller that waits for the write at `offset`.
     pub fn wait(&mut self, key: PartitionKey, offset: Offset, waiter: R::Waiter) {
-        let Some(p) = self.partitions.get_mut(&key) else { return };
-        if super::waiting::Waiter::level(&waiter) == stela_types::schema::Ack::Leader {
+        let Some(replica) = self.partitions.get_mut(&key) else { return };
+        if waiter.level() == Ack::Leader {
             self.early.insert(key);
         }
-        p.waiting.add(offset, waiter);
+        replica.waiting.add(offset, waiter);
     }
 
     /// Returns the next slice of the replicas in round-robin order, so that `parts` calls cover all of them.
     pub fn next_tick_slice(&mut self, parts: usize) -> Vec<PartitionKey> {
-        let some = self.partitions.len().div_ceil(parts);
+        let slice_len = self.partitions.len().div_ceil(parts);
         let from = self.ticked.map_or(Bound::Unbounded, Bound::Excluded);
-        let part = self.partitions.range((from, Bound::Unbounded)).take(some);
-        let part: Vec<_> = part.map(|(key, _)| *key).collect();
-        let is_last = part.last() == self.partitions.last_key_value().map(|(key, _)| key);
-        self.ticked = part.last().copied().filter(|_| !is_last);
-        part
+        let keys = self.partitions.range((from, Bound::Unbounded)).take(slice_len);
+        let keys: Vec<_> = keys.map(|(key, _)| *key).collect();
+
+        // After the last replica, the next slice starts from the beginning.
+        let is_last = keys.last() == self.partitions.last_key_value().map(|(key, _)| key);
+        self.ticked = keys.last().copied().filter(|_| !is_last);
+        keys
     }
 
     /// Stops shipping a partition to all followers.

@@ -20,24 +20,28 @@ use super::shard::Shard;
 pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
     let now = host.now();
     let shard = host.shard();
-    let Some(p) = shard.partitions.get_mut(&key) else { return };
-    if p.health.is_suspended() {
+    let Some(replica) = shard.partitions.get_mut(&key) else { return };
+    if replica.health.is_suspended() {
         // The core will be rebuilt and its connections will rejoin, so only views need to be kept.
         if let Input::View(view) = input {
-            p.health.defer_view(view);
+            replica.health.defer_view(view);
         }
         return;
     }
+
+    // Any other input may start work that needs ticks.
     if !matches!(input, Input::Tick | Input::MetaLease(_)) {
         shard.wake(key);
     }
+
     let Shard { partitions, permits, grants, paces, stragglers, .. } = shard;
-    let Some(p) = partitions.get_mut(&key) else { return };
+    let Some(replica) = partitions.get_mut(&key) else { return };
     let mut outputs = Vec::new();
-    p.core.step(now, &Env { permits, grants, paces, stragglers }, input, &mut outputs);
+    replica.core.step(now, &Env { permits, grants, paces, stragglers }, input, &mut outputs);
     if !outputs.is_empty() {
         host.changed(key);
     }
+
     for output in outputs {
         enqueue_output(host, key, output, frame);
         // A write has failed, so discard the remaining outputs.
@@ -47,14 +51,14 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
     }
 }
 
-/// Passes an input to every replica that `wants` selects.
+/// Passes an input to every replica that `filter` selects.
 pub fn step_all<H: Host>(
     host: &mut H,
-    wants: impl Fn(&H::Replica) -> bool,
+    filter: impl Fn(&H::Replica) -> bool,
     input: impl Fn() -> Input,
 ) {
-    let wanting = host.shard().partitions.iter().filter(|(_, p)| wants(p));
-    for key in wanting.map(|(key, _)| *key).collect::<Vec<_>>() {
+    let replicas = host.shard().partitions.iter().filter(|(_, replica)| filter(replica));
+    for key in replicas.map(|(key, _)| *key).collect::<Vec<_>>() {
         step(host, key, input(), &[]);
     }
 }
@@ -71,48 +75,56 @@ pub fn finish<H: Host>(host: &mut H) {
 
 /// Notifies the cores that the log is synced up to `to`.
 pub fn synced<H: Host>(host: &mut H, to: Position) {
+    // Each core only needs its latest synced write, which covers the earlier ones.
     let unsynced = &mut host.shard().unsynced;
-    let count = unsynced.partition_point(|u| u.end <= to);
-    let done: BTreeMap<PartitionKey, Write> =
-        unsynced.drain(..count).map(|u| (u.key, u.write)).collect();
-    let last = done.keys().next_back().copied();
-    for (key, write) in done {
+    let count = unsynced.partition_point(|pending| pending.end <= to);
+    let synced_writes: BTreeMap<PartitionKey, Write> =
+        unsynced.drain(..count).map(|pending| (pending.key, pending.write)).collect();
+    let last_key = synced_writes.keys().next_back().copied();
+    for (key, write) in synced_writes {
         step(host, key, Input::Synced(write), &[]);
     }
+
+    // Followers are timed per tablet, so one partition is enough as a sample (R7b).
     let now = host.now();
     let Shard { partitions, paces, .. } = host.shard();
-    if let Some(p) = last.and_then(|key| partitions.get(&key)) {
-        p.core.time_followers(paces, now);
+    if let Some(replica) = last_key.and_then(|key| partitions.get(&key)) {
+        replica.core.time_followers(paces, now);
     }
 }
 
-/// Ticks the active replicas. This must be called at intervals of `every`.
+/// Ticks the active replicas. This must be called at intervals of `interval`.
 ///
 /// Quiescent replicas only need ticks while a follower may be unresponsive. They are then ticked in slices, so that
 /// each gets a tick within a quarter of `replica_lag`.
-pub fn tick<H: Host>(host: &mut H, every: Duration) {
-    let (now, timing) = (host.now(), host.timing());
+pub fn tick<H: Host>(host: &mut H, interval: Duration) {
+    let now = host.now();
+    let timing = host.timing();
     host.shard().permits.tick(now, &timing);
-    watch_stragglers(host, every);
+    watch_stragglers(host, interval);
 
+    // A replica stays awake until its core is quiescent.
     let shard = host.shard();
     for key in std::mem::take(&mut shard.awake) {
         step(host, key, Input::Tick, &[]);
         let shard = host.shard();
-        let Some(p) = shard.partitions.get_mut(&key) else { continue };
-        p.awake = p.core.wants_tick(false);
-        if p.awake {
+        let Some(replica) = shard.partitions.get_mut(&key) else { continue };
+        replica.awake = replica.core.wants_tick(false);
+        if replica.awake {
             shard.awake.push(key);
         }
     }
+
+    // A quiescent leader has nothing to detect while all followers keep granting permits.
     let shard = host.shard();
     if !shard.permits.is_any_stale(shard.outgoing.keys().copied(), &timing) {
         return;
     }
-    let parts = (timing.replica_lag / 4).as_millis() / every.as_millis().max(1);
-    for key in shard.next_tick_slice(usize::try_from(parts).unwrap_or(1).max(1)) {
+
+    let slice_count = (timing.replica_lag / 4).as_millis() / interval.as_millis().max(1);
+    for key in shard.next_tick_slice(usize::try_from(slice_count).unwrap_or(1).max(1)) {
         let replica = host.shard().partitions.get(&key);
-        if replica.is_some_and(|p| !p.awake && p.core.wants_tick(true)) {
+        if replica.is_some_and(|replica| !replica.awake && replica.core.wants_tick(true)) {
             step(host, key, Input::Tick, &[]);
         }
     }
@@ -120,7 +132,7 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
 
 /// Compares the followers with each other. If one has started to straggle, all its leaders are woken for this tick, so
 /// that their proposals to remove it leave together, before its permit expires (R7c).
-fn watch_stragglers<H: Host>(host: &mut H, every: Duration) {
+fn watch_stragglers<H: Host>(host: &mut H, interval: Duration) {
     let now = host.now();
     let timing = host.timing();
     let Shard { partitions, stragglers, paces, awake, .. } = host.shard();
@@ -129,9 +141,9 @@ fn watch_stragglers<H: Host>(host: &mut H, every: Duration) {
     }
 
     stragglers.retain_awaited(|tablet, key, offset| {
-        partitions.get(&key).is_some_and(|p| p.core.waits_for(tablet, offset))
+        partitions.get(&key).is_some_and(|replica| replica.core.waits_for(tablet, offset))
     });
-    let lapsed = stragglers.tick(now, every, paces, &timing);
+    let lapsed = stragglers.tick(now, interval, paces, &timing);
     for replica in awake.iter().filter_map(|key| partitions.get(key)) {
         replica.core.time_stragglers(stragglers);
     }
@@ -141,18 +153,19 @@ fn watch_stragglers<H: Host>(host: &mut H, every: Duration) {
 
     let has_straggler =
         |view: &View| view.in_sync.iter().any(|member| lapsed.contains(&member.tablet));
-    let affected = partitions
-        .iter()
-        .filter(|(_, p)| p.core.leads() && p.core.view().is_some_and(has_straggler));
+    let affected = partitions.iter().filter(|(_, replica)| {
+        replica.core.leads() && replica.core.view().is_some_and(has_straggler)
+    });
     for key in affected.map(|(key, _)| *key).collect::<Vec<_>>() {
         host.shard().wake(key);
     }
 }
 
-/// Extends the lease of the partitions that `which` selects (R17).
-pub fn renew<H: Host>(host: &mut H, until: Millis, which: impl Fn(PartitionKey) -> bool) {
-    let all = host.shard().partitions.iter_mut().filter(|(key, _)| which(**key));
-    let waiting = all.filter_map(|(key, p)| p.core.extend_lease(until).then_some(*key));
+/// Extends the lease of the partitions that `filter` selects (R17).
+pub fn renew<H: Host>(host: &mut H, until: Millis, filter: impl Fn(PartitionKey) -> bool) {
+    let replicas = host.shard().partitions.iter_mut().filter(|(key, _)| filter(**key));
+    let waiting =
+        replicas.filter_map(|(key, replica)| replica.core.extend_lease(until).then_some(*key));
     for key in waiting.collect::<Vec<_>>() {
         step(host, key, Input::MetaLease(until), &[]);
     }

@@ -12,8 +12,8 @@ use super::step::{step, step_all};
 use super::wire::LeaderMessage;
 
 /// Returns whether `peer` hosts a replica of the same partition.
-fn has_replica_on<R: Replica>(p: &R, peer: TabletId) -> bool {
-    p.core.view().is_some_and(|v| v.replicas.contains(&peer))
+fn has_replica_on<R: Replica>(replica: &R, peer: TabletId) -> bool {
+    replica.core.view().is_some_and(|view| view.replicas.contains(&peer))
 }
 
 /// Registers a new stream to a follower, and notifies each local leader that has a replica there.
@@ -22,12 +22,13 @@ pub fn connected<H: Host>(
     conn: Conn,
     stream: Outgoing<<H::Replica as Replica>::ToFollower>,
 ) {
-    let (peer, incarnation) = (stream.peer, stream.incarnation);
+    let Outgoing { peer, incarnation, .. } = stream;
     host.shard().outgoing.insert(conn, stream);
     host.shard().stragglers.on_connected(peer, incarnation);
+
     step_all(
         host,
-        |p| p.core.leads() && has_replica_on(p, peer),
+        |replica| replica.core.leads() && has_replica_on(replica, peer),
         || Input::Connected { conn, peer, incarnation },
     );
 }
@@ -40,10 +41,12 @@ pub fn disconnected<H: Host>(
     let shard = host.shard();
     let outgoing = shard.outgoing.remove(&conn)?;
     let peer = outgoing.peer;
+
     shard.permits.remove_connection(conn);
     shard.paces.remove_follower(peer);
     shard.stragglers.on_disconnected(peer);
-    step_all(host, |p| has_replica_on(p, peer), || Input::Disconnected(conn));
+
+    step_all(host, |replica| has_replica_on(replica, peer), || Input::Disconnected(conn));
     Some(outgoing)
 }
 
@@ -51,11 +54,14 @@ pub fn disconnected<H: Host>(
 pub fn leader_disconnected<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
     let shard = host.shard();
     let incoming = shard.incoming.remove(&conn);
-    shard.partitions.values_mut().for_each(|p| p.disconnected(conn));
+    for replica in shard.partitions.values_mut() {
+        replica.disconnected(conn);
+    }
     if let Some(incoming) = incoming {
         host.close(conn, incoming);
     }
-    step_all(host, |p| has_replica_on(p, peer), || Input::Disconnected(conn));
+
+    step_all(host, |replica| has_replica_on(replica, peer), || Input::Disconnected(conn));
 }
 
 /// Handles a leader's messages, each with the entries that arrived with it.
@@ -68,13 +74,16 @@ pub fn handle_leader_messages<H: Host>(
         let shard = host.shard();
         // One of the replicas may have closed the stream.
         let Some(incoming) = shard.incoming.get(&conn) else { return };
-        let (peer, incarnation) = (incoming.peer, incoming.incarnation);
-        let held = shard.partitions.get(&key).map(Replica::created_index);
-        if created_index.is_some() && held != created_index {
+        let peer = incoming.peer;
+        let incarnation = incoming.incarnation;
+
+        let local_created_index = shard.partitions.get(&key).map(Replica::created_index);
+        if created_index.is_some() && local_created_index != created_index {
             // The message is for another table with the same ID (H26). The leader resends it, and it is accepted once
             // the nameserver has sent the definition.
             continue;
         }
+
         if let Some(replica) = shard.partitions.get_mut(&key) {
             replica.record_received(conn, &message);
         }
@@ -90,14 +99,18 @@ pub fn handle_follower_messages<H: Host>(
     messages: impl IntoIterator<Item = (PartitionKey, ToLeader)>,
     granted: u64,
 ) {
-    let (now, timing) = (host.now(), host.timing());
-    let Some(peer) = host.shard().outgoing.get(&conn).map(|o| o.peer) else { return };
+    let now = host.now();
+    let timing = host.timing();
+    let Some(peer) = host.shard().outgoing.get(&conn).map(|outgoing| outgoing.peer) else { return };
+
     for (key, message) in messages {
         if let ToLeader::Ack { offset, .. } = message {
             host.shard().paces.acked(peer, (key, offset), now, &timing);
         }
         step(host, key, Input::FromFollower { conn, message }, &[]);
     }
+
+    // The permit is recorded last, so that it never covers a replica that has sent `Left` in this frame (R11).
     if granted != 0 {
         let requested_at = Millis(granted);
         let shard = host.shard();

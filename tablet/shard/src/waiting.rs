@@ -66,11 +66,11 @@ impl<W: Waiter> WaitList<W> {
     /// Removes and returns the waiters for the writes up to `to`.
     #[must_use]
     pub fn take_up_to(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
-        let mut taken = Vec::new();
+        let mut writes = Vec::new();
         while let Some(first) = self.0.first_entry().filter(|first| *first.key() <= to) {
-            taken.push(first.remove_entry());
+            writes.push(first.remove_entry());
         }
-        taken
+        writes
     }
 
     /// Returns whether any waiter uses `ack=leader` (R34).
@@ -82,12 +82,17 @@ impl<W: Waiter> WaitList<W> {
     /// Removes and returns the waiters with `ack=leader` for the writes up to `to` (R34).
     #[must_use]
     pub fn take_early(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
-        let early = |waiter: &mut W| waiter.level() == Ack::Leader;
-        let waiting = self.0.range_mut(..=to);
-        let taken = waiting.map(|(offset, all)| (*offset, all.extract_if(.., early).collect()));
-        let taken = taken.filter(|(_, early): &(_, Vec<W>)| !early.is_empty()).collect();
+        let is_early = |waiter: &mut W| waiter.level() == Ack::Leader;
+        let mut writes = Vec::new();
+        for (offset, waiters) in self.0.range_mut(..=to) {
+            let early_waiters: Vec<W> = waiters.extract_if(.., is_early).collect();
+            if !early_waiters.is_empty() {
+                writes.push((*offset, early_waiters));
+            }
+        }
+
         self.0.retain(|_, waiters| !waiters.is_empty());
-        taken
+        writes
     }
 }
 

@@ -25,15 +25,16 @@ pub fn starts(epochs: &Epochs) -> Vec<pb::EpochStart> {
 #[must_use]
 pub fn history(starts: &[pb::EpochStart]) -> Option<Epochs> {
     let mut epochs = Epochs::default();
-    let mut before = (Epoch(0), Offset(0));
     for start in starts {
-        let this = (Epoch(start.epoch), Offset(start.first));
+        let epoch = Epoch(start.epoch);
+        let first = Offset(start.first);
+
         // Epochs and offsets must ascend. Validate them here because they come from another process.
-        if this.0 <= before.0 || this.1 <= before.1 {
+        let (prev_epoch, prev_first) = epochs.last().unwrap_or((Epoch(0), Offset(0)));
+        if epoch <= prev_epoch || first <= prev_first {
             return None;
         }
-        epochs.push(this.0, this.1);
-        before = this;
+        epochs.push(epoch, first);
     }
     Some(epochs)
 }
@@ -62,7 +63,8 @@ pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = LeaderMess
         let created_index = Some(lead.created_index);
         LeaderMessage { created_index, ..LeaderMessage::new(lead.tid, lead.pid, message) }
     });
-    let points = frame.common_points.iter().map(|point| {
+
+    let common_points = frame.common_points.iter().map(|point| {
         let message = ToFollower::CommonPoint {
             epoch: Epoch(point.epoch),
             nonce: point.nonce,
@@ -71,29 +73,31 @@ pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = LeaderMess
         };
         LeaderMessage::new(point.tid, point.pid, message)
     });
-    let needs = frame.need_snapshots.iter().map(|need| {
+
+    let need_snapshots = frame.need_snapshots.iter().map(|reply| {
         let message = ToFollower::NeedSnapshot {
-            epoch: Epoch(need.epoch),
-            nonce: need.nonce,
-            common: Offset(need.common),
-            offset: Offset(need.offset),
-            unclean: need.unclean,
+            epoch: Epoch(reply.epoch),
+            nonce: reply.nonce,
+            common: Offset(reply.common),
+            offset: Offset(reply.offset),
+            unclean: reply.unclean,
         };
-        LeaderMessage::new(need.tid, need.pid, message)
+        LeaderMessage::new(reply.tid, reply.pid, message)
     });
-    leads.chain(points).chain(needs)
+
+    leads.chain(common_points).chain(need_snapshots)
 }
 
-/// Builds the message for a run of records. `entries` holds the offset and epoch of each record.
+/// Builds the message for a batch of records. `entries` holds the offset and epoch of each record.
 #[must_use]
-pub fn records(run: &pb::Run, entries: Vec<(Offset, Epoch)>) -> LeaderMessage {
+pub fn records(batch: &pb::Run, entries: Vec<(Offset, Epoch)>) -> LeaderMessage {
     let message = ToFollower::Records {
-        epoch: Epoch(run.epoch),
-        prev: (Offset(run.prev_offset), Epoch(run.prev_epoch)),
+        epoch: Epoch(batch.epoch),
+        prev: (Offset(batch.prev_offset), Epoch(batch.prev_epoch)),
         entries,
-        commit: Offset(run.commit),
+        commit: Offset(batch.commit),
     };
-    LeaderMessage::new(run.tid, run.pid, message)
+    LeaderMessage::new(batch.tid, batch.pid, message)
 }
 
 /// Returns the messages of a leader's frame that must be processed after its records.
@@ -110,9 +114,11 @@ pub fn after_records(frame: &pb::ToFollower) -> impl Iterator<Item = LeaderMessa
 pub fn from_follower(message: &pb::ToLeader) -> Option<Vec<(PartitionKey, ToLeader)>> {
     let mut messages =
         Vec::with_capacity(message.lefts.len() + message.hellos.len() + message.acks.len());
+
     for left in &message.lefts {
         messages.push((key(left.tid, left.pid), ToLeader::Left { epoch: Epoch(left.epoch) }));
     }
+
     for hello in &message.hellos {
         let parsed = ToLeader::Hello {
             epoch: Epoch(hello.epoch),
@@ -123,10 +129,13 @@ pub fn from_follower(message: &pb::ToLeader) -> Option<Vec<(PartitionKey, ToLead
         };
         messages.push((key(hello.tid, hello.pid), parsed));
     }
+
     for ack in &message.acks {
-        let (epoch, offset) = (Epoch(ack.epoch), Offset(ack.offset));
+        let epoch = Epoch(ack.epoch);
+        let offset = Offset(ack.offset);
         messages.push((key(ack.tid, ack.pid), ToLeader::Ack { epoch, nonce: ack.nonce, offset }));
     }
+
     Some(messages)
 }
 

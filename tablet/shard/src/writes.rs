@@ -34,45 +34,51 @@ pub enum Admission<W> {
 pub fn admit<H: Host>(
     host: &mut H,
     key: PartitionKey,
-    (id, known): (RequestId, RequestStatus),
+    (id, status): (RequestId, RequestStatus),
     body: <H::Replica as Replica>::Body,
     waiter: host::Waiter<H>,
 ) -> Admission<host::Waiter<H>> {
     let now = host.now();
     let shard = host.shard();
-    let Some(p) = shard.partitions.get_mut(&key) else {
+    let Some(replica) = shard.partitions.get_mut(&key) else {
         return Admission::Refused(Refusal::NotLeader, waiter);
     };
-    let known = match known {
+
+    let status = match status {
         // With `ack=leader` the original write is already visible, but this caller needs it on all replicas (R34). A
         // leader that is not serving yet rejects the retry instead, because it may not know whether the original's
         // condition was met.
         RequestStatus::Committed(offset)
-            if waiter.level() == Ack::All && offset > p.core.commit() && p.core.serving() =>
+            if waiter.level() == Ack::All
+                && offset > replica.core.commit()
+                && replica.core.serving() =>
         {
             RequestStatus::Pending(offset)
         }
-        known => known,
+        status => status,
     };
-    match known {
+
+    match status {
         RequestStatus::Unknown => Admission::Unknown(waiter),
-        RequestStatus::New => match p.core.admit(waiter.level(), now) {
+        RequestStatus::New => match replica.core.admit(waiter.level(), now) {
             Ok(admitted) => {
-                p.dedup.appended(admitted.offset, id.session, id.seq);
+                replica.dedup.appended(admitted.offset, id.session, id.seq);
                 host.work().write(key, Record::New { admitted, body, waiter });
                 Admission::Waits
             }
             Err(refusal) => Admission::Refused(refusal, waiter),
         },
-        RequestStatus::Pending(offset) => match p.core.may_wait(now) {
-            Ok(()) if p.waiting.count(offset) >= MAX_WAITERS_PER_WRITE => Admission::Busy(waiter),
+        RequestStatus::Pending(offset) => match replica.core.may_wait(now) {
+            Ok(()) if replica.waiting.count(offset) >= MAX_WAITERS_PER_WRITE => {
+                Admission::Busy(waiter)
+            }
             Ok(()) => {
                 shard.wait(key, offset, waiter);
                 Admission::Waits
             }
             Err(refusal) => Admission::Refused(refusal, waiter),
         },
-        RequestStatus::Committed(offset) => match p.core.may_acknowledge(now) {
+        RequestStatus::Committed(offset) => match replica.core.may_acknowledge(now) {
             Ok(()) => Admission::Done(offset, waiter),
             Err(refusal) => Admission::Refused(refusal, waiter),
         },
