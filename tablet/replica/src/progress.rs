@@ -24,7 +24,7 @@ pub(crate) struct Handshake {
 
 /// A connection to a follower.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Link {
+pub(crate) struct Connection {
     /// The id of the connection.
     pub(crate) conn: Conn,
     /// The follower's incarnation.
@@ -45,7 +45,7 @@ pub(crate) struct FollowerProgress {
     /// The follower's tablet.
     pub(crate) tablet: TabletId,
     /// The current connection.
-    pub(crate) link: Option<Link>,
+    pub(crate) connection: Option<Connection>,
     /// The time at which the connection closed, while there is none.
     pub(crate) disconnected_at: Option<Millis>,
     /// The highest offset that the follower acknowledged in this epoch, as a member or a candidate.
@@ -65,7 +65,7 @@ impl FollowerProgress {
     pub(crate) fn new(tablet: TabletId, last: Offset, now: Millis) -> Self {
         Self {
             tablet,
-            link: None,
+            connection: None,
             disconnected_at: None,
             highest_acked: Offset(0),
             untrusted: false,
@@ -77,12 +77,12 @@ impl FollowerProgress {
 
     /// Returns whether `conn` is the follower's current connection.
     pub(crate) fn is_on(&self, conn: Conn) -> bool {
-        self.link.is_some_and(|link| link.conn == conn)
+        self.connection.is_some_and(|connection| connection.conn == conn)
     }
 
     /// Records a new connection, on which the follower must rejoin.
     pub(crate) fn connected(&mut self, conn: Conn, incarnation: Incarnation, now: Millis) {
-        self.link = Some(Link {
+        self.connection = Some(Connection {
             conn,
             incarnation,
             since: now,
@@ -95,27 +95,30 @@ impl FollowerProgress {
 
     /// Records that the connection has closed.
     pub(crate) fn disconnected(&mut self, last: Offset, now: Millis) {
-        self.link = None;
+        self.connection = None;
         self.disconnected_at = Some(now);
         self.behind.get_or_insert((last, now));
     }
 
     /// Returns the last offset acknowledged in the current handshake.
     pub(crate) fn acked(&self) -> Option<Offset> {
-        self.link.filter(|link| !link.left)?.handshake?.acked
+        self.connection.filter(|connection| !connection.left)?.handshake?.acked
     }
 
     /// Returns the acknowledged offset that counts toward the commit offset, if the follower is trusted and is the
     /// incarnation that `member` names.
     pub(crate) fn counted_offset(&self, member: &Member) -> Option<Offset> {
-        let same_incarnation = self.link.is_some_and(|link| link.incarnation == member.incarnation);
+        let same_incarnation =
+            self.connection.is_some_and(|connection| connection.incarnation == member.incarnation);
         self.acked().filter(|_| same_incarnation && !self.untrusted)
     }
 
     /// Returns the connection on which `incarnation` has joined in this epoch.
     pub(crate) fn joined_connection(&self, incarnation: Incarnation) -> Option<Conn> {
-        let link = self.link.filter(|link| !link.left && link.incarnation == incarnation)?;
-        link.handshake.map(|_| link.conn)
+        let connection = self
+            .connection
+            .filter(|connection| !connection.left && connection.incarnation == incarnation)?;
+        connection.handshake.map(|_| connection.conn)
     }
 
     /// Updates the lag tracking. `counted` is the follower's offset, and `last` is the end of the leader's log.
@@ -155,7 +158,7 @@ mod tests {
     fn joined(acked: u64) -> FollowerProgress {
         let mut p = FollowerProgress::new(TabletId(2), Offset(0), Millis(0));
         p.connected(Conn(1), Incarnation(7), Millis(0));
-        p.link.as_mut().unwrap().handshake =
+        p.connection.as_mut().unwrap().handshake =
             Some(Handshake { nonce: 1, acked: Some(Offset(acked)) });
         p
     }
@@ -170,7 +173,7 @@ mod tests {
         assert_eq!(p.counted_offset(&member(7)), Some(Offset(5)));
         assert_eq!(p.counted_offset(&member(8)), None);
         assert_eq!(p.joined_connection(Incarnation(7)), Some(Conn(1)));
-        p.link.as_mut().unwrap().left = true;
+        p.connection.as_mut().unwrap().left = true;
         assert_eq!(p.counted_offset(&member(7)), None);
         assert_eq!(p.joined_connection(Incarnation(7)), None);
     }

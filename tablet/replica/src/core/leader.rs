@@ -17,7 +17,7 @@ use crate::commit::CommitSet;
 use crate::epochs::Epochs;
 use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
-use crate::progress::{FollowerProgress, Handshake, Link};
+use crate::progress::{Connection, FollowerProgress, Handshake};
 
 /// The state of a leader since its election.
 #[derive(Clone, Debug)]
@@ -162,20 +162,20 @@ impl Leader {
     }
 
     /// Returns the connections to the followers.
-    pub(super) fn links(&self) -> Vec<(TabletId, Link)> {
+    pub(super) fn connections(&self) -> Vec<(TabletId, Connection)> {
         self.followers
             .iter()
-            .filter_map(|follower| Some((follower.tablet, follower.link?)))
+            .filter_map(|follower| Some((follower.tablet, follower.connection?)))
             .collect()
     }
 
     /// Takes over the connections from this tablet's previous epoch as leader. The followers must rejoin.
-    pub(super) fn adopt_links(&mut self, links: Vec<(TabletId, Link)>) {
-        for (tablet, link) in links {
+    pub(super) fn adopt_connections(&mut self, connections: Vec<(TabletId, Connection)>) {
+        for (tablet, connection) in connections {
             if let Some(follower) =
                 self.followers.iter_mut().find(|follower| follower.tablet == tablet)
             {
-                follower.connected(link.conn, link.incarnation, link.since);
+                follower.connected(connection.conn, connection.incarnation, connection.since);
             }
         }
     }
@@ -274,9 +274,9 @@ impl Leader {
                 }
             }
             ToLeader::Left { epoch } if epoch > own_epoch => {
-                if let Some(link) = &mut self.followers[index].link {
-                    link.left = true;
-                    link.handshake = None;
+                if let Some(connection) = &mut self.followers[index].connection {
+                    connection.left = true;
+                    connection.handshake = None;
                     self.superseded = true;
                     out.push(Output::StopShip(conn));
                 }
@@ -301,9 +301,12 @@ impl Leader {
         if !in_commit_set {
             follower.reset_membership();
         }
-        let Some(link) = follower.link.as_mut().filter(|link| !link.left) else { return };
+        let Some(connection) = follower.connection.as_mut().filter(|connection| !connection.left)
+        else {
+            return;
+        };
 
-        let conn = link.conn;
+        let conn = connection.conn;
         let epoch = base.log.epoch();
         let offset = base.log.epochs().common_point(base.log.last(), history, last);
 
@@ -316,7 +319,7 @@ impl Leader {
         let unclean = base.view.as_ref().is_some_and(|view| view.last_unclean > last_epoch);
 
         if rebuild || offset < base.floor {
-            link.handshake = None;
+            connection.handshake = None;
             out.push(Output::StopShip(conn));
 
             // A possible member of the in-sync set and an eligible replica can be elected, so they must keep their data
@@ -337,7 +340,7 @@ impl Leader {
         }
 
         // The log still reaches back to the common point, so the follower can catch up from it.
-        link.handshake = Some(Handshake { nonce, acked: None });
+        connection.handshake = Some(Handshake { nonce, acked: None });
         out.push(Output::SendFollower(
             conn,
             ToFollower::CommonPoint { epoch, nonce, offset, unclean },
@@ -362,9 +365,12 @@ impl Leader {
     ) -> bool {
         let last = base.log.last();
         let follower = &mut self.followers[index];
-        let Some(link) = follower.link.as_mut().filter(|link| !link.left) else { return false };
+        let Some(connection) = follower.connection.as_mut().filter(|connection| !connection.left)
+        else {
+            return false;
+        };
 
-        let handshake = match &mut link.handshake {
+        let handshake = match &mut connection.handshake {
             // Mutation B9.
             handshake if is_old_epoch => {
                 handshake.get_or_insert(Handshake { nonce: 0, acked: None })
@@ -398,7 +404,7 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         for follower in &mut self.followers {
-            let handshake = follower.link.and_then(|link| link.handshake);
+            let handshake = follower.connection.and_then(|connection| connection.handshake);
             if handshake
                 .is_some_and(|handshake| handshake.acked.is_none_or(|acked| acked < base.floor))
             {
@@ -420,10 +426,10 @@ impl Leader {
             // Resending restarts the handshake, which takes two round trips.
             let resend_interval =
                 base.me.timing.propose_again + 2 * ctx.env.paces.distance(follower.tablet);
-            let is_silent = follower.link.is_some_and(|link| {
-                !link.left
-                    && link.handshake.is_none_or(|handshake| handshake.acked.is_none())
-                    && link
+            let is_silent = follower.connection.is_some_and(|connection| {
+                !connection.left
+                    && connection.handshake.is_none_or(|handshake| handshake.acked.is_none())
+                    && connection
                         .lead_sent_at
                         .is_some_and(|sent_at| now.since(sent_at) >= resend_interval)
             });
@@ -438,9 +444,11 @@ impl Leader {
 impl FollowerProgress {
     /// Restarts the handshake of a follower that has joined or is joining.
     pub(super) fn restart_handshake(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
-        if let Some(link) = self.link.as_mut().filter(|link| link.handshake.is_some()) {
-            link.handshake = None;
-            out.push(Output::StopShip(link.conn));
+        if let Some(connection) =
+            self.connection.as_mut().filter(|connection| connection.handshake.is_some())
+        {
+            connection.handshake = None;
+            out.push(Output::StopShip(connection.conn));
             send_lead(self, epoch, now, out);
         }
     }
@@ -448,8 +456,8 @@ impl FollowerProgress {
 
 /// Announces this replica as the leader of `epoch`.
 fn send_lead(follower: &mut FollowerProgress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
-    if let Some(link) = &mut follower.link {
-        link.lead_sent_at = Some(now);
-        out.push(Output::SendFollower(link.conn, ToFollower::Lead { epoch }));
+    if let Some(connection) = &mut follower.connection {
+        connection.lead_sent_at = Some(now);
+        out.push(Output::SendFollower(connection.conn, ToFollower::Lead { epoch }));
     }
 }

@@ -106,12 +106,12 @@ impl Leader {
         self.rejected = None;
 
         if let Some(view) = &base.view {
-            let obsolete_links = self
+            let obsolete_connections = self
                 .followers
                 .iter()
                 .filter(|follower| !hosts_replica(follower.tablet, view))
-                .filter_map(|follower| follower.link);
-            out.extend(obsolete_links.map(|link| Output::StopShip(link.conn)));
+                .filter_map(|follower| follower.connection);
+            out.extend(obsolete_connections.map(|connection| Output::StopShip(connection.conn)));
 
             // A replica outside the set may have been deleted and recreated while this leader missed views. Its earlier
             // acknowledgements then mean nothing, so it must rejoin (R8).
@@ -404,7 +404,8 @@ impl Leader {
         let is_new = base.log.epoch() == Epoch(1) && !self.serving;
         let max_lag = if is_new { lag + base.me.creation_time } else { lag };
         let is_lagging = follower.behind_since().is_some_and(|since| {
-            let includes_connecting = follower.link.is_none_or(|link| since <= link.since);
+            let includes_connecting =
+                follower.connection.is_none_or(|connection| since <= connection.since);
             let allowance = if includes_connecting {
                 ctx.env.paces.join_allowance(member.tablet)
             } else {
@@ -426,7 +427,7 @@ impl Leader {
             .follower(member.tablet)
             .filter(|follower| !follower.untrusted && !member.untrusted);
         let reported_at =
-            follower.and_then(|follower| ctx.env.permits.receiving(follower.link?.conn));
+            follower.and_then(|follower| ctx.env.permits.receiving(follower.connection?.conn));
         reported_at
             .is_some_and(|reported_at| ctx.now.since(reported_at) < base.me.timing.replica_lag)
     }
@@ -434,9 +435,9 @@ impl Leader {
     /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
     /// until it is removed.
     fn is_silent(&self, follower: &FollowerProgress, lag: Duration, ctx: StepContext<'_>) -> bool {
-        follower.link.is_some_and(|link| {
-            let last_permit = ctx.env.permits.requested_at(link.conn).unwrap_or_default();
-            self.has_elapsed(last_permit.max(link.since), lag, ctx.now)
+        follower.connection.is_some_and(|connection| {
+            let last_permit = ctx.env.permits.requested_at(connection.conn).unwrap_or_default();
+            self.has_elapsed(last_permit.max(connection.since), lag, ctx.now)
         })
     }
 
@@ -497,11 +498,11 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<Member> {
-        let link = follower.link?;
+        let connection = follower.connection?;
         let timing = &base.me.timing;
 
         let caught_up = follower.acked()? >= base.commit;
-        let responsive = ctx.env.permits.is_responsive(link.conn, ctx.now, timing);
+        let responsive = ctx.env.permits.is_responsive(connection.conn, ctx.now, timing);
         let is_lagging = follower
             .behind_since()
             .is_some_and(|since| self.has_elapsed(since, timing.replica_lag, ctx.now));
@@ -509,7 +510,7 @@ impl Leader {
             may_be_added(follower.tablet, view) && caught_up && responsive && !is_lagging;
         is_ready.then_some(Member {
             tablet: follower.tablet,
-            incarnation: link.incarnation,
+            incarnation: connection.incarnation,
             untrusted: false,
         })
     }

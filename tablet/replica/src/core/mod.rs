@@ -207,16 +207,16 @@ impl<V: Mutations> Replica<V> {
     /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
     /// R10).
     fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
-        let former_links = match &mut self.role {
+        let former_connections = match &mut self.role {
             Role::Follower(_) => None,
-            Role::Leader(leader) => Some(leader.links()),
+            Role::Leader(leader) => Some(leader.connections()),
         };
 
         self.leave_epoch(epoch, ctx, out);
         self.base.store_epoch(epoch, true, out);
 
         let mut leader = Leader::new::<V>(&self.base, ctx);
-        leader.adopt_links(former_links.unwrap_or_default());
+        leader.adopt_connections(former_connections.unwrap_or_default());
         self.role = Role::Leader(Box::new(leader));
     }
 

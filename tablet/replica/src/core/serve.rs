@@ -48,7 +48,7 @@ impl Leader {
             && self.pending_proposal.is_none()
             && self.drain == Drain::Off
             && self.acknowledged == base.log.last()
-            && self.followers.iter().all(|follower| follower.link.is_none())
+            && self.followers.iter().all(|follower| follower.connection.is_none())
     }
 
     /// Returns whether no work is in progress: every follower is either a member that has all entries, or a
@@ -62,7 +62,7 @@ impl Leader {
             && self.acknowledged == last
             && self.followers.iter().all(|follower| match self.commit_set.member(follower.tablet) {
                 Some(_) => follower.acked() == Some(last),
-                None => follower.link.is_none(),
+                None => follower.connection.is_none(),
             })
     }
 
@@ -161,10 +161,13 @@ impl Leader {
         let epoch = base.log.epoch();
         let commit = base.commit;
         for follower in &self.followers {
-            if let Some(link) = &follower.link
-                && link.handshake.is_some()
+            if let Some(connection) = &follower.connection
+                && connection.handshake.is_some()
             {
-                out.push(Output::SendFollower(link.conn, ToFollower::Commit { epoch, commit }));
+                out.push(Output::SendFollower(
+                    connection.conn,
+                    ToFollower::Commit { epoch, commit },
+                ));
             }
         }
     }
