@@ -224,7 +224,8 @@ mod tests {
     #[test]
     fn revoked_writes_leave_nothing_behind() {
         let mut j = journal(0);
-        let (first, second) = (j.append(Epoch(2)), j.append(Epoch(2)));
+        let first = j.append(Epoch(2));
+        let second = j.append(Epoch(2));
         j.revoke(second, Offset(5));
         j.revoke(first, Offset(4));
         assert_eq!((j.last(), j.epochs().last()), (Offset(3), Some((Epoch(1), Offset(1)))));

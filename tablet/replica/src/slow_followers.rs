@@ -256,7 +256,8 @@ mod tests {
         waits: u64,
         counts: bool,
     ) -> Millis {
-        let (mut now, mut offset) = (from, from.0);
+        let mut now = from;
+        let mut offset = from.0;
         while now.since(from) < ms(length) {
             offset += 1;
             let entry = (key(), Offset(offset));
@@ -314,7 +315,8 @@ mod tests {
 
     #[test]
     fn equally_slow_followers_are_not_marked() {
-        let (mut paces, mut now) = (FollowerLatencies::default(), Millis(1000));
+        let mut paces = FollowerLatencies::default();
+        let mut now = Millis(1000);
         for offset in 1..100 {
             let entry = (key(), Offset(offset));
             for tablet in [TabletId(3), TABLET] {

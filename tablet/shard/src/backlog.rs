@@ -71,7 +71,9 @@ mod tests {
     fn a_follower_catches_up_although_writes_exceed_the_limit() {
         const APPENDED_PER_ROUND: u64 = 500;
         const LIMIT_PER_ROUND: usize = 100;
-        let (mut backlog, mut unshipped, mut rounds) = (Backlog::new(1000), 1000, 0);
+        let mut backlog = Backlog::new(1000);
+        let mut unshipped = 1000;
+        let mut rounds = 0;
         while !backlog.is_empty() {
             backlog.on_throttled_run(LIMIT_PER_ROUND, LIMIT_PER_ROUND * ENTRY_BYTES);
             unshipped = unshipped + APPENDED_PER_ROUND - LIMIT_PER_ROUND as u64;

@@ -471,7 +471,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(128))]
         #[test]
         fn is_a_function_of_the_log(steps in steps(), asked in prop::collection::vec((0u64..6, prop_oneof![3 => 1u64..200, 1 => Just(0)]), 20)) {
-            let (mut dedup, mut naive) = (Dedup::default(), Naive::default());
+            let mut dedup = Dedup::default();
+            let mut naive = Naive::default();
             let append = |dedup: &mut Dedup, naive: &mut Naive, session, seq| {
                 naive.log.push((session, seq));
                 dedup.appended(Offset(naive.log.len() as u64), session, seq);
@@ -499,7 +500,8 @@ mod tests {
                 let sessions = naive.sessions();
                 for (session, seq) in asked.iter().copied().chain([(120, 1), (300, 1), (300, 2)]) {
                     for again in [false, true] {
-                        let (found, expected) = (dedup.lookup(session, seq, again), naive.look(&sessions, session, seq, again));
+                        let found = dedup.lookup(session, seq, again);
+                        let expected = naive.look(&sessions, session, seq, again);
                         prop_assert_eq!(found, expected, "{} {} {}", session, seq, again);
                     }
                 }

@@ -78,7 +78,8 @@ mod tests {
         let mut sent = BytesMut::new();
         (0..3).for_each(|pid| put(&acks(pid), &mut sent));
         for piece in 1..sent.len() {
-            let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
+            let mut arrived = BytesMut::new();
+            let mut heard = Vec::new();
             for bytes in sent.chunks(piece) {
                 arrived.extend_from_slice(bytes);
                 while let Some(message) = take::<ToLeader>(&mut arrived, MAX_LEN).unwrap() {

@@ -148,7 +148,9 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let (at, epoch, nonce) = (key(7, 1), Epoch(3), 9);
+        let at = key(7, 1);
+        let epoch = Epoch(3);
+        let nonce = 9;
         let offset = Offset(5);
         let all = [
             ToFollower::Lead { epoch },

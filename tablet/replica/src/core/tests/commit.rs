@@ -39,7 +39,8 @@ fn interval_sync_commits_unsynced_writes() {
 fn offsets_of_revoked_writes_are_reused() {
     let mut b = Harness::new(stored(1, &[1]));
     b.elect(5, 2, &[1, 2]);
-    let (first, second) = (b.admit().unwrap(), b.admit().unwrap());
+    let first = b.admit().unwrap();
+    let second = b.admit().unwrap();
     b.replica.revoke(second);
     b.replica.revoke(first);
     assert_eq!(b.replica.last(), Offset(1));

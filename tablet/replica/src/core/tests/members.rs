@@ -358,7 +358,8 @@ fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
     // Follower 3 takes 100 ms for each write, and follower 2 responds immediately.
     let mut writes = |b: &mut Harness, count: u64, slow: u64, nonce: u64| {
         for _ in 0..count {
-            let (key, last) = (PartitionKey::new(1, 0), b.write_next());
+            let key = PartitionKey::new(1, 0);
+            let last = b.write_next();
             out.extend(b.ack(2, 2, 1, last.0));
             b.replica.time_followers(&mut b.paces, b.now);
             out.extend(b.elapse_with_permits(slow, &[2, 3]));

@@ -12,12 +12,14 @@ fn lead_sent(follower: u32, epoch: u64) -> Output {
 }
 
 fn need_snapshot(epoch: u64, nonce: u64, common: u64, offset: u64) -> ToFollower {
-    let (common, offset) = (Offset(common), Offset(offset));
+    let common = Offset(common);
+    let offset = Offset(offset);
     ToFollower::NeedSnapshot { epoch: Epoch(epoch), nonce, common, offset, unclean: false }
 }
 
 fn fetch(leader: u32, common: u64, offset: u64) -> Output {
-    let (peer, incarnation) = (TabletId(leader), incarnation_of(leader));
+    let peer = TabletId(leader);
+    let incarnation = incarnation_of(leader);
     Output::FetchSnapshot { peer, incarnation, common: Offset(common), offset: Offset(offset) }
 }
 
@@ -153,7 +155,8 @@ fn need_snapshot_is_accepted_only_from_the_joined_leader() {
         [],
         "another connection"
     );
-    let (peer, incarnation) = (TabletId(2), Incarnation(999));
+    let peer = TabletId(2);
+    let incarnation = Incarnation(999);
     let message = need_snapshot(3, nonce, 1, 9);
     let out = b.step(Input::FromLeader { conn: conn(2), peer, incarnation, message });
     assert_eq!(out, [], "another run");
@@ -188,7 +191,8 @@ fn follower_keeps_committed_entries_that_the_leader_lacks() {
     assert_eq!(b.lead(2, 3), [], "it takes no part any more");
     // An unclean election may roll them back (R16).
     let (mut b, nonce) = after_hello(Stored { commit: Offset(2), ..stored(2, &[1, 2, 2]) });
-    let (common, offset) = (Offset(1), Offset(9));
+    let common = Offset(1);
+    let offset = Offset(9);
     let unclean =
         ToFollower::NeedSnapshot { epoch: Epoch(3), nonce, common, offset, unclean: true };
     assert_eq!(b.receive_from_leader(2, unclean), [fetch(2, 1, 9)]);
@@ -219,7 +223,8 @@ fn log_that_diverges_inside_the_snapshot_is_rebuilt() {
 }
 
 fn need_unclean(nonce: u64) -> ToFollower {
-    let (common, offset) = (Offset(1), Offset(0));
+    let common = Offset(1);
+    let offset = Offset(0);
     ToFollower::NeedSnapshot { epoch: Epoch(3), nonce, common, offset, unclean: true }
 }
 

@@ -32,7 +32,8 @@ pub(super) fn write_with_slow_follower(
 ) -> Vec<Vec<u32>> {
     let mut out = Vec::new();
     for _ in 0..count {
-        let (key, last) = (PartitionKey::new(1, 0), b.write_next());
+        let key = PartitionKey::new(1, 0);
+        let last = b.write_next();
         out.extend(b.ack(fast, 2, 1, last.0));
         b.replica.time_followers(&mut b.paces, b.now);
         out.extend(b.elapse_with_permits(100, &[2, 3]));
