@@ -54,6 +54,12 @@ impl Journal {
         }
     }
 
+    /// Asserts that nothing counts as synced or pending without having been written.
+    pub(crate) fn check_invariants(&self) {
+        debug_assert!(self.synced <= self.last, "the synced offset is after the end of the log");
+        debug_assert!(self.control_write <= self.written, "the awaited record was never written");
+    }
+
     /// The highest epoch that is stored, or is being stored.
     pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
@@ -71,6 +77,8 @@ impl Journal {
 
     /// Returns the ID of the entry at `offset`, which must not be after the end of the log.
     pub(crate) fn entry_at(&self, offset: Offset) -> EntryId {
+        debug_assert!(offset <= self.last, "entry {offset} is after the end of the log");
+
         EntryId { epoch: self.epochs.epoch_at(offset), offset }
     }
 
@@ -101,6 +109,8 @@ impl Journal {
 
     /// Truncates the entries after `to`. Returns the write number of the truncation record.
     pub(crate) fn truncate(&mut self, to: Offset) -> Write {
+        debug_assert!(to <= self.last, "cannot truncate to {to}, after the end of the log");
+
         self.discard_after(to);
         self.control_write = self.next_write();
         self.control_write

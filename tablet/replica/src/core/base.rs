@@ -83,6 +83,16 @@ impl CommonState {
         }
     }
 
+    /// Asserts the invariants that hold in either role.
+    pub(super) fn check_invariants(&self) {
+        self.log.check_invariants();
+        debug_assert!(self.commit <= self.log.last(), "the log lacks committed entries");
+        debug_assert!(
+            self.floor <= self.snapshot,
+            "the snapshot lacks entries that the log has dropped"
+        );
+    }
+
     /// The highest known epoch.
     pub(super) fn known_epoch(&self) -> Epoch {
         let view_epoch = self.view.as_ref().map_or(Epoch(0), |view| view.epoch);
@@ -107,6 +117,8 @@ impl CommonState {
 
     /// Enters an epoch. Its record must be synced before any message is sent in that epoch (R2).
     pub(super) fn store_epoch(&mut self, epoch: Epoch, leads: bool, out: &mut Vec<Output>) {
+        debug_assert!(epoch >= self.log.epoch(), "cannot return to the earlier epoch {epoch}");
+
         let first = self.log.last().next();
         let write = self.log.store_epoch(epoch);
         out.push(Output::StoreEpoch { write, epoch, first, leads });
@@ -131,6 +143,8 @@ impl CommonState {
     /// Marks the replica as diverged. The leader's log conflicts with entries that are committed here, so one of the
     /// two has lost data.
     pub(super) fn mark_diverged(&mut self, reason: String, out: &mut Vec<Output>) {
+        debug_assert!(self.diverged_in.is_none(), "a diverged replica must not compare logs");
+
         self.diverged_in = Some(self.log.epoch());
         out.push(Output::Quarantined(reason));
     }

@@ -46,6 +46,8 @@ impl Leader {
         now: Millis,
         out: &mut Vec<Output>,
     ) {
+        debug_assert!(self.announced, "cannot surrender an epoch that is not synced");
+
         let Drain::Until(deadline) = self.drain else { return };
         let is_drained = base.commit == base.log.last() || self.has_blocked_entries::<V>(base);
 

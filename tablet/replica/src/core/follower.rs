@@ -79,6 +79,22 @@ pub(super) struct Sender {
 }
 
 impl Follower {
+    /// Asserts the invariants of a follower.
+    pub(super) fn check_invariants<V: Mutations>(&self, base: &CommonState) {
+        debug_assert!(
+            self.acked <= base.log.last() || V::REPEAT_TRUNCATE,
+            "the log lacks entries that were acknowledged in this epoch"
+        );
+
+        if let Some(handshake) = &self.handshake {
+            debug_assert!(base.diverged_in.is_none(), "a diverged replica must not join");
+            debug_assert!(
+                handshake.stage == JoinStage::Storing || !self.greeted.is_empty(),
+                "Hello was sent, but its connection was not recorded"
+            );
+        }
+    }
+
     /// The leader in the stored epoch, if it has sent a message.
     pub(super) fn leader(&self) -> Option<(TabletId, Incarnation)> {
         self.leader
@@ -172,6 +188,8 @@ impl Follower {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        debug_assert!(epoch >= base.known_epoch(), "cannot follow the superseded epoch {epoch}");
+
         base.clear_divergence_before(epoch, out);
         if base.diverged_in.is_some() {
             return;
@@ -195,6 +213,8 @@ impl Follower {
 
     /// Starts a new handshake on `conn`.
     fn start_handshake(&mut self, conn: Conn, base: &mut CommonState, out: &mut Vec<Output>) {
+        assert!(self.leader.is_some(), "cannot join without a leader");
+
         if base.log.is_settled() {
             self.send_hello(conn, base, out);
         } else {
@@ -291,6 +311,8 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
+        assert!(handshake.stage != JoinStage::Storing, "cannot truncate before sending Hello");
+
         let last = base.log.last();
 
         // A correct leader never reports a common point past the end of the follower's log.
@@ -353,6 +375,8 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
+        debug_assert!(!base.corrupt || V::REPEAT_TRUNCATE, "a corrupt replica must not append");
+
         let Some(present_count) = count_present_entries(base, prev, entries) else {
             // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
             // the leader ships from the common point.
@@ -371,6 +395,8 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
+        debug_assert!(from <= entries.len(), "index {from} is outside the received entries");
+
         if from < entries.len() {
             let write = base.log.append_all(entries[from..].iter().map(|(_, epoch)| *epoch));
             base.has_received_tail = true;

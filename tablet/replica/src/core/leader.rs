@@ -71,6 +71,8 @@ struct JoinRequest {
 impl Leader {
     /// Creates a newly elected leader. Its view must be set, and its epoch is about to be stored.
     pub(super) fn new<V: Mutations>(base: &CommonState, ctx: StepContext<'_>) -> Self {
+        assert!(base.view.is_some(), "cannot lead without a view");
+
         // A former leader may still read with a permit from this replica, unless it has surrendered (R11, R12).
         let surrendered = base.view.as_ref().and_then(|view| view.surrendered);
         let last_grant = base.past_grants.last(surrendered).max(ctx.env.grants.start());
@@ -98,6 +100,18 @@ impl Leader {
         };
         leader.update_followers::<V>(base, ctx.now);
         leader
+    }
+
+    /// Asserts the invariants of a leader.
+    pub(super) fn check_invariants(&self, base: &CommonState) {
+        debug_assert!(!base.is_quarantined(), "a quarantined replica must not lead");
+        debug_assert!(self.barrier_offset <= base.log.last(), "the log lacks inherited entries");
+        debug_assert!(self.acknowledged <= base.commit, "an uncommitted write was acknowledged");
+
+        // A leader syncs its epoch, announces it, serves and surrenders, in that order.
+        debug_assert!(!self.announced || base.log.is_settled(), "announced an unsynced epoch");
+        debug_assert!(!self.serving || self.announced, "serving in an unannounced epoch");
+        debug_assert!(!self.has_surrendered() || self.serving, "surrendered before the barrier");
     }
 
     /// Updates the followers, the commit set and the minimums from the last decision and the pending proposal.
@@ -171,6 +185,8 @@ impl Leader {
 
     /// Takes over the connections from this tablet's previous epoch as leader. The followers must rejoin.
     pub(super) fn adopt_connections(&mut self, connections: Vec<(TabletId, Connection)>) {
+        assert!(!self.announced, "connections must be adopted before Lead is sent");
+
         for (tablet, connection) in connections {
             if let Some(follower) =
                 self.followers.iter_mut().find(|follower| follower.tablet == tablet)
@@ -295,6 +311,8 @@ impl Leader {
         base: &CommonState,
         out: &mut Vec<Output>,
     ) {
+        assert!(self.announced, "cannot reply to Hello before the epoch is synced");
+
         let JoinRequest { nonce, ref history, last, rebuild } = *request;
         let follower = &mut self.followers[index];
         let in_commit_set = self.commit_set.member(follower.tablet).is_some();
@@ -421,6 +439,8 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        assert!(self.announced, "cannot send Lead before the epoch is synced");
+
         let now = ctx.now;
         for follower in &mut self.followers {
             // Resending restarts the handshake, which takes two round trips.

@@ -58,6 +58,12 @@ impl PendingProposal {
     }
 
     fn send(&self, base: &CommonState, out: &mut Vec<Output>) {
+        debug_assert!(base.log.is_settled(), "cannot propose before the epoch is synced");
+        debug_assert!(
+            base.view.as_ref().is_some_and(|view| view.version == self.expected),
+            "a proposal must be based on the last view"
+        );
+
         let epoch = base.log.epoch();
         let in_sync = self.proposed.in_sync().to_vec();
         let eligibility = self.eligibility.clone();
@@ -159,6 +165,8 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        assert!(self.pending_proposal.is_none(), "the previous proposal is still pending");
+
         self.update_followers::<V>(base, ctx.now);
         self.advance::<V>(base, ctx, out);
         self.propose_membership::<V>(base, ctx, out);
@@ -395,6 +403,8 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> bool {
+        debug_assert!(member.tablet != base.me.tablet, "a leader must not remove itself");
+
         let Some(follower) = self.follower(member.tablet) else { return false };
         let lag = base.me.timing.replica_lag;
         let is_disconnected =

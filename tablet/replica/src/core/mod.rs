@@ -18,6 +18,9 @@
 //! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
 //! write fails, it discards the other outputs and rebuilds the core from the log.
 //!
+//! No input may panic a server, so `assert!` covers only what the core's own control flow guarantees. Other conditions
+//! use `debug_assert!`, and exempt the [`Mutations`] that violate them, which the simulation's oracle must detect.
+//!
 //! The core has no clock, and its only inputs are those in [`message`](crate::message). It sets no timers, so a replica
 //! needs ticks while it is not [`idle`](Replica::idle).
 
@@ -100,6 +103,18 @@ impl<V: Mutations> Replica<V> {
         }
 
         self.dispatch(input, ctx, out);
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// Asserts the invariants that hold between steps. It runs after every input, so each check takes constant time.
+    fn check_invariants(&self) {
+        self.base.check_invariants();
+        match &self.role {
+            Role::Follower(follower) => follower.check_invariants::<V>(&self.base),
+            Role::Leader(leader) => leader.check_invariants(&self.base),
+        }
     }
 
     /// Applies an input to the common state, and passes it to the current role.
@@ -207,6 +222,11 @@ impl<V: Mutations> Replica<V> {
     /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
     /// R10).
     fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
+        debug_assert!(
+            epoch > self.base.log.epoch() || V::RESUME_EPOCH,
+            "cannot lead in epoch {epoch}, which was entered before"
+        );
+
         let former_connections = match &mut self.role {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader.connections()),

@@ -150,6 +150,9 @@ impl Leader {
 
     /// Advances the commit offset to `to`, and sends it to the followers that have joined.
     fn commit(&mut self, to: Offset, base: &mut CommonState, now: Millis, out: &mut Vec<Output>) {
+        debug_assert!(self.serving(), "only a serving leader may commit");
+        debug_assert!(to <= base.log.last(), "cannot commit {to}, after the end of the log");
+
         if to <= base.commit {
             return;
         }
