@@ -11,7 +11,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
@@ -21,6 +21,7 @@ pub use stela::process::Role;
 use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_test_support::Poller;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faults::{self, Cut, FaultRequest, Faults};
@@ -559,14 +560,13 @@ impl Cluster {
     /// # Errors
     /// Fails if the server is not running.
     pub async fn await_exit(&mut self, at: usize, limit: Duration) -> Result<bool> {
-        let deadline = Instant::now() + limit;
+        let poller = Poller::start(limit, Duration::from_millis(2));
         let server = &mut self.servers[at];
         ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
         while server.process.exit_status().is_none() {
-            if Instant::now() > deadline {
+            if !poller.next_attempt_async().await {
                 return Ok(false);
             }
-            tokio::time::sleep(Duration::from_millis(2)).await;
         }
         server.process.release();
         if let Some(net) = &self.net {

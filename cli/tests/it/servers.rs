@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use crate::process::{PROCESS_TIMEOUT, Server, address, run};
+use stela_test_support::until;
+
+use crate::process::{Server, address, run};
 
 /// Returns the arguments for the only nameserver of a cluster.
 pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
@@ -62,11 +64,7 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
     nameserver.line();
     stela_common::fs::rename(&log, &old).unwrap();
     nameserver.hang_up();
-    let deadline = std::time::Instant::now() + PROCESS_TIMEOUT;
-    while !log.exists() {
-        assert!(std::time::Instant::now() < deadline, "no new file");
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    until("a new log file exists", || log.exists());
     let (status, err) = nameserver.stop();
     assert_eq!((status, err.as_str()), (0, ""));
     assert!(stela_common::fs::read_to_string(&log).unwrap().contains("stopped"));

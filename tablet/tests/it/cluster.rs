@@ -1,15 +1,15 @@
 //! The test harness: in-process tablets that a test can start, stop, pause and kill, and clients for them.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use stela_common::fs::Disk;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_tablet::{Config, StartError};
-use stela_test_support::ClosedPort;
 pub use stela_test_support::until_async as until;
+use stela_test_support::{ClosedPort, Poller};
 use stela_types::route::partition_of;
 use stela_types::schema::Table;
 use tokio::sync::{mpsc, oneshot};
@@ -77,7 +77,7 @@ impl TabletHome {
     }
 
     async fn start_and_wait(&self, disk: Disk, config: Config) -> RunningTablet {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(20));
         loop {
             let (running, ready) = self.launch(disk.clone(), config.clone());
             if ready.await.is_ok() {
@@ -86,10 +86,10 @@ impl TabletHome {
             let outcome = running.wait_for_exit().await;
             // The previous tablet may not have released the port yet.
             assert!(
-                matches!(outcome, Err(StartError::Listen { .. })) && Instant::now() < deadline,
+                matches!(outcome, Err(StartError::Listen { .. }))
+                    && poller.next_attempt_async().await,
                 "{outcome:?}"
             );
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
@@ -239,14 +239,13 @@ impl Client {
 
     /// Retries a put until it is acknowledged, as a real client does while the leader is not serving yet.
     pub async fn store(&mut self, key: &str, time: u64, value: &str) -> pb::PutReply {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(5));
         loop {
             let reply = self.put(put(vec![row(key, time, value)], (0, 0))).await;
             if code_and_text(&reply.status) == OK {
                 return reply;
             }
-            assert!(Instant::now() < deadline, "{reply:?}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            assert!(poller.next_attempt_async().await, "{reply:?}");
         }
     }
 

@@ -13,6 +13,7 @@ use stela_proto::common::Table as WireTable;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{ReadFrom, TimeMatch, answer, call};
 use stela_tablet::Config;
+use stela_test_support::Poller;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Sync, Ttl, TtlKind};
 
@@ -384,10 +385,9 @@ async fn c15_partition_statistics_are_accurate() {
     let before = client.status().await;
     assert_eq!((before.record_cnt, before.key_cnt), (6000, 4000));
     set_expiry(&mut client, true).await;
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(10));
     while client.status().await.record_cnt != 3000 {
-        assert!(tokio::time::Instant::now() < deadline, "{:?}", client.status().await);
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        assert!(poller.next_attempt_async().await, "{:?}", client.status().await);
     }
     let after = client.status().await;
     assert_eq!(after.key_cnt, 1000);
@@ -398,14 +398,13 @@ async fn c15_partition_statistics_are_accurate() {
 
 /// Writes rows until a put is rejected, and asserts that the error has the given code and message.
 async fn put_until_rejected(client: &mut Client, code: i32, text: &str) {
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(10));
     loop {
         let reply = client.put(put(vec![row("more", 1, "v")], (0, 0))).await;
         match code_and_text(&reply.status) {
-            OK => assert!(tokio::time::Instant::now() < deadline, "puts are still accepted"),
+            OK => assert!(poller.next_attempt_async().await, "puts are still accepted"),
             refused => return assert_eq!(refused, (code, text)),
         }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
 }
 
@@ -517,10 +516,9 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     let making = tokio::spawn(async move { other.0.make_snapshot(make).await });
     let replica = pb::ReplicaRequest { tid: TID, pid: 0 };
-    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(1));
     while client.status().await.state != "kMakingSnapshot" {
-        assert!(std::time::Instant::now() < deadline, "the snapshot did not start");
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        assert!(poller.next_attempt_async().await, "the snapshot did not start");
     }
     let dropped = client.0.drop_replica(replica).await.unwrap().into_inner();
     assert_eq!(code_and_text(&dropped.status), (106, "table status is kMakingSnapshot"));

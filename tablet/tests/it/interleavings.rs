@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use stela_proto::common::Table;
 use stela_proto::tablet as pb;
+use stela_test_support::Poller;
 use stela_types::code::Code;
 use stela_types::schema::{Index, Ttl, TtlKind};
 
@@ -229,10 +230,9 @@ async fn advance_epochs(nameserver: &FakeNameserver) {
 /// Waits until the tablet rejects reads with `code`, then asserts that it also rejects writes.
 async fn assert_rejects_requests(running: &RunningTablet, code: i32) {
     let mut client = running.client().await;
-    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(5));
     while code_and_text(&client.get("k", 0).await.status).0 != code {
-        assert!(std::time::Instant::now() < deadline, "{:?}", client.get("k", 0).await);
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(poller.next_attempt_async().await, "{:?}", client.get("k", 0).await);
     }
     let refused = client.put(put(vec![row("k", 2, "w")], (0, 0))).await;
     assert_ne!(code_and_text(&refused.status), OK);

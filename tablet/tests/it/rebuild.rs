@@ -13,6 +13,7 @@ use stela_proto::replication::replication_client::ReplicationClient;
 use stela_proto::tablet as pb;
 use stela_tablet::Config;
 use stela_tablet::config::Snapshots;
+use stela_test_support::Poller;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
@@ -146,15 +147,14 @@ async fn lagging_follower_catches_up_from_snapshot_during_writes() {
 
 /// Waits until the tablet reports that it has received `at_least` bytes of a snapshot, and returns the reported count.
 async fn wait_for_received_bytes(client: &mut Client, at_least: u64) -> u64 {
-    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(5));
     loop {
         let row = client.status().await;
         if row.rebuilding && row.rebuilt_bytes >= at_least {
             assert!(row.rebuilt_bytes <= row.rebuild_bytes, "{row:?}");
             return row.rebuilt_bytes;
         }
-        assert!(std::time::Instant::now() < deadline, "{row:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(poller.next_attempt_async().await, "{row:?}");
     }
 }
 

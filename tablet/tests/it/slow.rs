@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use stela_common::fs::{Disk, Handle, Hook, Op, SyncReason, Synced};
+use stela_test_support::Poller;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
@@ -103,15 +104,14 @@ async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
         (partition.leader, partition.leader_incarnation) = (2, 2);
     });
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(10));
     let mut ts = 1;
     while code_and_text(&client.put(put(vec![row("k", ts, "v")], (0, 0))).await.status) == OK {
         assert!(
-            Instant::now() < deadline,
+            poller.next_attempt_async().await,
             "the old leader still acknowledges writes after being replaced"
         );
         ts += 1;
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     blocker.set_stuck(false);
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{answer, call};
+use stela_test_support::Poller;
 use stela_types::code::Code;
 
 use crate::cluster::*;
@@ -100,12 +101,11 @@ async fn only_one_concurrent_put_if_newest_succeeds() {
 /// Raises the cluster to the format level that allows conditional puts, and waits until the tablet has learned it.
 async fn raise_format_level(nameserver: &FakeNameserver, client: &mut Client) {
     nameserver.change(|state| state.level = 2);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(5));
     while conditional_put(client, if_newest(Some((9, "x")), row("none", 9, "x"), (0, 0))).await.0
         != 0
     {
-        assert!(Instant::now() < deadline, "the tablet did not learn the format level");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(poller.next_attempt_async().await, "the tablet did not learn the format level");
     }
 }
 

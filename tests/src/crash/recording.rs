@@ -4,13 +4,14 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{Disk, Op, Recorder};
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
+use stela_test_support::Poller;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// Marks that everything before this position was reported as synced.
@@ -143,10 +144,9 @@ pub fn mark_progress(recorder: &Recorder, log: &Log, entries: &[Entry]) {
 
 /// Polls until `done` returns true, for at most 30 seconds.
 pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let poller = Poller::start(Duration::from_secs(30), Duration::from_micros(50));
     while !done() {
-        ensure!(Instant::now() < deadline, "waited too long: {what}");
-        std::thread::sleep(Duration::from_micros(50));
+        ensure!(poller.next_attempt(), "waited too long: {what}");
     }
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Waits until a check passes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::Client;
+use stela_test_support::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,14 +18,13 @@ pub async fn until_ok<T>(
     timeout: Duration,
     mut check: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + timeout;
+    let poller = Poller::start(timeout, POLL_INTERVAL);
     loop {
         let result = check().await;
-        if result.is_ok() || Instant::now() >= deadline {
+        if result.is_ok() || !poller.next_attempt_async().await {
             return result
                 .with_context(|| format!("timed out after {timeout:?} waiting until {condition}"));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Records the files of a new level before its release. A cluster exercises everything that the level added, and its
 //! data directories, a backup and exported rows are archived.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use stela_client::{Client, ReadFrom, TableHandle};
@@ -11,6 +11,7 @@ use stela_golden as golden;
 use stela_proto::common::Index;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::nameserver::{ChangeUserRequest, TableName};
+use stela_test_support::Poller;
 
 use super::commands::Runner;
 use super::files::{ARCHIVE, EXPORT_EXTENSIONS, LATE_KEY_PREFIX};
@@ -179,10 +180,9 @@ async fn await_operations(client: &Client) -> Result<()> {
 }
 
 async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let poller = Poller::start(WAIT_TIMEOUT, Duration::from_millis(10));
     while !condition().await? {
-        ensure!(Instant::now() < deadline, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        ensure!(poller.next_attempt_async().await, "timed out waiting until {description}");
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ pub use member::FakeTablet;
 pub use nameserver::{Metadata, Nameserver, table_row};
 pub use server::{ClosedPort, Server};
 pub use tablet::{CallAction, Tablet, put_reply, session};
-pub use until::{until, until_async};
+pub use until::{Poller, until, until_async};
 
 /// The name of the cluster that the servers belong to, unless a test sets another.
 pub const CLUSTER: &str = "test";

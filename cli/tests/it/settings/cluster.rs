@@ -1,9 +1,10 @@
 //! A cluster of one nameserver and a few tablets, and the commands that operators run against it.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
+use stela_test_support::Poller;
 use stela_types::level::Level;
 use tempfile::TempDir;
 
@@ -17,12 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls until a condition holds, and fails the test if it never does.
 #[track_caller]
-pub fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {condition}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
+pub fn wait_until(condition: &str, holds: impl FnMut() -> bool) {
+    Poller::start(WAIT_TIMEOUT, POLL_INTERVAL).until(condition, holds);
 }
 
 /// Parses the rows that a command printed with `--output=json`.
