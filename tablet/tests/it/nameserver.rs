@@ -13,16 +13,15 @@ use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::{Registry, RegistryServer};
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::{Nameserver, NameserverServer};
+pub use stela_test_support::CLUSTER;
+use stela_test_support::{listen, serve};
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_stream::wrappers::TcpListenerStream;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::until;
-
-pub const CLUSTER: &str = "test";
 
 /// A registered tablet.
 #[derive(Clone, Debug, Default)]
@@ -101,18 +100,17 @@ pub struct FakeNameserver {
 impl FakeNameserver {
     /// Starts the server on the current runtime.
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = listener.local_addr().unwrap().to_string();
+        let (listener, endpoint) = listen();
         let state = State { lease_ms: 2000, ..State::default() };
         let fake = Self {
             state: Arc::new(Mutex::new(state)),
             changed: Arc::new(watch::Sender::new(0)),
             endpoint,
         };
-        let server = tonic::transport::Server::builder()
-            .add_service(NameserverServer::new(fake.clone()))
+
+        let services = Routes::new(NameserverServer::new(fake.clone()))
             .add_service(RegistryServer::new(fake.clone()));
-        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        tokio::spawn(serve(listener, services));
         fake
     }
 

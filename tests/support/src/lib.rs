@@ -16,7 +16,7 @@ mod until;
 
 pub use member::FakeTablet;
 pub use nameserver::{Metadata, Nameserver, table_row};
-pub use server::{ClosedPort, Server};
+pub use server::{ClosedPort, Server, listen, serve};
 pub use tablet::{CallAction, Tablet, put_reply, session};
 pub use until::{Poller, until, until_async};
 

@@ -19,11 +19,12 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::{CLUSTER, ClosedPort, until};
+use crate::{CLUSTER, ClosedPort, serve, until};
 
 /// The time without a response after which the tablet connects to the next nameserver.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -118,7 +119,6 @@ pub fn spawn(
     state: Arc<Mutex<FakeTabletState>>,
 ) -> u64 {
     let incarnation = rand::random_range(1..=u64::MAX);
-    listener.set_nonblocking(true).unwrap();
     let service = IdentityService(tp::IdentityReply {
         cluster: state.lock().cluster.clone(),
         tablet: 0,
@@ -126,13 +126,7 @@ pub fn spawn(
         endpoint: disk.endpoint.clone(),
         ..Default::default()
     });
-    runtime.spawn(async move {
-        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-        tonic::transport::Server::builder()
-            .add_service(TabletServer::new(service))
-            .serve_with_incoming(TcpListenerStream::new(listener))
-            .await
-    });
+    runtime.spawn(serve(listener, Routes::new(TabletServer::new(service))));
     runtime.spawn(run_connection_loop(nameservers.to_vec(), disk, incarnation, state));
     incarnation
 }

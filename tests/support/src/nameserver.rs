@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use stela_proto::common::{self, Status as Outcome};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::{Nameserver as Service, NameserverServer};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::{CLUSTER, Server};
@@ -55,7 +56,7 @@ impl Nameserver {
     pub fn start(metadata: Metadata) -> Self {
         let metadata = Arc::new(Mutex::new(metadata));
         let service = NameserverServer::new(Scripted(metadata.clone()));
-        let server = Server::start(|_| tonic::transport::Server::builder().add_service(service));
+        let server = Server::start(|_| Routes::new(service));
         Self { endpoint: server.endpoint.clone(), metadata, _server: server }
     }
 

@@ -1,11 +1,27 @@
-//! A gRPC server on a free port, and a reserved port that refuses connections.
+//! The gRPC server under every fake nameserver and tablet, and a reserved port that refuses connections.
 
 use std::thread::JoinHandle;
 
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Router;
+use tonic::service::Routes;
+
+/// Listens on a free loopback port. Returns the listener and its address as `host:port`.
+#[must_use]
+pub fn listen() -> (std::net::TcpListener, String) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    (listener, endpoint)
+}
+
+/// Serves gRPC on the current runtime. Dropping the future closes the listener.
+pub async fn serve(listener: std::net::TcpListener, services: Routes) {
+    listener.set_nonblocking(true).unwrap();
+    let connections = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
+    let router = tonic::transport::Server::builder().add_routes(services);
+    router.serve_with_incoming(connections).await.unwrap();
+}
 
 /// A running server. Dropping it closes its port and all of its connections, as a process exit does.
 pub struct Server {
@@ -17,21 +33,15 @@ pub struct Server {
 
 impl Server {
     /// Starts a server on its own runtime. `services` receives the endpoint and builds the services.
-    pub fn start(services: impl FnOnce(&str) -> Router) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let endpoint = listener.local_addr().unwrap().to_string();
-        let (router, stop) = (services(&endpoint), CancellationToken::new());
-        let stopped = stop.clone().cancelled_owned();
+    pub fn start(services: impl FnOnce(&str) -> Routes) -> Self {
+        let (listener, endpoint) = listen();
+        let serving = serve(listener, services(&endpoint));
+
+        let stop = CancellationToken::new();
+        let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(async {
-                let listener = TcpListener::from_std(listener).unwrap();
-                tokio::select! {
-                    _ = router.serve_with_incoming(TcpListenerStream::new(listener)) => {}
-                    () = stopped => {}
-                }
-            });
+            runtime.unwrap().block_on(stopped.run_until_cancelled(serving));
         });
         Self { endpoint, stop, thread: Some(thread) }
     }

@@ -9,6 +9,7 @@ use stela_proto::tablet as pb;
 use stela_proto::tablet::answer::Kind;
 use stela_proto::tablet::tablet_server::{Tablet as Service, TabletServer};
 use tonic::codegen::BoxStream;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{CLUSTER, Server};
@@ -59,9 +60,7 @@ impl Tablet {
             script: Arc::new(Mutex::new(script)),
         };
         let (calls, frames) = (scripted.calls.clone(), scripted.frames.clone());
-        let server = Server::start(|_| {
-            tonic::transport::Server::builder().add_service(TabletServer::new(scripted))
-        });
+        let server = Server::start(|_| Routes::new(TabletServer::new(scripted)));
         Self { endpoint: server.endpoint.clone(), calls, frames, _server: server }
     }
 }

@@ -34,6 +34,7 @@ use stela_proto::nameserver::nameserver_server::NameserverServer;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::TabletServer;
 use stela_types::code::Refusal;
+use tonic::service::Routes;
 
 /// A row under one key of one index.
 #[derive(Clone, Debug)]
@@ -99,14 +100,13 @@ pub fn start() -> FakeCluster {
     let down = ClosedPort::reserve();
     let model = Model { auto_failover: true, down: down.endpoint.clone(), ..Model::default() };
     let service = Service(Arc::new(Mutex::new(model)));
-    let server = tonic::transport::Server::builder;
     let nameserver = Server::start(|endpoint| {
         service.0.lock().nameserver = endpoint.into();
-        server().add_service(NameserverServer::new(service.clone()))
+        Routes::new(NameserverServer::new(service.clone()))
     });
     let tablet = Server::start(|endpoint| {
         service.0.lock().tablet = endpoint.into();
-        server().add_service(TabletServer::new(service.clone()))
+        Routes::new(TabletServer::new(service.clone()))
     });
     FakeCluster {
         nameserver: nameserver.endpoint.clone(),
