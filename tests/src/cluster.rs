@@ -22,6 +22,7 @@ use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_test_support::Poller;
+use stela_test_support::process::{hide_user_cluster, server_args};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faults::{self, Cut, FaultRequest, Faults};
@@ -49,8 +50,7 @@ pub fn stela() -> Result<Command> {
 /// package.
 pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command.env("STELA_CLUSTER_CONF", "");
-    command.env_remove("STELA_NAMESERVERS").env_remove("STELA_ZK_CLUSTER");
+    hide_user_cluster(&mut command);
     command
 }
 
@@ -416,10 +416,7 @@ impl Cluster {
             None => stela()?,
         };
         command
-            .arg(format!("--role={}", server.role.word()))
-            .arg(format!("--endpoint={}", server.endpoint))
-            .arg(format!("--nameservers={nameservers}"))
-            .arg(format!("--db_root_path={}", server.dir.display()))
+            .args(server_args(server.role.word(), &server.endpoint, &nameservers, &server.dir))
             .args(server.zone.map(|zone| format!("--zone={zone}")))
             .args(&server.extra.flags)
             .envs(server.extra.environment.iter().map(|(name, value)| (name, value)));
@@ -427,7 +424,6 @@ impl Cluster {
             command.env(faults::ENVIRONMENT, &server.control);
         }
         if server.role == Role::Nameserver {
-            command.arg("--bootstrap");
             let probe = Probe {
                 address: server.listen.clone(),
                 flags: server.extra.flags.clone(),

@@ -1,6 +1,8 @@
 //! Tests of `ns_client` and `client` against a cluster of one nameserver and one tablet.
 
-use crate::process::{Outcome, Server, address, pipe, run};
+use stela_test_support::process::Terminal;
+
+use crate::process::{Outcome, Server, address, pipe, run, spawn, stela};
 use crate::servers::{as_strs, nameserver, tablet};
 
 pub struct Cluster {
@@ -13,9 +15,9 @@ pub struct Cluster {
 
 pub fn cluster() -> Cluster {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut ns = spawn(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
+    let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     Cluster { ip, _tablet: tab, nameserver: Some(ns), _root: root }
 }
@@ -169,8 +171,7 @@ fn piped_session_and_single_commands() {
 #[test]
 fn each_piped_line_is_answered_immediately() {
     let cluster = cluster();
-    let mut client =
-        Server::start(&["--role=ns_client", &cluster.cluster_flag(), "--interactive=false"]);
+    let mut client = spawn(&["--role=ns_client", &cluster.cluster_flag(), "--interactive=false"]);
     assert!(client.line().starts_with("Welcome "));
     assert!(client.line().starts_with("ns leader: "));
     // Each line is sent only after the response to the previous one has arrived.
@@ -194,7 +195,7 @@ fn interactive_session_in_a_terminal() {
     let args = ["--role=ns_client", &cluster.cluster_flag()];
     let prompt = format!("{}:6527 > ", cluster.ip);
     for (term, typed, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
-        let mut terminal = terminal::Terminal::start(&args, term);
+        let mut terminal = Terminal::start_with(stela(&args), term, None).unwrap();
         terminal.read_until(&prompt);
         if enter == "\r" {
             terminal.send("get ");
@@ -221,104 +222,10 @@ fn interactive_session_in_a_terminal() {
     }
 }
 
-mod terminal {
-    //! Runs a process in its own pseudo-terminal.
-
-    use std::io::{Read as _, Write as _};
-    use std::process::{Child, Stdio};
-    use std::sync::mpsc::{Receiver, channel};
-    use std::thread;
-    use std::time::Instant;
-
-    use rustix::fs::{Mode, OFlags};
-    use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-
-    use crate::process::{PROCESS_TIMEOUT, stela};
-
-    pub struct Terminal {
-        child: Child,
-        master: std::fs::File,
-        output: Receiver<Vec<u8>>,
-        text: String,
-    }
-
-    impl Terminal {
-        pub fn start(args: &[&str], term: &str) -> Self {
-            let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-            grantpt(&master).unwrap();
-            unlockpt(&master).unwrap();
-            let name = ptsname(&master, Vec::new()).unwrap();
-            let slave = || {
-                Stdio::from(
-                    rustix::fs::open(name.as_c_str(), OFlags::RDWR | OFlags::NOCTTY, Mode::empty())
-                        .unwrap(),
-                )
-            };
-            let child = stela(args)
-                .stdin(slave())
-                .stdout(slave())
-                .stderr(slave())
-                .env("TERM", term)
-                .spawn()
-                .unwrap();
-            let master = std::fs::File::from(master);
-            let (send, seen) = channel();
-            let mut from = master.try_clone().unwrap();
-            thread::spawn(move || {
-                let mut buffer = [0; 4096];
-                while let Ok(n @ 1..) = from.read(&mut buffer) {
-                    if send.send(buffer[..n].to_vec()).is_err() {
-                        return;
-                    }
-                }
-            });
-            Self { child, master, output: seen, text: String::new() }
-        }
-
-        pub fn send(&mut self, keys: &str) {
-            self.master.write_all(keys.as_bytes()).unwrap();
-        }
-
-        /// Waits until `marker` is printed, and returns the output up to and including it.
-        pub fn read_until(&mut self, marker: &str) -> String {
-            let deadline = Instant::now() + PROCESS_TIMEOUT;
-            loop {
-                if let Some(at) = self.text.find(marker) {
-                    return self.text.drain(..at + marker.len()).collect();
-                }
-                let left = deadline.saturating_duration_since(Instant::now());
-                match self.output.recv_timeout(left) {
-                    Ok(bytes) => self.text.push_str(&String::from_utf8_lossy(&bytes)),
-                    Err(e) => panic!("no '{marker}' ({e}) in: {}", self.text),
-                }
-            }
-        }
-
-        pub fn status(&mut self) -> i32 {
-            let deadline = Instant::now() + PROCESS_TIMEOUT;
-            loop {
-                if let Some(status) = self.child.try_wait().unwrap() {
-                    return status.code().unwrap_or(-1);
-                }
-                assert!(Instant::now() < deadline, "the process did not exit");
-                thread::sleep(std::time::Duration::from_millis(5));
-            }
-        }
-    }
-
-    impl Drop for Terminal {
-        fn drop(&mut self) {
-            // The process may have exited already.
-            let _ = self.child.kill();
-            let _ = self.child.wait();
-        }
-    }
-}
-
 #[test]
 fn rows_are_read_and_written_while_no_nameserver_answers() {
     let mut cluster = cluster();
-    let mut client = Server::start(&["--role=ns_client", &cluster.cluster_flag()]);
+    let mut client = spawn(&["--role=ns_client", &cluster.cluster_flag()]);
     client.line();
     client.line();
     for (command, expected) in [

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::path::Path;
 
-use crate::process::{Server, address, pipe, run};
+use crate::process::{Server, address, pipe, run, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
 use crate::settings::http::Request;
@@ -21,7 +21,7 @@ fn tls_flags(issuer: &Path, host: &str, trusted: &Path) -> Vec<String> {
 }
 
 fn start(args: &[String], flags: &[String]) -> Server {
-    Server::start(&as_strs(&[args, flags].concat()))
+    spawn(&as_strs(&[args, flags].concat()))
 }
 
 #[track_caller]

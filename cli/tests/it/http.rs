@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::process::{PROCESS_TIMEOUT, Server, address, run};
+use crate::process::{PROCESS_TIMEOUT, address, run, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 
 /// Sends bytes and reads until the server closes the connection. Returns an empty string if there was no response.
@@ -47,9 +47,9 @@ fn send_json(endpoint: &str, method: &str, path: &str, body: &str) -> (u16, serd
 #[test]
 fn grpc_ports_accept_json_requests() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut ns = spawn(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
+    let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     let (at_ns, at_tablet) = (format!("{ip}:6527"), format!("{ip}:9527"));
     let list = format!("--zk_cluster={at_ns}");
@@ -147,9 +147,9 @@ fn grpc_ports_accept_json_requests() {
 #[test]
 fn sql_client_runs_a_single_statement() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut ns = spawn(&as_strs(&nameserver(&ip, root.path())));
     ns.line();
-    let mut tab = Server::start(&as_strs(&tablet(&ip, root.path())));
+    let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
     tab.line();
     let list = format!("--zk_cluster={ip}:6527");
     let ask = |role: &str, cmd: &str, extra_args: &[&str]| {
@@ -186,7 +186,7 @@ fn sql_client_runs_a_single_statement() {
 #[test]
 fn a_client_that_sends_its_whole_body_first_gets_the_early_response() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut server = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut server = spawn(&as_strs(&nameserver(&ip, root.path())));
     server.line();
     let body = " ".repeat(24 << 20);
     for (path, status) in

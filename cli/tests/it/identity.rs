@@ -2,7 +2,7 @@
 
 use stela_client::{Client, Code, Options};
 
-use crate::process::{Server, address, run};
+use crate::process::{Server, address, run, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
 use crate::settings::http::{Request, metric};
@@ -10,7 +10,7 @@ use crate::settings::http::{Request, metric};
 /// Starts a nameserver and a tablet, with a table `t` that has one row.
 fn start(ip: &str, root: &std::path::Path, value: &str) -> [Server; 2] {
     let servers = [nameserver(ip, root), tablet(ip, root)].map(|flags| {
-        let mut server = Server::start(&as_strs(&flags));
+        let mut server = spawn(&as_strs(&flags));
         server.wait_for_line("ready");
         server
     });

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use stela_common::fs;
 
-use crate::process::{Outcome, Server, pipe, run};
+use crate::process::{Outcome, pipe, run, spawn};
 use crate::servers::{as_strs, nameserver};
 use crate::settings::cluster::{Cluster, rows, wait_until};
 use crate::settings::http::Request;
@@ -23,7 +23,7 @@ fn stop(cluster: &mut Cluster) {
 fn restart(cluster: &mut Cluster) {
     let endpoint = cluster.nameserver_endpoint();
     let (ip, _) = endpoint.split_once(':').unwrap();
-    cluster.nameserver = Server::start(&as_strs(&nameserver(ip, cluster.root())));
+    cluster.nameserver = spawn(&as_strs(&nameserver(ip, cluster.root())));
     cluster.nameserver.wait_for_line("nameserver ready");
     cluster.tablets[0] = cluster.start_tablet(0, &[]);
 }

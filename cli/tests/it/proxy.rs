@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::process::{PROCESS_TIMEOUT, Server, address};
+use crate::process::{PROCESS_TIMEOUT, address, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::Cluster;
 use crate::settings::http::Request;
@@ -49,7 +49,7 @@ fn the_console_loads_its_files_relative_to_the_page() {
 fn an_idle_connection_is_closed_after_the_configured_time() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let start = |args: Vec<String>| {
-        let mut server = Server::start(&[&as_strs(&args)[..], &["--http_idle_timeout=1"]].concat());
+        let mut server = spawn(&[&as_strs(&args)[..], &["--http_idle_timeout=1"]].concat());
         server.wait_for_line("ready");
         server
     };
@@ -74,12 +74,11 @@ fn a_forwarded_address_is_named_as_the_cause_of_a_failed_peer_handshake() {
     stela_common::fs::set_mode(&secrets, 0o600);
     let secrets = format!("--peer_secrets={}", secrets.display());
     let mut nameserver =
-        Server::start(&[&as_strs(&nameserver(&ip, root.path()))[..], &[&secrets]].concat());
+        spawn(&[&as_strs(&nameserver(&ip, root.path()))[..], &[&secrets]].concat());
     nameserver.wait_for_line("ready");
     forward(&format!("{forwarded}:6527"), format!("{ip}:6527"));
 
-    let mut tablet =
-        Server::start(&[&as_strs(&tablet(&forwarded, root.path()))[..], &[&secrets]].concat());
+    let mut tablet = spawn(&[&as_strs(&tablet(&forwarded, root.path()))[..], &[&secrets]].concat());
     tablet.wait_for_line("ready");
     let (_, log) = tablet.stop();
     assert!(log.contains(&format!("connect to {ip}:6527")) && log.contains("enable TLS"), "{log}");

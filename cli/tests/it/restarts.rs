@@ -1,6 +1,6 @@
 //! Tests of what a rolling restart relies on: the handover at SIGTERM, and the readiness of a restarted tablet.
 
-use crate::process::{Server, address, run};
+use crate::process::{Server, address, run, spawn};
 use crate::settings::cluster::{Cluster, rows, wait_until};
 use crate::settings::http::{Request, metric};
 
@@ -87,7 +87,7 @@ fn the_leading_nameserver_hands_over_before_it_stops() {
     let list = format!("--nameservers={}", endpoints.join(","));
     let start = |endpoint: &String| {
         let dir = format!("--db_root_path={}/{endpoint}", root.path().display());
-        Server::start(&[
+        spawn(&[
             "nameserver",
             &format!("--endpoint={endpoint}"),
             &list,

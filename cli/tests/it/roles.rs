@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use stela_common::fs;
 
-use crate::process::{Outcome, Server, address, pipe, run};
+use crate::process::{Outcome, address, pipe, run, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
 use crate::settings::http::Request;
@@ -20,7 +20,7 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
         .unwrap();
     let secrets = format!("--peer_secrets={}", secrets.display());
     let _servers = [nameserver(&ip, root.path()), tablet(&ip, root.path())]
-        .map(|flags| Server::start(&[&as_strs(&flags)[..], &[&secrets]].concat()));
+        .map(|flags| spawn(&[&as_strs(&flags)[..], &[&secrets]].concat()));
     let (endpoint, at) = (format!("{ip}:6527"), format!("--nameservers={ip}:6527"));
     let stela = |args: &[&str]| run(&[args, &[&at]].concat());
     wait_until("users can be added", || {

@@ -2,29 +2,20 @@
 
 use std::path::Path;
 
+use stela_test_support::process::server_args;
 use stela_test_support::until;
 
-use crate::process::{Server, address, run};
+use crate::process::{address, run, spawn};
 
 /// Returns the arguments for the only nameserver of a cluster.
 pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
-    vec![
-        "--role=nameserver".into(),
-        format!("--endpoint={ip}:6527"),
-        format!("--nameservers={ip}:6527"),
-        format!("--db_root_path={}", root.join("nameserver").display()),
-        "--bootstrap".into(),
-    ]
+    let endpoint = format!("{ip}:6527");
+    server_args("nameserver", &endpoint, &endpoint, &root.join("nameserver"))
 }
 
 /// Returns the arguments for a tablet of that cluster.
 pub fn tablet(ip: &str, root: &Path) -> Vec<String> {
-    vec![
-        "--role=tablet".into(),
-        format!("--endpoint={ip}:9527"),
-        format!("--nameservers={ip}:6527"),
-        format!("--db_root_path={}", root.join("tablet").display()),
-    ]
+    server_args("tablet", &format!("{ip}:9527"), &format!("{ip}:6527"), &root.join("tablet"))
 }
 
 /// Borrows arguments as string slices.
@@ -36,9 +27,9 @@ pub fn as_strs(args: &[String]) -> Vec<&str> {
 #[test]
 fn servers_survive_a_closed_stderr() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut nameserver = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut nameserver = spawn(&as_strs(&nameserver(&ip, root.path())));
     nameserver.line();
-    let mut tablet = Server::start(&as_strs(&tablet(&ip, root.path())));
+    let mut tablet = spawn(&as_strs(&tablet(&ip, root.path())));
     tablet.line();
     nameserver.close_stderr();
     tablet.close_stderr();
@@ -58,9 +49,8 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let (log, old) = (root.path().join("log"), root.path().join("log.1"));
     let flag = format!("--log_file={}", log.display());
-    let mut nameserver = Server::start(
-        &[&as_strs(&nameserver(&ip, root.path()))[..], &[&flag, "--log=info"]].concat(),
-    );
+    let mut nameserver =
+        spawn(&[&as_strs(&nameserver(&ip, root.path()))[..], &[&flag, "--log=info"]].concat());
     nameserver.line();
     stela_common::fs::rename(&log, &old).unwrap();
     nameserver.hang_up();
@@ -75,9 +65,9 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
 fn server_reports_readiness_and_stops_on_sigterm() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let (ns, tab) = (nameserver(&ip, root.path()), tablet(&ip, root.path()));
-    let mut nameserver = Server::start(&as_strs(&ns));
+    let mut nameserver = spawn(&as_strs(&ns));
     assert_eq!(nameserver.line(), format!("stela nameserver ready at {ip}:6527"));
-    let mut tablet = Server::start(&as_strs(&tab));
+    let mut tablet = spawn(&as_strs(&tab));
     assert_eq!(tablet.line(), format!("stela tablet ready at {ip}:9527"));
 
     // A second nameserver fails because the port is in use.
@@ -95,7 +85,7 @@ fn server_reports_readiness_and_stops_on_sigterm() {
         format!("# a nameserver\n{text}--make_snapshot_time=23\n").as_bytes(),
     )
     .unwrap();
-    let mut nameserver = Server::start(&[&format!("--flagfile={}", file.display())]);
+    let mut nameserver = spawn(&[&format!("--flagfile={}", file.display())]);
     assert_eq!(nameserver.line(), format!("stela nameserver ready at {ip}:6527"));
     let (status, err) = nameserver.stop();
     assert_eq!((status, err.contains("panicked")), (0, false), "{err}");

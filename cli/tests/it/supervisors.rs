@@ -7,7 +7,9 @@ use std::os::unix::process::CommandExt as _;
 
 use stela_common::fs::{self, set_mode};
 
-use crate::process::{Outcome, PROCESS_TIMEOUT, Server, address, isolate, stela, wait_for_exit};
+use crate::process::{
+    Outcome, PROCESS_TIMEOUT, Server, address, isolate, spawn, stela, wait_for_exit,
+};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
 use crate::settings::http::Request;
@@ -57,7 +59,7 @@ fn systemd_is_notified_of_the_start_the_readiness_and_the_stop() {
     let tablet = Server::spawn(command);
     assert_eq!(receive(), "READY=1\nSTATUS=not ready: this tablet waits for a nameserver\n");
     expect("WATCHDOG=1");
-    let _nameserver = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let _nameserver = spawn(&as_strs(&nameserver(&ip, root.path())));
     expect("STATUS=ready");
     tablet.terminate();
     expect("STOPPING=1");

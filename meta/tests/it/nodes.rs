@@ -12,6 +12,7 @@ use stela_meta::group::{Group, Leadership, ProposeError};
 use stela_meta::run::run_with;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::{Command, RequestId};
+use stela_test_support::process::address;
 pub use stela_test_support::until;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -145,9 +146,8 @@ impl Nodes {
     /// Configures `count` nameservers without starting them.
     pub fn new(count: usize, raft: RaftConfig) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let [a, b, c]: [u8; 3] = rand::random();
-        let endpoint =
-            |n: usize| format!("127.{}.{b}.{}:{}", a.clamp(1, 254), c.clamp(1, 254), 7001 + n);
+        let ip = address();
+        let endpoint = |n: usize| format!("{ip}:{}", 7001 + n);
         let list: Vec<String> = (0..count).map(endpoint).collect();
         let config = |n: usize| {
             let dir = root.path().join(n.to_string());

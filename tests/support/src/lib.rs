@@ -1,5 +1,5 @@
-//! Test helpers shared by several crates: a scripted nameserver and tablet for testing clients, and functions that wait
-//! for a condition.
+//! Test helpers shared by several crates: fake nameservers and tablets, a harness for child processes ([`process`]),
+//! and polling for a condition ([`Poller`]).
 //!
 //! This crate must not depend on `stela-common`, whose unit tests use it too. A test therefore specifies an error in
 //! its wire form, with `wire::refused(..)`.
@@ -10,6 +10,7 @@
 pub mod fake;
 pub mod member;
 mod nameserver;
+pub mod process;
 mod server;
 mod tablet;
 mod until;

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use rustix::fs::{Mode, chmod};
 use rustix::process::{Pid, Signal, kill_process};
 use stela_common::fs::{self, Disk};
+use stela_test_support::process::address;
 use tempfile::TempDir;
 
 use super::slots::ClusterSlots;
@@ -44,9 +45,7 @@ impl Deployment {
         let slots = ClusterSlots::acquire(1);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
-        let [a, b, c]: [u8; 3] = rand::random();
-        let ip = format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(2, 254));
-        let deployment = Self { root, ip, _slots: slots };
+        let deployment = Self { root, ip: address(), _slots: slots };
         deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
         deployment.write("hosts", &deployment.hosts());

@@ -11,7 +11,7 @@ use std::path::Path;
 use stela_common::fs;
 
 use self::shell::Shell;
-use crate::process::{Server, address};
+use crate::process::{address, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 
 /// A Markdown page whose commands are tested.
@@ -96,9 +96,9 @@ fn check_page(page: &Page, ip: &str) {
 fn readme_commands_print_the_documented_output() {
     // This cluster stands in for the one that `demo --keep` would leave running.
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut nameserver = Server::start(&as_strs(&nameserver(&ip, root.path())));
+    let mut nameserver = spawn(&as_strs(&nameserver(&ip, root.path())));
     nameserver.line();
-    let mut tablet = Server::start(&as_strs(&tablet(&ip, root.path())));
+    let mut tablet = spawn(&as_strs(&tablet(&ip, root.path())));
     tablet.line();
     check_page(&README, &ip);
 }

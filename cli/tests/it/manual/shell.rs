@@ -1,15 +1,16 @@
 //! A Bash session that keeps its variables and background jobs from one block of commands to the next.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
-use std::{env, iter, thread};
+use std::{env, iter};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use stela_common::fs;
+use stela_test_support::process::read_lines;
 use tempfile::TempDir;
 
 use crate::process::isolate;
@@ -47,11 +48,7 @@ impl Shell {
         command.env("STELA_MAKE_SNAPSHOT_TIME", "24");
         command.env_remove("CURL_HOME").env_remove("XDG_CONFIG_HOME");
         let mut bash = command.spawn().unwrap();
-        let (send, lines) = channel();
-        let out = BufReader::new(bash.stdout.take().unwrap());
-        thread::spawn(move || {
-            out.lines().map_while(Result::ok).try_for_each(|line| send.send(line))
-        });
+        let lines = read_lines(&mut bash);
         let mut shell = Self { bash, lines, home };
         // If the test process is killed, the shell reaches the end of its input, and the trap kills its process group.
         shell.run(&format!("exec 2>{STDERR_FILE}\nset -e\ntrap 'kill -KILL 0' EXIT\n"));

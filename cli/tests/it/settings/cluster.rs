@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 use stela_test_support::Poller;
+use stela_test_support::process::server_args;
 use stela_types::level::Level;
 use tempfile::TempDir;
 
 use super::http::{Request, metric};
-use crate::process::{Outcome, Server, address, run};
+use crate::process::{Outcome, Server, address, run, spawn};
 use crate::servers::{as_strs, nameserver};
 
 /// The time after which a test gives up waiting. It is generous because the machine may be busy.
@@ -51,7 +52,7 @@ impl Cluster {
     pub fn start(tablets: usize) -> Self {
         Self::start_with(tablets, |ip, root| {
             let flags = nameserver(ip, root);
-            Server::start(&[&as_strs(&flags)[..], &["--tablet_heartbeat_timeout=10000"]].concat())
+            spawn(&[&as_strs(&flags)[..], &["--tablet_heartbeat_timeout=10000"]].concat())
         })
     }
 
@@ -60,7 +61,8 @@ impl Cluster {
         tablets: usize,
         start_nameserver: impl FnOnce(&str, &Path) -> Server,
     ) -> Self {
-        let (root, ip) = (tempfile::tempdir().unwrap(), address());
+        let root = tempfile::tempdir().unwrap();
+        let ip = address();
         let mut nameserver = start_nameserver(&ip, root.path());
         nameserver.wait_for_line("nameserver ready");
         let mut cluster = Self { tablets: Vec::new(), nameserver, ip, root };
@@ -98,16 +100,12 @@ impl Cluster {
 
     /// Starts the process of a tablet, and waits until it is registered.
     pub fn start_tablet(&self, number: usize, more_flags: &[&str]) -> Server {
-        let flags: [&str; 7] = [
-            "--role=tablet",
-            &format!("--endpoint={}", self.tablet_endpoint(number)),
-            &format!("--nameservers={}", self.nameserver_endpoint()),
-            &format!("--db_root_path={}/tablet{number}", self.root().display()),
-            "--replica_lag_ms=60000",
-            "--slow_follower_ms=0",
-            "--make_snapshot_time=24",
-        ];
-        let mut tablet = Server::start(&[&flags[..], more_flags].concat());
+        let dir = self.root().join(format!("tablet{number}"));
+        let args =
+            server_args("tablet", &self.tablet_endpoint(number), &self.nameserver_endpoint(), &dir);
+        let flags = ["--replica_lag_ms=60000", "--slow_follower_ms=0", "--make_snapshot_time=24"];
+
+        let mut tablet = spawn(&[&as_strs(&args)[..], &flags[..], more_flags].concat());
         tablet.wait_for_line("tablet ready");
         tablet
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::cluster::{Cluster, tables, wait_until};
-use crate::process::{Server, address, run};
+use crate::process::{address, run, spawn};
 
 const PARTITIONS: usize = 6;
 
@@ -43,7 +43,7 @@ fn quorum_survival(flag: &str, domain: &str, names: [&str; 3]) -> Value {
     let endpoints = [6527, 6528, 6529].map(|port| format!("{ip}:{port}"));
     let nameservers = format!("--nameservers={}", endpoints.join(","));
     let mut servers = [0, 1, 2].map(|number| {
-        Server::start(&[
+        spawn(&[
             "nameserver",
             "--bootstrap",
             &nameservers,
