@@ -2,50 +2,8 @@
 
 use stela_test_support::process::Terminal;
 
-use crate::process::{Outcome, Server, address, pipe, run, spawn, stela};
-use crate::servers::{as_strs, nameserver, tablet};
-
-pub struct Cluster {
-    pub ip: String,
-    // Fields are dropped in this order, so the tablet stops first.
-    _tablet: Server,
-    nameserver: Option<Server>,
-    _root: tempfile::TempDir,
-}
-
-pub fn cluster() -> Cluster {
-    let (root, ip) = (tempfile::tempdir().unwrap(), address());
-    let mut ns = spawn(&as_strs(&nameserver(&ip, root.path())));
-    ns.line();
-    let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
-    tab.line();
-    Cluster { ip, _tablet: tab, nameserver: Some(ns), _root: root }
-}
-
-impl Cluster {
-    fn stop_nameserver(&mut self) {
-        self.nameserver = None;
-    }
-
-    fn cluster_flag(&self) -> String {
-        format!("--zk_cluster={}:6527", self.ip)
-    }
-
-    pub fn run_command(&self, command: &str, extra_args: &[&str]) -> Outcome {
-        let (list, command) = (self.cluster_flag(), format!("--cmd={command}"));
-        run(&[
-            &[
-                "--role=ns_client",
-                &list,
-                "--zk_root_path=/openmldb",
-                "--interactive=false",
-                &command,
-            ],
-            extra_args,
-        ]
-        .concat())
-    }
-}
+use crate::process::{pipe, run, spawn, stela};
+use crate::settings::cluster::Cluster;
 
 /// Splits a line of a printed table into its cells.
 fn cells(line: &str) -> Vec<&str> {
@@ -54,8 +12,8 @@ fn cells(line: &str) -> Vec<&str> {
 
 #[test]
 fn piped_session_and_single_commands() {
-    let cluster = cluster();
-    let leader = format!("ns leader: {}:6527", cluster.ip);
+    let cluster = Cluster::start(1);
+    let leader = format!("ns leader: {}", cluster.nameserver_endpoint());
 
     let script = "createdb db\nuse db\n\n/a/path\ncreate t 0 2 1\nput t k 1 v1\nput t k 2 v2\nget t k 0\ncount t k\nshowtable\ndrop t\nno\nnonsense\nquit\nshowdb\n";
     let piped = pipe(&["--role=ns_client", &cluster.cluster_flag()], script);
@@ -94,8 +52,8 @@ fn piped_session_and_single_commands() {
     assert!(shown.out.contains("kTabletHealthy"), "{shown:?}");
     let shown = cluster.run_command("showns", &["--output=json"]);
     let nameserver = format!(
-        "[{{\"endpoint\":\"{}:6527\",\"real_endpoint\":null,\"role\":\"leader\",\"version\":\"{}",
-        cluster.ip,
+        "[{{\"endpoint\":\"{}\",\"real_endpoint\":null,\"role\":\"leader\",\"version\":\"{}",
+        cluster.nameserver_endpoint(),
         stela::VERSION
     );
     assert!(shown.out.starts_with(&nameserver), "{shown:?}");
@@ -123,7 +81,7 @@ fn piped_session_and_single_commands() {
     assert_eq!((other.status, other.out.as_str()), (0, "get children failed\n"), "{other:?}");
     assert!(other.err.contains("belongs to cluster 'openmldb', not 'other'"), "{other:?}");
 
-    let endpoint = format!("--endpoint={}:9527", cluster.ip);
+    let endpoint = format!("--endpoint={}", cluster.tablet_endpoint(0));
     let status = run(&["--role=client", &endpoint, "--interactive=false", "--cmd=gettablestatus"]);
     let lines: Vec<&str> = status.out.lines().collect();
     assert_eq!(
@@ -170,7 +128,7 @@ fn piped_session_and_single_commands() {
 
 #[test]
 fn each_piped_line_is_answered_immediately() {
-    let cluster = cluster();
+    let cluster = Cluster::start(1);
     let mut client = spawn(&["--role=ns_client", &cluster.cluster_flag(), "--interactive=false"]);
     assert!(client.line().starts_with("Welcome "));
     assert!(client.line().starts_with("ns leader: "));
@@ -191,9 +149,9 @@ fn each_piped_line_is_answered_immediately() {
 
 #[test]
 fn interactive_session_in_a_terminal() {
-    let cluster = cluster();
+    let cluster = Cluster::start(1);
     let args = ["--role=ns_client", &cluster.cluster_flag()];
-    let prompt = format!("{}:6527 > ", cluster.ip);
+    let prompt = format!("{} > ", cluster.nameserver_endpoint());
     for (term, typed, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
         let mut terminal = Terminal::start_with(stela(&args), term, None).unwrap();
         terminal.read_until(&prompt);
@@ -211,12 +169,12 @@ fn interactive_session_in_a_terminal() {
         terminal.send(&format!("createdb {term}{enter}"));
         terminal.read_until(&format!("Create database {term} ok"));
         terminal.send(&format!("use {term}{enter}"));
-        terminal.read_until(&format!("{}:6527 {term}> ", cluster.ip));
+        terminal.read_until(&format!("{} {term}> ", cluster.nameserver_endpoint()));
         terminal.send(&format!("create t 0 1 1{enter}drop t{enter}"));
         terminal.read_until("Drop table t? yes/no");
         terminal.send(&format!("YES{enter}"));
         terminal.read_until("drop ok");
-        terminal.read_until(&format!("{}:6527 {term}> ", cluster.ip));
+        terminal.read_until(&format!("{} {term}> ", cluster.nameserver_endpoint()));
         terminal.send("\x04");
         assert_eq!(terminal.status(), 0);
     }
@@ -224,7 +182,7 @@ fn interactive_session_in_a_terminal() {
 
 #[test]
 fn rows_are_read_and_written_while_no_nameserver_answers() {
-    let mut cluster = cluster();
+    let mut cluster = Cluster::start(1);
     let mut client = spawn(&["--role=ns_client", &cluster.cluster_flag()]);
     client.line();
     client.line();
@@ -237,7 +195,7 @@ fn rows_are_read_and_written_while_no_nameserver_answers() {
         client.send(command);
         assert_eq!(client.line(), expected);
     }
-    cluster.stop_nameserver();
+    cluster.nameserver.kill();
     client.send(r"get t New\ York 0");
     assert_eq!(client.line(), "value :a b");
     client.send("put t k 2 v");
@@ -247,7 +205,7 @@ fn rows_are_read_and_written_while_no_nameserver_answers() {
 /// For most rows, the two index keys are in different partitions.
 #[test]
 fn a_row_that_is_deleted_by_one_index_is_gone_from_all() {
-    let cluster = cluster();
+    let cluster = Cluster::start(1);
     let mut script =
         String::from("createdb db\nuse db\ncreate t 0 8 1 a:string:index b:string:index\n");
     for n in 0..20 {

@@ -7,8 +7,8 @@ use stela_common::fs;
 use chrono::DateTime;
 use serde_json::{Map, Value};
 
-use crate::clients::cluster;
 use crate::process::run;
+use crate::settings::cluster::Cluster;
 
 /// Formats a timestamp given in milliseconds since the Unix epoch.
 fn format_time(value: &Value) -> String {
@@ -34,11 +34,11 @@ fn rows(json: &str) -> Vec<String> {
 
 #[test]
 fn realistic_files_are_imported() {
-    let cluster = cluster();
+    let cluster = Cluster::start(1);
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files/import");
     let shapes = fs::read_to_string(files.join("shapes.txt")).unwrap();
     assert_eq!(cluster.run_command("createdb db", &[]).status, 0);
-    let nameservers = format!("--nameservers={}:6527", cluster.ip);
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
     let mut count = 0;
     for shape in shapes.split("\n= ").skip(1) {
         let mut lines = shape.lines().filter(|line| !line.is_empty());
@@ -73,7 +73,7 @@ fn realistic_files_are_imported() {
 
 #[test]
 fn rows_with_the_current_time_are_all_kept_under_either_form_of_the_table_name() {
-    let cluster = crate::settings::cluster::Cluster::start(1);
+    let cluster = Cluster::start(1);
     cluster.command("createdb db");
     cluster.command_in_db("create t 0 1 1 replace=time");
     let file = cluster.root().join("untimed.csv");

@@ -186,6 +186,23 @@ impl Cluster {
         self.stela(&["ns-client", "--strict_exit", "--zk_session_timeout=30000", &command])
     }
 
+    /// Returns the flag with which OpenMLDB's scripts name the cluster.
+    pub fn cluster_flag(&self) -> String {
+        format!("--zk_cluster={}", self.nameserver_endpoint())
+    }
+
+    /// Runs a command of `ns_client` with the flags of OpenMLDB's scripts. The command may fail.
+    pub fn run_command(&self, command: &str, extra_args: &[&str]) -> Outcome {
+        let args: [&str; 5] = [
+            "--role=ns_client",
+            &self.cluster_flag(),
+            "--zk_root_path=/openmldb",
+            "--interactive=false",
+            &format!("--cmd={command}"),
+        ];
+        run(&[&args[..], extra_args].concat())
+    }
+
     /// Sends an HTTP request to the nameserver, and returns the status and the body of the response.
     #[track_caller]
     pub fn try_http(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
