@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Router;
 use rcgen::{
@@ -13,6 +13,7 @@ use rustls::crypto::aws_lc_rs::kx_group;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, HandshakeKind};
 use stela_client::secure::{self, Credentials, Security, SendsSecret};
+use stela_test_support::Poller;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -202,11 +203,10 @@ async fn only_valid_certificates_connect_and_authenticate() {
     assert!(get_log(&plain, Some(&ca), None).await.unwrap_err().contains("does not speak TLS"));
 
     // A certificate that replaces the old one is used without a restart.
-    let started = Instant::now();
+    let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(50));
     ours.sign("good", Some("127.0.0.9"), &server, 2101);
     while get_log(&at, Some(&ca), mine("ann", &user)).await.is_ok() {
-        assert!(started.elapsed() < Duration::from_secs(30), "the old one is still in use");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(poller.next_attempt_async().await, "the old one is still in use");
     }
 }
 
@@ -302,10 +302,9 @@ async fn long_read_is_aborted_when_permission_is_revoked() {
 
 /// Polls until the condition holds.
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
+    let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(50));
     while !condition().await {
-        assert!(started.elapsed() < Duration::from_secs(30), "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(poller.next_attempt_async().await, "{what}");
     }
 }
 

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stela_client::{Client, ReadFrom};
 use stela_proto::nameserver as ns;
+use stela_test_support::Poller;
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::net::{Flow, Net, Party, between};
@@ -170,17 +171,17 @@ impl Bench {
         holds: impl Fn() -> F,
     ) -> Result<Duration> {
         let started = Instant::now();
+        let poller = Poller::start(CONDITION_TIMEOUT, Duration::from_millis(10));
         loop {
             // A failed request counts as a condition that does not hold yet.
             if holds().await.unwrap_or(false) {
                 return Ok(started.elapsed());
             }
             ensure!(
-                started.elapsed() < CONDITION_TIMEOUT,
+                poller.next_attempt_async().await,
                 "timed out waiting until {description}: {}",
                 self.describe_replicas().await
             );
-            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
