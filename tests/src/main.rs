@@ -18,7 +18,6 @@ mod sim;
 mod standby_sim;
 mod stopped;
 mod suite;
-mod terminal;
 mod truthfulness;
 mod watchdog;
 mod workload;

@@ -16,10 +16,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use stela_client::Client;
 use stela_proto::nameserver::PartitionRow;
+use stela_test_support::process::Terminal;
 
 use crate::cluster::{Cluster, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
-use crate::terminal::Terminal;
 use crate::workload::{await_fully_replicated, create_table};
 
 const AUTOMATIC_MODE_GOLDEN: &str = include_str!("../../../golden/downtime_and_recovery.txt");
