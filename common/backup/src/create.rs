@@ -652,8 +652,13 @@ impl BackupCoordinator<'_> {
         } else {
             (Vec::new(), Vec::new())
         };
-        let table_defaults =
-            crate::defaults::read(self.client, self.options).await.map_err(refused)?;
+        let table_defaults = source::table_defaults(
+            self.client,
+            self.options.db.as_deref(),
+            self.options.table.as_deref(),
+        )
+        .await
+        .map_err(refused)?;
         // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
         let has_runs = tables.iter().any(TableBackup::has_runs);
         let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };

@@ -28,7 +28,6 @@ pub mod catalog;
 pub mod chunk;
 mod completeness;
 pub mod create;
-mod defaults;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod layout;

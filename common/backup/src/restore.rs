@@ -7,6 +7,8 @@
 //!    interrupted earlier leaves no tables behind.
 //! 4. For a cluster-wide restore, also restore the settings and users.
 
+mod defaults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -31,7 +33,7 @@ use crate::point_in_time::{self, RestorePlan, take_unfilled_indexes};
 pub use crate::selection::RestoreOptions;
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
-use crate::{defaults, users, zones};
+use crate::{users, zones};
 
 /// How long to retry an unreachable tablet before the restore continues without it.
 const TABLET_RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Queries the cluster for its format level, its tables and its unique ID.
+//! Queries the cluster for its format level, its tables, their defaults and its unique ID.
 
 use std::time::{Duration, Instant};
 
@@ -6,6 +6,7 @@ use stela_client::Client;
 use stela_proto::common as pb;
 use stela_proto::nameserver::ShowTableReply;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::TableDefaults;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
@@ -106,4 +107,26 @@ pub(crate) async fn ensure_identity(client: &Client) -> Result<String, Refusal> 
     admin.conf_set(CLUSTER_ID_SETTING, &format!("{:016x}", rand::random::<u64>())).await?;
     let id = admin.conf_get(CLUSTER_ID_SETTING).await?.rows.pop();
     id.map(|row| row.value).ok_or_else(|| Code::InvalidParameter.into())
+}
+
+/// Returns the defaults of the databases that a backup covers, ordered by database. A single table has none.
+pub(crate) async fn table_defaults(
+    client: &Client,
+    selected_db: Option<&str>,
+    selected_table: Option<&str>,
+) -> Result<Vec<(String, TableDefaults)>, Refusal> {
+    if selected_table.is_some() {
+        return Ok(Vec::new());
+    }
+
+    let mut reply = client.admin().show_db().await?;
+    let mut saved = Vec::new();
+    for db in reply.names {
+        if selected_db.is_none_or(|selected| selected == db)
+            && let Some(defaults) = reply.table_defaults.remove(&db)
+        {
+            saved.push((db, defaults.into()));
+        }
+    }
+    Ok(saved)
 }

@@ -1,37 +1,14 @@
-//! Saves and restores the defaults that databases have for their new tables. A backup or restore of a single table omits
-//! them.
+//! Restores the defaults that databases have for their new tables. A restore of a single table omits them.
 
 use stela_client::Client;
 use stela_types::code::Refusal;
 use stela_types::defaults::TableDefaults;
 
-use crate::create::BackupOptions;
+use super::{RestoreOptions, RestoreSummary};
 use crate::manifest::Backup;
-use crate::restore::{RestoreOptions, RestoreSummary};
-
-/// Returns the defaults of the databases that a backup covers, ordered by database.
-pub(crate) async fn read(
-    client: &Client,
-    options: &BackupOptions,
-) -> Result<Vec<(String, TableDefaults)>, Refusal> {
-    if options.table.is_some() {
-        return Ok(Vec::new());
-    }
-
-    let mut reply = client.admin().show_db().await?;
-    let mut saved = Vec::new();
-    for db in reply.names {
-        if options.db.as_ref().is_none_or(|selected| *selected == db)
-            && let Some(defaults) = reply.table_defaults.remove(&db)
-        {
-            saved.push((db, defaults.into()));
-        }
-    }
-    Ok(saved)
-}
 
 /// Gives the restored databases their saved defaults, and reports those that do not get them.
-pub(crate) async fn restore(
+pub(super) async fn restore(
     client: &Client,
     backup: &Backup,
     options: &RestoreOptions,
