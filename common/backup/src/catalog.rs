@@ -41,7 +41,7 @@ impl BackupFolder {
     pub fn name(&self) -> &str {
         match self {
             Self::Complete(backup) => &backup.name,
-            Self::Unfinished(started) => &started.name,
+            Self::Unfinished(lease) => &lease.name,
             Self::Unreadable(name, _) => name,
         }
     }
@@ -55,38 +55,42 @@ pub async fn list(location: &BackupLocation) -> Result<Vec<BackupFolder>, Error>
     let mut folders = location.folders().await?;
     folders.retain(|name| is_backup_name(name));
     folders.sort_unstable();
-    let found = futures::stream::iter(folders).map(|name| async move {
-        let found = match Backup::read(location, &name).await {
+
+    let states = futures::stream::iter(folders).map(|name| async move {
+        let state = match Backup::read(location, &name).await {
             Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
             Ok(backup) => Err(Error::Corrupt(format!("it is a copy of {}", backup.name))),
             // The folder of a deleted backup may remain, with only the chunks that later backups need.
             Err(Error::Missing(_)) => BackupLease::read(location, &name)
                 .await
-                .map(|started| started.map(BackupFolder::Unfinished)),
+                .map(|lease| lease.map(BackupFolder::Unfinished)),
             Err(e) => Err(e),
         };
-        match found {
+
+        // One unreadable backup must not hide the others.
+        match state {
             Err(reason @ (Error::Corrupt(_) | Error::Location(_))) => {
                 Ok(Some(BackupFolder::Unreadable(name, reason)))
             }
-            found => found,
+            state => state,
         }
     });
-    let found: Vec<Option<BackupFolder>> = found.buffered(16).try_collect().await?;
-    Ok(found.into_iter().flatten().collect())
+
+    let states: Vec<Option<BackupFolder>> = states.buffered(16).try_collect().await?;
+    Ok(states.into_iter().flatten().collect())
 }
 
-/// Returns the complete backups among `all`.
-pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
-    all.into_iter().filter_map(|found| match found {
+/// Returns the complete backups among `folders`.
+pub fn complete(folders: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
+    folders.into_iter().filter_map(|folder| match folder {
         BackupFolder::Complete(backup) => Some(*backup),
         _ => None,
     })
 }
 
 /// Returns a suffix for a "backup not found" error that names the newest unreadable backup, if there is one.
-pub(crate) fn unreadable_hint(all: &[BackupFolder]) -> String {
-    let newest = all.iter().rev().find_map(|found| match found {
+pub(crate) fn unreadable_hint(folders: &[BackupFolder]) -> String {
+    let newest = folders.iter().rev().find_map(|folder| match folder {
         BackupFolder::Unreadable(name, reason) => {
             Some(format!("; {name} cannot be read: {reason}"))
         }
@@ -100,7 +104,8 @@ pub(crate) async fn missing_chunks(
     location: &BackupLocation,
     chunks: impl Iterator<Item = &BackupChunk>,
 ) -> Result<BTreeSet<String>, Error> {
-    let mut missing: BTreeMap<String, u64> = chunks.map(|p| (p.path.clone(), p.bytes)).collect();
+    let mut missing: BTreeMap<String, u64> =
+        chunks.map(|chunk| (chunk.path.clone(), chunk.bytes)).collect();
     let folder = |path: &String| path.split_once('/').map(|(folder, _)| folder.to_owned());
     for folder in missing.keys().filter_map(folder).collect::<BTreeSet<_>>() {
         for (path, meta) in location.files(&folder).await? {
@@ -124,13 +129,14 @@ pub async fn find(location: &BackupLocation, name: &str) -> Result<Backup, Error
                 "there is no complete backup {name} in {}: stela backup list shows those that are there",
                 location.url()
             ))),
-            found => found,
+            outcome => outcome,
         };
     }
-    let all = list(location).await?;
-    let unread = unreadable_hint(&all);
-    let newest = complete(all).max_by_key(|b| (b.of.is_empty(), b.time));
-    let missing = || format!("there is no complete backup in {}{unread}", location.url());
+
+    let folders = list(location).await?;
+    let hint = unreadable_hint(&folders);
+    let newest = complete(folders).max_by_key(|backup| (backup.of.is_empty(), backup.time));
+    let missing = || format!("there is no complete backup in {}{hint}", location.url());
     newest.ok_or_else(|| Error::Rejected(missing()))
 }
 
@@ -139,14 +145,15 @@ pub async fn find(location: &BackupLocation, name: &str) -> Result<Backup, Error
 /// # Errors
 /// Fails if there is no such backup.
 pub async fn newest(client: &Client, location: &BackupLocation) -> Result<Backup, Error> {
-    let own = source::identity(client).await;
-    let all = list(location).await?;
-    let unread = unreadable_hint(&all);
-    let whole = complete(all).filter(|backup| backup.of.is_empty());
-    let newest = whole.max_by_key(|backup| (Some(&backup.id) == own.as_ref(), backup.time));
+    let cluster_id = source::identity(client).await;
+    let folders = list(location).await?;
+    let hint = unreadable_hint(&folders);
+    let cluster_wide = complete(folders).filter(|backup| backup.of.is_empty());
+    let newest =
+        cluster_wide.max_by_key(|backup| (Some(&backup.id) == cluster_id.as_ref(), backup.time));
     newest.ok_or_else(|| {
         let url = location.url();
-        Error::Rejected(format!("there is no complete backup of a whole cluster in {url}{unread}"))
+        Error::Rejected(format!("there is no complete backup of a whole cluster in {url}{hint}"))
     })
 }
 
@@ -165,10 +172,11 @@ pub async fn verify(
         on_chunk(chunk.bytes);
         match read {
             Ok(()) => Ok(None),
-            Err(Error::Corrupt(what) | Error::Missing(what)) => Ok(Some(what)),
+            Err(Error::Corrupt(problem) | Error::Missing(problem)) => Ok(Some(problem)),
             Err(e) => Err(e),
         }
     });
+
     let problems: Vec<Option<String>> =
         verified.buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
     Ok(problems.into_iter().flatten().collect())
@@ -182,22 +190,26 @@ pub async fn verify(
 /// Fails if a named backup does not exist, a backup is running, or the location rejects a request. Some of the named
 /// backups may already be deleted, but the remaining backups are intact.
 pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, Error> {
-    let all = list(location).await?;
-    if let Some(name) = names.iter().find(|name| all.iter().all(|found| found.name() != *name)) {
+    let folders = list(location).await?;
+    if let Some(name) =
+        names.iter().find(|name| folders.iter().all(|folder| folder.name() != *name))
+    {
         return Err(Error::Rejected(format!("there is no backup {name} in {}", location.url())));
     }
-    let (gone, stay): (Vec<BackupFolder>, Vec<BackupFolder>) =
-        all.into_iter().partition(|found| names.iter().any(|name| name == found.name()));
+    let (to_delete, to_keep): (Vec<BackupFolder>, Vec<BackupFolder>) =
+        folders.into_iter().partition(|folder| names.iter().any(|name| name == folder.name()));
+
+    // Backups are incremental, so the remaining ones may need chunks in the folders of deleted ones.
     let mut needed = BTreeSet::new();
     let mut newest_unreadable = "";
-    for found in &stay {
-        match found {
+    for folder in &to_keep {
+        match folder {
             BackupFolder::Complete(backup) => {
-                needed.extend(backup.chunks().map(|p| p.path.clone()))
+                needed.extend(backup.chunks().map(|chunk| chunk.path.clone()))
             }
-            BackupFolder::Unfinished(started) => {
-                lease::ensure_not_running(location, started).await?;
-                needed.extend(started.required_chunks(location).await?);
+            BackupFolder::Unfinished(lease) => {
+                lease::ensure_not_running(location, lease).await?;
+                needed.extend(lease.required_chunks(location).await?);
             }
             BackupFolder::Unreadable(name, reason) => {
                 tracing::warn!(name, why = %reason, "older files stay, since this backup may need them");
@@ -205,16 +217,19 @@ pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, 
             }
         }
     }
-    for found in &gone {
-        if let BackupFolder::Unfinished(started) = found {
-            lease::ensure_not_running(location, started).await?;
+
+    for folder in &to_delete {
+        if let BackupFolder::Unfinished(lease) = folder {
+            lease::ensure_not_running(location, lease).await?;
         }
         // Deleting the manifest first makes the backup incomplete before any chunk disappears.
-        location.delete(&Backup::path(found.name(), manifest::FILE)).await?;
+        location.delete(&Backup::path(folder.name(), manifest::FILE)).await?;
     }
+
+    // The sweep includes the folders that earlier deletions have left behind.
     let mut freed = 0;
     for folder in location.folders().await? {
-        if stay.iter().any(|found| found.name() == folder) || !is_backup_name(&folder) {
+        if to_keep.iter().any(|kept| kept.name() == folder) || !is_backup_name(&folder) {
             continue;
         }
         let may_be_needed =
@@ -234,11 +249,11 @@ pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, 
 /// not count towards `keep`.
 #[must_use]
 pub fn beyond_retention(
-    all: Vec<BackupFolder>,
+    folders: Vec<BackupFolder>,
     keep: usize,
     schedule: Option<&str>,
 ) -> Vec<String> {
-    let mut backups: Vec<Backup> = complete(all).collect();
+    let mut backups: Vec<Backup> = complete(folders).collect();
     backups
         .retain(|backup| schedule.is_none_or(|cluster| backup.scheduled && cluster == backup.id));
     backups.sort_by_cached_key(|backup| {
@@ -246,7 +261,7 @@ pub fn beyond_retention(
     });
 
     let mut surplus = Vec::new();
-    for mut series in backups.chunk_by(|one, other| one.id == other.id && one.of == other.of) {
+    for mut series in backups.chunk_by(|a, b| a.id == b.id && a.of == b.of) {
         let mut kept = 0;
         while kept < keep
             && let Some(newest) = series.split_off_last()
@@ -287,7 +302,8 @@ mod tests {
         let location =
             BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
-        let (base, log) = (at(OLD, "base"), at(MIDDLE, "log"));
+        let base = at(OLD, "base");
+        let log = at(MIDDLE, "log");
         for path in [&base, &log, &at(OLD, "only"), &at(NEW, "base"), &"mine/file".to_owned()] {
             location.write(path, "x").await.unwrap();
         }
@@ -313,7 +329,8 @@ mod tests {
         let location =
             BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         let at = |name: &str, file: &str| format!("{name}/{file}");
-        let (old, new) = (at(OLD, "rows.zst"), at(NEW, "rows.zst"));
+        let old = at(OLD, "rows.zst");
+        let new = at(NEW, "rows.zst");
         for path in [&old, &new] {
             location.write(path, "x").await.unwrap();
         }
@@ -373,7 +390,8 @@ mod tests {
         );
 
         let of = |name: &str, time, id: &str, of: &str| {
-            let (id, of) = (id.into(), of.into());
+            let id = id.into();
+            let of = of.into();
             BackupFolder::Complete(Box::new(Backup { time, id, of, ..backup(name, &[]) }))
         };
         all.extend([

@@ -70,39 +70,39 @@ pub struct BackupChunk {
 }
 
 impl From<&BackupChunk> for pb::BackupPiece {
-    fn from(p: &BackupChunk) -> Self {
+    fn from(chunk: &BackupChunk) -> Self {
         Self {
-            path: p.path.clone(),
-            rows: p.rows,
-            bytes: p.bytes,
-            crc32c: p.crc32c,
-            content: p.content,
-            first: p.first,
-            last: p.last,
-            since: p.since,
-            until: p.until,
-            body: p.body,
-            run: p.run,
-            runs: p.runs.iter().map(Into::into).collect(),
+            path: chunk.path.clone(),
+            rows: chunk.rows,
+            bytes: chunk.bytes,
+            crc32c: chunk.crc32c,
+            content: chunk.content,
+            first: chunk.first,
+            last: chunk.last,
+            since: chunk.since,
+            until: chunk.until,
+            body: chunk.body,
+            run: chunk.run,
+            runs: chunk.runs.iter().map(Into::into).collect(),
         }
     }
 }
 
 impl From<pb::BackupPiece> for BackupChunk {
-    fn from(p: pb::BackupPiece) -> Self {
+    fn from(chunk: pb::BackupPiece) -> Self {
         Self {
-            path: p.path,
-            rows: p.rows,
-            bytes: p.bytes,
-            crc32c: p.crc32c,
-            content: p.content,
-            first: p.first,
-            last: p.last,
-            since: p.since,
-            until: p.until,
-            body: p.body,
-            run: p.run,
-            runs: p.runs.into_iter().map(Into::into).collect(),
+            path: chunk.path,
+            rows: chunk.rows,
+            bytes: chunk.bytes,
+            crc32c: chunk.crc32c,
+            content: chunk.content,
+            first: chunk.first,
+            last: chunk.last,
+            since: chunk.since,
+            until: chunk.until,
+            body: chunk.body,
+            run: chunk.run,
+            runs: chunk.runs.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -147,7 +147,7 @@ impl ChunkWriter {
         path: String,
         expected: u64,
     ) -> Result<Self, Error> {
-        let to = match location.create_large_file(&path, expected).await? {
+        let destination = match location.create_large_file(&path, expected).await? {
             LargeFile::File(file) => {
                 let file = StagedFile::create(file).map_err(|e| location.io_error(&path, &e))?;
                 location.share_with_group(&path);
@@ -155,13 +155,14 @@ impl ChunkWriter {
             }
             LargeFile::Upload(upload) => Destination::Store(upload),
         };
+
         let failed = |e: io::Error| Error::Location(format!("cannot compress: {e}"));
         let mut compressor = Compressor::new(COMPRESSION_LEVEL).map_err(failed)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true)).map_err(failed)?;
         Ok(Self {
             location: location.clone(),
             path,
-            destination: Some(to),
+            destination: Some(destination),
             compressor: Some(compressor),
             bytes: 0,
             crc32c: 0,
@@ -187,29 +188,36 @@ impl ChunkWriter {
                 None
             }
         };
-        let (location, path, before) = (self.location.clone(), self.path.clone(), self.crc32c);
+
+        let location = self.location.clone();
+        let path = self.path.clone();
+        let previous_crc = self.crc32c;
         let written = run_at_low_priority(move || {
             let mut content = Vec::new();
             let output = fill(&mut content).map_err(|e| Error::Corrupt(e.to_string()))?;
-            let packed = compress_block(&mut compressor, &content);
-            let packed = packed.map_err(|e| Error::Location(format!("cannot compress: {e}")))?;
-            let crc32c = crc32c::crc32c_append(before, &packed);
+            let compressed = compress_block(&mut compressor, &content);
+            let compressed =
+                compressed.map_err(|e| Error::Location(format!("cannot compress: {e}")))?;
+            let crc32c = crc32c::crc32c_append(previous_crc, &compressed);
             if let Some(file) = &mut file {
-                file.append(&packed).map_err(|e| location.io_error(&path, &e))?;
+                file.append(&compressed).map_err(|e| location.io_error(&path, &e))?;
             }
-            Ok((output, compressor, file, content.len(), crc32c, packed))
+            Ok((output, compressor, file, content.len(), crc32c, compressed))
         });
         let written = written.await.map_err(|e| Error::Location(e.to_string()))?;
-        let (output, compressor, file, content, crc32c, packed) = written?;
+        let (output, compressor, file, content, crc32c, compressed) = written?;
+
         self.crc32c = crc32c;
         self.uncompressed_bytes += content as u64;
-        self.bytes += packed.len() as u64;
+        self.bytes += compressed.len() as u64;
         if let Some(file) = file {
             self.destination = Some(Destination::File(file));
         }
         if let Some(Destination::Store(upload)) = &mut self.destination {
-            upload.put(&packed).await?;
+            upload.put(&compressed).await?;
         }
+
+        // The compressor returns only after a success, so its absence marks the chunk as incomplete.
         self.compressor = Some(compressor);
         Ok(output)
     }
@@ -228,18 +236,20 @@ impl ChunkWriter {
         if self.compressor.is_none() {
             return Err(incomplete_chunk_error());
         }
+
         match self.destination.take() {
-            Some(Destination::Store(to)) => {
-                to.finish().await?;
+            Some(Destination::Store(upload)) => {
+                upload.finish().await?;
             }
             Some(Destination::File(file)) => {
-                let ended = tokio::task::spawn_blocking(|| file.finish()).await;
-                let ended = ended.unwrap_or_else(|e| Err(io::Error::other(e)));
-                ended.map_err(|e| self.location.io_error(&self.path, &e))?;
+                let outcome = tokio::task::spawn_blocking(|| file.finish()).await;
+                let outcome = outcome.unwrap_or_else(|e| Err(io::Error::other(e)));
+                outcome.map_err(|e| self.location.io_error(&self.path, &e))?;
                 self.location.share_with_group(&self.path);
             }
             None => {}
         }
+
         Ok(BackupChunk {
             path: std::mem::take(&mut self.path),
             bytes: self.bytes,
@@ -288,11 +298,12 @@ struct VerifyingReader {
 }
 
 impl Read for VerifyingReader {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let corrupt = |what: &str| {
-            let text = format!("{} is corrupt: {what}", self.chunk.path);
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let corrupt = |problem: &str| {
+            let text = format!("{} is corrupt: {problem}", self.chunk.path);
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
+
         while self.block.is_empty() {
             match self.blocks.blocking_recv() {
                 Some(Ok(block)) => {
@@ -311,8 +322,9 @@ impl Read for VerifyingReader {
                 None => return Ok(0),
             }
         }
-        let len = to.len().min(self.block.len());
-        to[..len].copy_from_slice(&self.block.split_to(len));
+
+        let len = buffer.len().min(self.block.len());
+        buffer[..len].copy_from_slice(&self.block.split_to(len));
         Ok(len)
     }
 }
@@ -337,22 +349,22 @@ pub async fn read<T: Send + 'static>(
             format!("{} is corrupt: it has {length} bytes instead of {}", chunk.path, chunk.bytes);
         return Err(Error::Corrupt(text));
     }
+
+    // A blocking thread decompresses the blocks while this task downloads the next ones.
     let (send, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
-    let (left, path, chunk) = (chunk.bytes, chunk.path.clone(), chunk.clone());
-    let taken = tokio::task::spawn_blocking(move || {
-        let received = VerifyingReader {
-            blocks,
-            block: Bytes::new(),
-            remaining_bytes: left,
-            crc32c: 0,
-            chunk,
-        };
+    let remaining_bytes = chunk.bytes;
+    let path = chunk.path.clone();
+    let chunk = chunk.clone();
+    let consumer = tokio::task::spawn_blocking(move || {
+        let received =
+            VerifyingReader { blocks, block: Bytes::new(), remaining_bytes, crc32c: 0, chunk };
         let mut unpacked = zstd::stream::read::Decoder::new(received)?;
-        let taken = consume(&mut unpacked)?;
+        let output = consume(&mut unpacked)?;
         // Read the remainder so that the checksum is verified.
         io::copy(&mut unpacked, &mut io::sink())?;
-        Ok(taken)
+        Ok(output)
     });
+
     let ranges = (0..length)
         .step_by(RANGE_REQUEST_BYTES as usize)
         .map(|from| from..length.min(from + RANGE_REQUEST_BYTES));
@@ -364,8 +376,10 @@ pub async fn read<T: Send + 'static>(
         }
     }
     drop(send);
-    let taken = taken.await.unwrap_or_else(|e| Err(io::Error::other(e)));
-    taken.map_err(|e| match e.downcast::<Error>() {
+
+    // Errors of the location pass through the reader unchanged. Any other error counts as corruption.
+    let output = consumer.await.unwrap_or_else(|e| Err(io::Error::other(e)));
+    output.map_err(|e| match e.downcast::<Error>() {
         Ok(location) => location,
         Err(e) if e.to_string().contains(&path) => Error::Corrupt(e.to_string()),
         Err(e) => Error::Corrupt(format!("{path} is corrupt: {e}")),

@@ -43,7 +43,9 @@ impl Watermarks {
                 status.clusters.iter().find(|row| row.is_primary && !row.connected)
             {
                 let last_contact = status.time.saturating_sub(primary.age_ms);
-                times.values_mut().for_each(|time| *time = last_contact.min(*time));
+                for time in times.values_mut() {
+                    *time = last_contact.min(*time);
+                }
             }
         }
         Ok(Self(times))
@@ -62,7 +64,7 @@ impl Watermarks {
     /// Returns the watermark of a table that may lack writes from before `time`.
     fn short_of(&self, table: &Table, time: u64) -> Option<u64> {
         let last_write = match table.hidden {
-            Some(Hidden::Dropped(at)) => at.min(time),
+            Some(Hidden::Dropped(drop_time)) => drop_time.min(time),
             _ => time,
         };
         self.0.get(&table.tid).copied().filter(|watermark| *watermark < last_write)
@@ -72,7 +74,10 @@ impl Watermarks {
     /// table that only the later reading has may have been uploaded before it was complete.
     pub(crate) fn lower_to(&mut self, later: Self) {
         for (tid, time) in later.0 {
-            self.0.entry(tid).and_modify(|known| *known = time.min(*known)).or_insert(0);
+            self.0
+                .entry(tid)
+                .and_modify(|watermark| *watermark = time.min(*watermark))
+                .or_insert(0);
         }
     }
 
@@ -96,7 +101,9 @@ fn backdate_definition(saved: &mut TableBackup) {
     saved.table.created = written.map(first_write).fold(saved.table.created, u64::min);
 
     let columns = u32::try_from(saved.table.columns.len()).unwrap_or(u32::MAX);
-    saved.table.before.iter_mut().for_each(|before| before.columns = columns);
+    for before in &mut saved.table.before {
+        before.columns = columns;
+    }
 }
 
 impl TableBackup {
@@ -142,7 +149,9 @@ impl Backup {
     pub(crate) fn for_storage(&self) -> Self {
         let mut stored = self.clone();
         if self.level < COMPLETENESS_LEVEL {
-            stored.tables.iter_mut().for_each(|saved| saved.complete_until = None);
+            for saved in &mut stored.tables {
+                saved.complete_until = None;
+            }
         }
         stored
     }

@@ -145,125 +145,77 @@ async fn run_backup(
     let id = source::ensure_identity(client)
         .await
         .map_err(|e| refused("the identity of the cluster", e))?;
-    let of = scope(options.db.as_deref(), options.table.as_deref());
+    let db = options.db.as_deref();
+    let table = options.table.as_deref();
+    let scope = scope(db, table);
 
-    let all = catalog::list(location).await?;
-    let (db, table) = (options.db.as_deref(), options.table.as_deref());
+    let folders = catalog::list(location).await?;
     // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
-    let series = |found: &BackupFolder| match found {
+    let is_in_series = |folder: &BackupFolder| match folder {
         BackupFolder::Complete(backup) => backup.id == id && backup.covers(db, table),
         _ => true,
     };
-    let all: Vec<BackupFolder> = all.into_iter().filter(series).collect();
-    let earlier: Vec<&Backup> = all.iter().filter_map(BackupFolder::backup).collect();
-    let previous = earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
-    let ended = earlier
-        .iter()
-        .flat_map(|b| b.tables.iter().map(|it| (&it.table, it.complete_until.unwrap_or(b.time))));
-    let ended = ended.filter_map(|(table, end)| dropped_at(table).filter(|(_, at)| *at <= end));
-    let ended = ended.collect();
-    let (location, started, mut parts) = probe::begin(location, &all, &id, &of).await?;
+    let folders: Vec<BackupFolder> = folders.into_iter().filter(is_in_series).collect();
+    let earlier: Vec<&Backup> = folders.iter().filter_map(BackupFolder::backup).collect();
+    let previous_time =
+        earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
+    let finalized_drops = finalized_drops(&earlier);
+
+    let (location, lease, mut checkpoints) = probe::begin(location, &folders, &id, &scope).await?;
     let location = &location;
-    let is_new = parts.is_empty();
+    let is_new = checkpoints.is_empty();
     if options.full {
         // The interrupted attempt may build on corrupt chunks of earlier backups.
-        let folder = Backup::path(&started.name, "");
-        parts.retain(|part| part.partition.all_chunks().all(|p| p.path.starts_with(&folder)));
+        let folder = Backup::path(&lease.name, "");
+        checkpoints.retain(|checkpoint| {
+            checkpoint.partition.all_chunks().all(|chunk| chunk.path.starts_with(&folder))
+        });
     }
-    let mut known = latest_partition_backups(all, options.full);
-    for part in parts {
-        let has = known.entry((part.tid, part.created_index, part.pid)).or_default();
-        has.0 = part.partition;
+
+    // The progress of an interrupted attempt replaces what the complete backups have.
+    let mut bases = latest_partition_backups(folders, options.full);
+    for PartitionCheckpoint { tid, pid, created_index, partition } in checkpoints {
+        let (stored, _) = bases.entry((tid, created_index, pid)).or_default();
+        *stored = partition;
     }
-    let run = BackupCoordinator {
+
+    let coordinator = BackupCoordinator {
         client,
         location,
         options,
         level,
-        finalized_drops: ended,
-        previous_time: previous,
+        finalized_drops,
+        previous_time,
         tablets: TabletConnections::for_client(client),
         done: AtomicUsize::new(0),
         partitions: AtomicUsize::new(0),
         bytes: AtomicU64::new(0),
         time: AtomicU64::new(0),
         progress,
-        lease: started,
+        lease,
     };
-    let mut earlier_tables = run.tables().await?;
-    if earlier_tables.is_empty() {
-        source::reject_empty_selection(options.db.as_deref(), options.table.as_deref())?;
-    }
-    let mut work = Vec::new();
-    for table in &earlier_tables {
-        for pid in 0..table.partition_num {
-            let key = (table.tid.0, table.created_index, pid);
-            let (has, before) = known.remove(&key).unwrap_or_default();
-            work.push(PartitionTask {
-                stored: has,
-                previous_time: before,
-                ..PartitionTask::new(table, pid)
-            });
-        }
-    }
-    let stored: Vec<&BackupChunk> = work.iter().flat_map(|work| work.stored.all_chunks()).collect();
-    let missing = catalog::missing_chunks(location, stored.into_iter()).await?;
-    for work in &mut work {
-        if work.stored.all_chunks().any(|chunk| missing.contains(&chunk.path)) {
-            let (table, pid) = (&work.table.name, work.pid);
-            tracing::warn!(
-                table,
-                pid,
-                "files of an earlier backup are missing: all rows are saved again"
-            );
-            (work.stored, work.previous_time) = Default::default();
-        }
-        work.needs_snapshot = work.stored.chunks.is_empty() || is_log_too_long(&work.stored);
-    }
-    let made = async {
-        probe::check_ranges(location, &run.lease).await?;
-        let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
-        let watermarks = Watermarks::read(client).await?;
-        let mut written = run.back_up_partitions(work, 0, &watermarks).await?;
-        for _ in 0..MAX_PASSES {
-            let time = match run.time.load(Ordering::Relaxed) {
-                0 => wall_ms(),
-                time => time,
-            };
-            let (now, watermarks) = run.tables_complete_at(time).await?;
-            let new = now.iter().filter(|table| seen.insert(table_key(table)));
-            let new = new.flat_map(|t| (0..t.partition_num).map(|pid| PartitionTask::new(t, pid)));
-            let again = written.into_iter();
-            let again = again.map(|work| PartitionTask {
-                needs_snapshot: false,
-                wrote_snapshot: false,
-                ..work
-            });
-            written = run.back_up_partitions(again.chain(new).collect(), time, &watermarks).await?;
-            if written.iter().all(|work| !work.wrote_snapshot) {
-                return run.complete(written, earlier_tables, time, watermarks, &cluster).await;
-            }
-            earlier_tables = now;
-        }
-        Err(Error::Rejected("partition leaders keep changing: retry the command later".into()))
-    };
-    let made = tokio::select! {
-        made = made => made,
-        failed = run.keep_alive() => Err(failed),
-    };
-    if made.is_err() && is_new && run.bytes.load(Ordering::Relaxed) == 0 {
-        // There is nothing to resume, and another user might be unable to take over the token.
-        let _ = location.delete(&Backup::path(&run.lease.name, TOKEN_FILE)).await;
-    }
-    let backup = made?;
+    let backup = coordinator.run(bases, &cluster, is_new).await?;
+
     if backup.of.is_empty()
         && level >= TABLE_HISTORY_LEVEL
         && let Some(time) = backup.complete_until()
     {
-        let made = LastBackup { time, elsewhere: location.is_remote() };
-        made.record(client).await;
+        let last_backup = LastBackup { time, elsewhere: location.is_remote() };
+        last_backup.record(client).await;
     }
     Ok(backup)
+}
+
+/// Returns the dropped tables, with their drop times, that `backups` cover up to the drop.
+fn finalized_drops(backups: &[&Backup]) -> BTreeSet<(TableKey, u64)> {
+    let mut drops = BTreeSet::new();
+    for backup in backups {
+        for saved in &backup.tables {
+            let complete_until = saved.complete_until.unwrap_or(backup.time);
+            drops.extend(dropped_at(&saved.table).filter(|(_, time)| *time <= complete_until));
+        }
+    }
+    drops
 }
 
 /// Identifies a table by its ID and the log index of its creation.
@@ -276,7 +228,7 @@ fn table_key(table: &Table) -> TableKey {
 /// Returns the key and the drop time of a table, if it was dropped.
 fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
     match table.hidden {
-        Some(Hidden::Dropped(at)) => Some((table_key(table), at)),
+        Some(Hidden::Dropped(time)) => Some((table_key(table), time)),
         _ => None,
     }
 }
@@ -284,49 +236,71 @@ fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
 impl PartitionTask {
     /// Creates the task for a partition that has no earlier backup.
     fn new(table: &Table, pid: u32) -> Self {
-        let (has, table) = (PartitionBackup::default(), table.clone());
         Self {
-            table,
+            table: table.clone(),
             pid,
-            stored: has,
+            stored: PartitionBackup::default(),
             previous_time: 0,
             needs_snapshot: false,
             wrote_snapshot: false,
         }
+    }
+
+    /// Records the final reply of an upload. Returns whether the leader uploaded any chunk.
+    fn record_upload(&mut self, reply: pb::BackupReply, level: Level) -> bool {
+        let changed = !reply.pieces.is_empty();
+        if reply.anew {
+            // The leader's log does not continue from the end of the previous backup.
+            self.stored.chunks.clear();
+        }
+        self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
+        self.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
+
+        self.stored.last = reply.last;
+        self.stored.epoch = reply.last_epoch;
+        self.stored.uncleans = reply.uncleans;
+        if level >= TABLE_HISTORY_LEVEL {
+            self.stored.rows = reply.rows;
+            self.stored.memory = reply.memory;
+        }
+        changed
     }
 }
 
 /// Identifies a partition by table ID, the table's creation index, and partition ID.
 type PartitionKey = (u32, u64, u32);
 
+/// The stored state on which each partition builds, with the time up to which its backup is complete.
+type PartitionBases = BTreeMap<PartitionKey, (PartitionBackup, u64)>;
+
 /// Returns the latest backup of each partition, with its time. The result is empty for a full backup.
-fn latest_partition_backups(
-    all: Vec<BackupFolder>,
-    full: bool,
-) -> BTreeMap<PartitionKey, (PartitionBackup, u64)> {
-    let mut complete: Vec<Backup> = catalog::complete(all).filter(|_| !full).collect();
+fn latest_partition_backups(folders: Vec<BackupFolder>, full: bool) -> PartitionBases {
+    let mut complete: Vec<Backup> = catalog::complete(folders).filter(|_| !full).collect();
     complete.sort_by_key(|backup| backup.time);
-    let mut known = BTreeMap::new();
+
+    let mut bases = BTreeMap::new();
     for backup in complete {
         // The next backup must keep the log of all tables for the times that this one does not cover.
         let time = backup.complete_until().unwrap_or(0);
         for table in backup.tables {
             for (pid, partition) in (0..).zip(table.partitions) {
                 let key = (table.table.tid.0, table.table.created_index, pid);
-                known.insert(key, (partition, time));
+                bases.insert(key, (partition, time));
             }
         }
     }
-    known
+    bases
 }
 
 /// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
 /// snapshot with its runs or has too many chunks.
 fn is_log_too_long(stored: &PartitionBackup) -> bool {
-    let rows = stored.chunks.iter().rposition(|p| p.rows);
-    let (base, log) = stored.chunks.split_at(rows.map_or(0, |at| at + 1));
-    let base = base.last().map_or(0, |snapshot| snapshot.with_runs().map(|p| p.bytes).sum());
-    log.len() > MAX_LOG_CHUNKS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
+    let rows = stored.chunks.iter().rposition(|chunk| chunk.rows);
+    let (base, log) = stored.chunks.split_at(rows.map_or(0, |position| position + 1));
+    let base =
+        base.last().map_or(0, |snapshot| snapshot.with_runs().map(|chunk| chunk.bytes).sum());
+    log.len() > MAX_LOG_CHUNKS
+        || log.iter().map(|chunk| chunk.bytes).sum::<u64>() > base.max(64 << 20)
 }
 
 fn taken_over_error() -> Error {
@@ -337,23 +311,135 @@ fn taken_over_error() -> Error {
 /// a table has no history from which to get its definition at the backup time.
 fn mark_unfilled_indexes(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
     let Some(before) = earlier_tables.get(&table.tid.0) else { return table };
-    for (at, index) in table.indexes.iter_mut().enumerate() {
-        index.added.filling |= before.indexes.get(at).is_none_or(|before| before.added.filling);
+    for (position, index) in table.indexes.iter_mut().enumerate() {
+        index.added.filling |=
+            before.indexes.get(position).is_none_or(|before| before.added.filling);
     }
     table
 }
 
 impl BackupCoordinator<'_> {
+    /// Runs the backup while it renews the lease. `is_new` means that no earlier attempt has left a checkpoint.
+    async fn run(
+        &self,
+        bases: PartitionBases,
+        cluster: &str,
+        is_new: bool,
+    ) -> Result<Backup, Error> {
+        let tables = self.tables().await?;
+        if tables.is_empty() {
+            source::reject_empty_selection(
+                self.options.db.as_deref(),
+                self.options.table.as_deref(),
+            )?;
+        }
+        let tasks = self.plan_tasks(&tables, bases).await?;
+
+        let outcome = tokio::select! {
+            outcome = self.run_passes(tasks, tables, cluster) => outcome,
+            error = self.keep_alive() => Err(error),
+        };
+        if outcome.is_err() && is_new && self.bytes.load(Ordering::Relaxed) == 0 {
+            // There is nothing to resume, and another user might be unable to take over the token.
+            let _ = self.location.delete(&Backup::path(&self.lease.name, TOKEN_FILE)).await;
+        }
+        outcome
+    }
+
+    /// Creates a task for each partition, which builds on its base if the location still has all chunks of that.
+    async fn plan_tasks(
+        &self,
+        tables: &[Table],
+        mut bases: PartitionBases,
+    ) -> Result<Vec<PartitionTask>, Error> {
+        let mut tasks = Vec::new();
+        for table in tables {
+            for pid in 0..table.partition_num {
+                let key = (table.tid.0, table.created_index, pid);
+                let (stored, previous_time) = bases.remove(&key).unwrap_or_default();
+                tasks.push(PartitionTask {
+                    stored,
+                    previous_time,
+                    ..PartitionTask::new(table, pid)
+                });
+            }
+        }
+
+        let stored: Vec<&BackupChunk> =
+            tasks.iter().flat_map(|task| task.stored.all_chunks()).collect();
+        let missing = catalog::missing_chunks(self.location, stored.into_iter()).await?;
+        for task in &mut tasks {
+            if task.stored.all_chunks().any(|chunk| missing.contains(&chunk.path)) {
+                let table = &task.table.name;
+                let pid = task.pid;
+                tracing::warn!(
+                    table,
+                    pid,
+                    "files of an earlier backup are missing: all rows are saved again"
+                );
+                task.stored = PartitionBackup::default();
+                task.previous_time = 0;
+            }
+            task.needs_snapshot = task.stored.chunks.is_empty() || is_log_too_long(&task.stored);
+        }
+        Ok(tasks)
+    }
+
+    /// Uploads the partitions, brings them to a common backup time, and completes the backup.
+    async fn run_passes(
+        &self,
+        tasks: Vec<PartitionTask>,
+        mut earlier_tables: Vec<Table>,
+        cluster: &str,
+    ) -> Result<Backup, Error> {
+        probe::check_ranges(self.location, &self.lease).await?;
+
+        // The first pass has no backup time, and uploads most of the data.
+        let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
+        let watermarks = Watermarks::read(self.client).await?;
+        let mut written = self.back_up_partitions(tasks, 0, &watermarks).await?;
+
+        for _ in 0..MAX_PASSES {
+            let time = match self.time.load(Ordering::Relaxed) {
+                0 => wall_ms(),
+                time => time,
+            };
+            let (tables, watermarks) = self.tables_complete_at(time).await?;
+
+            // Tables that were created meanwhile join the backup.
+            let new = tables.iter().filter(|table| seen.insert(table_key(table)));
+            let new = new.flat_map(|table| {
+                (0..table.partition_num).map(|pid| PartitionTask::new(table, pid))
+            });
+            let continued = written.into_iter();
+            let continued = continued.map(|task| PartitionTask {
+                needs_snapshot: false,
+                wrote_snapshot: false,
+                ..task
+            });
+            written =
+                self.back_up_partitions(continued.chain(new).collect(), time, &watermarks).await?;
+
+            // A snapshot may be newer than the backup time, and so requires another pass.
+            if written.iter().all(|task| !task.wrote_snapshot) {
+                return self.complete(written, earlier_tables, time, watermarks, cluster).await;
+            }
+            earlier_tables = tables;
+        }
+        Err(Error::Rejected("partition leaders keep changing: retry the command later".into()))
+    }
+
     /// Returns the current table definitions, plus the dropped tables that no earlier backup covers up to their drop.
     async fn tables(&self) -> Result<Vec<Table>, Error> {
-        let (db, table) = (self.options.db.as_deref(), self.options.table.as_deref());
+        let db = self.options.db.as_deref();
+        let table = self.options.table.as_deref();
         let mut tables = source::tables(self.client, db, table).await?;
         if self.level >= TABLE_HISTORY_LEVEL {
-            let gone = source::dropped_tables(self.client, db, table).await?;
+            let dropped = source::dropped_tables(self.client, db, table).await?;
             let is_new = |table: &Table| {
-                dropped_at(table).is_none_or(|d| !self.finalized_drops.contains(&d))
+                dropped_at(table).is_none_or(|key| !self.finalized_drops.contains(&key))
             };
-            tables.extend(gone.into_iter().filter(is_new));
+            tables.extend(dropped.into_iter().filter(is_new));
         }
         Ok(tables)
     }
@@ -378,7 +464,7 @@ impl BackupCoordinator<'_> {
         loop {
             tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
             match BackupLease::read(self.location, &self.lease.name).await {
-                Ok(Some(now)) if now != self.lease => return taken_over_error(),
+                Ok(Some(lease)) if lease != self.lease => return taken_over_error(),
                 Ok(_) | Err(_) => self.lease.renew(self.location).await,
             }
         }
@@ -387,20 +473,21 @@ impl BackupCoordinator<'_> {
     /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
     async fn back_up_partitions(
         &self,
-        work: Vec<PartitionTask>,
+        tasks: Vec<PartitionTask>,
         until: u64,
         watermarks: &Watermarks,
     ) -> Result<Vec<PartitionTask>, Error> {
         self.done.store(0, Ordering::Relaxed);
-        self.partitions.store(work.len(), Ordering::Relaxed);
-        let done = futures::stream::iter(work).map(|work| async {
-            let written = self.back_up_partition(work, until, watermarks).await;
+        self.partitions.store(tasks.len(), Ordering::Relaxed);
+
+        let uploads = futures::stream::iter(tasks).map(|task| async {
+            let written = self.back_up_partition(task, until, watermarks).await;
             self.done.fetch_add(1, Ordering::Relaxed);
             self.report_progress();
             written
         });
         let written: Vec<Option<PartitionTask>> =
-            done.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
+            uploads.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
         Ok(written.into_iter().flatten().collect())
     }
 
@@ -416,44 +503,46 @@ impl BackupCoordinator<'_> {
     /// dropped and cannot be saved.
     async fn back_up_partition(
         &self,
-        mut work: PartitionTask,
+        mut task: PartitionTask,
         until: u64,
         watermarks: &Watermarks,
     ) -> Result<Option<PartitionTask>, Error> {
-        let mut since = Instant::now();
+        let mut failing_since = Instant::now();
         // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
-        let is_dropped = work.table.hidden.is_some();
+        let is_dropped = task.table.hidden.is_some();
         let timeout = if is_dropped { NO_LEADER_TIMEOUT / 10 } else { NO_LEADER_TIMEOUT };
+
         loop {
             let attempt_start = Instant::now();
-            let Some(leader) = self.find_leader(&work).await? else { return Ok(None) };
+            let Some(leader) = self.find_leader(&task).await? else { return Ok(None) };
             let attempt = match leader {
-                Some(leader) => self.request_upload(&leader, &mut work, until).await,
+                Some(leader) => self.request_upload(&leader, &mut task, until).await,
                 None => Err(Refusal::new(Code::TableIsFollower, "it has no leader")),
             };
+
             match attempt {
                 Ok(changed) => {
                     if changed && until == 0 {
-                        self.write_checkpoint(&work).await?;
+                        self.write_checkpoint(&task).await?;
                     }
-                    return Ok(Some(work));
+                    return Ok(Some(task));
                 }
                 // A partition that awaits its first copy has nothing to save, and the manifest marks its table.
                 Err(refusal)
                     if refusal.code == Code::TableLoading
-                        && watermarks.lacks_copy(&work.table)
+                        && watermarks.lacks_copy(&task.table)
                         && self.level >= COMPLETENESS_LEVEL =>
                 {
-                    return Ok(Some(work));
+                    return Ok(Some(task));
                 }
                 Err(refusal)
                     if is_retryable(&refusal)
-                        && should_retry(&mut since, attempt_start, timeout) =>
+                        && should_retry(&mut failing_since, attempt_start, timeout) =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(refusal) if is_dropped => {
-                    let table = work.table.full_name();
+                    let table = task.table.full_name();
                     tracing::warn!(table, why = refusal.text, "a dropped table is not saved");
                     return Ok(None);
                 }
@@ -462,7 +551,9 @@ impl BackupCoordinator<'_> {
                         0 => "",
                         _ => "; what is done is kept, and the same command continues",
                     };
-                    let (pid, table, reason) = (work.pid, work.table.full_name(), refusal.text);
+                    let pid = task.pid;
+                    let table = task.table.full_name();
+                    let reason = refusal.text;
                     let text = format!(
                         "partition {pid} of table {table} is not saved: {reason}{resume_hint}"
                     );
@@ -474,112 +565,101 @@ impl BackupCoordinator<'_> {
 
     /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
     /// the partition has no leader.
-    async fn find_leader(&self, work: &PartitionTask) -> Result<Option<Option<String>>, Error> {
-        let (db, name, admin) = (&work.table.db, &work.table.name, self.client.admin());
+    async fn find_leader(&self, task: &PartitionTask) -> Result<Option<Option<String>>, Error> {
+        let Table { db, name, .. } = &task.table;
+        let admin = self.client.admin();
         let refused = |e: Refusal| {
             Error::Rejected(format!("cannot look up the partition leader: {}", e.text))
         };
-        let mut shown = match admin.show_table(db, name, false).await {
-            Ok(shown) => shown.tables,
+
+        let mut rows = match admin.show_table(db, name, false).await {
+            Ok(reply) => reply.tables,
             Err(e) if e.code == Code::TableNotFound => Vec::new(),
             Err(e) => return Err(refused(e)),
         };
         let is_same_table = |row: &ns::TableRow| {
-            row.table.as_ref().is_some_and(|t| t.tid == work.table.tid.0 && t.db == *db)
+            row.table.as_ref().is_some_and(|table| table.tid == task.table.tid.0 && table.db == *db)
         };
-        if self.level >= TABLE_HISTORY_LEVEL && !shown.iter().any(is_same_table) {
-            shown = admin.show_dropped().await.map_err(refused)?.tables;
-            if !shown.iter().any(is_same_table) {
+        if self.level >= TABLE_HISTORY_LEVEL && !rows.iter().any(is_same_table) {
+            rows = admin.show_dropped().await.map_err(refused)?.tables;
+            if !rows.iter().any(is_same_table) {
                 // The table may have been undropped under another name.
-                shown = admin.show_table(db, "", true).await.map_err(refused)?.tables;
+                rows = admin.show_table(db, "", true).await.map_err(refused)?.tables;
             }
         }
-        let Some(row) = shown.iter().find(|row| is_same_table(row)) else { return Ok(None) };
-        let partition = row.partitions.iter().find(|p| p.pid == work.pid);
-        let leader = partition.and_then(|p| p.replicas.iter().find(|r| r.leader && r.alive));
-        Ok(Some(leader.map(|r| r.endpoint.clone())))
+
+        let Some(row) = rows.iter().find(|row| is_same_table(row)) else { return Ok(None) };
+        let partition = row.partitions.iter().find(|partition| partition.pid == task.pid);
+        let leader = partition.and_then(|partition| {
+            partition.replicas.iter().find(|replica| replica.leader && replica.alive)
+        });
+        Ok(Some(leader.map(|replica| replica.endpoint.clone())))
     }
 
     /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
     async fn request_upload(
         &self,
         leader: &str,
-        work: &mut PartitionTask,
+        task: &mut PartitionTask,
         until: u64,
     ) -> Result<bool, Refusal> {
-        let TabletConnection { mut tablet, slots: places, storage_reached: answered } =
+        let TabletConnection { mut tablet, slots, storage_reached } =
             self.tablets.connection(leader)?;
-        let _place = places.acquire().await;
+        let _slot = slots.acquire().await;
+
         let location = pb::BackupPlace {
             folder: self.lease.name.clone(),
             secret: self.lease.secret.clone(),
-            ..location_message(self.location, &answered)
+            ..location_message(self.location, &storage_reached)
         };
         let request = pb::BackupRequest {
-            target: Some(pb::Target { tid: work.table.tid.0, pid: work.pid, epoch: 0 }),
+            target: Some(pb::Target { tid: task.table.tid.0, pid: task.pid, epoch: 0 }),
             place: Some(location),
-            after: work.stored.last,
-            after_epoch: work.stored.epoch,
-            after_uncleans: work.stored.uncleans,
-            whole: work.needs_snapshot,
+            after: task.stored.last,
+            after_epoch: task.stored.epoch,
+            after_uncleans: task.stored.uncleans,
+            whole: task.needs_snapshot,
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
-            stored_runs: work.stored.runs().into_iter().map(Into::into).collect(),
+            stored_runs: task.stored.runs().into_iter().map(Into::into).collect(),
             accepts_runs: true,
         };
-        let mut replies = match tablet.backup(request).await {
-            Ok(replies) => replies.into_inner(),
-            Err(status) => {
-                return Err(status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into()));
-            }
+
+        let call_error = |status: tonic::Status| {
+            status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into())
         };
-        let mut read = 0;
-        loop {
-            let reply = match replies.message().await {
-                Ok(Some(reply)) => reply,
-                Ok(None) => {
-                    return Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"));
-                }
-                Err(status) => {
-                    return Err(status_to_result(Err(&status))
-                        .err()
-                        .unwrap_or(Code::RpcFailed.into()));
-                }
-            };
+        let mut replies = tablet.backup(request).await.map_err(call_error)?.into_inner();
+
+        // The leader streams its progress, and lists the chunks in its final reply.
+        let mut bytes_read = 0;
+        while let Some(reply) = replies.message().await.map_err(call_error)? {
             status_to_result(Ok(reply.status.as_ref()))?;
-            self.bytes.fetch_add(reply.done.saturating_sub(read), Ordering::Relaxed);
-            read = read.max(reply.done);
+
+            self.bytes.fetch_add(reply.done.saturating_sub(bytes_read), Ordering::Relaxed);
+            bytes_read = bytes_read.max(reply.done);
             self.report_progress();
             if reply.done > 0 || reply.finished {
-                answered.store(true, Ordering::Relaxed);
+                storage_reached.store(true, Ordering::Relaxed);
             }
             if !reply.finished {
                 continue;
             }
+
             self.time.fetch_max(reply.time, Ordering::Relaxed);
-            let changed = !reply.pieces.is_empty();
-            if reply.anew {
-                // The leader's log does not continue from the end of the previous backup.
-                work.stored.chunks.clear();
-            }
-            work.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
-            work.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
-            (work.stored.last, work.stored.epoch) = (reply.last, reply.last_epoch);
-            work.stored.uncleans = reply.uncleans;
-            if self.level >= TABLE_HISTORY_LEVEL {
-                (work.stored.rows, work.stored.memory) = (reply.rows, reply.memory);
-            }
-            return Ok(changed);
+            return Ok(task.record_upload(reply, self.level));
         }
+        Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"))
     }
 
     /// Saves the progress of a partition, so that the backup can resume after an interruption.
-    async fn write_checkpoint(&self, work: &PartitionTask) -> Result<(), Error> {
-        let (tid, pid) = (work.table.tid.0, work.pid);
-        let created_index = work.table.created_index;
-        let part = PartitionCheckpoint { tid, pid, created_index, partition: work.stored.clone() };
-        let text = serde_json::to_vec(&part).map_err(|e| Error::Rejected(e.to_string()))?;
+    async fn write_checkpoint(&self, task: &PartitionTask) -> Result<(), Error> {
+        let tid = task.table.tid.0;
+        let pid = task.pid;
+        let created_index = task.table.created_index;
+        let checkpoint =
+            PartitionCheckpoint { tid, pid, created_index, partition: task.stored.clone() };
+        let text = serde_json::to_vec(&checkpoint).map_err(|e| Error::Rejected(e.to_string()))?;
         self.location
             .write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text)
             .await
@@ -595,63 +675,24 @@ impl BackupCoordinator<'_> {
         cluster: &str,
     ) -> Result<Backup, Error> {
         let refused = |e: Refusal| Error::Rejected(e.text);
-        // Definitions may have changed since the backup started.
-        let now = self.tables().await?;
-        let earlier_tables: BTreeMap<u32, Table> =
-            earlier_tables.into_iter().map(|t| (t.tid.0, t)).collect();
-        let has_history = self.level >= TABLE_HISTORY_LEVEL;
-        let defined =
-            |table| if has_history { table } else { mark_unfilled_indexes(table, &earlier_tables) };
-        let now = now.into_iter().map(|t| (t.tid.0, defined(t)));
-        let now: BTreeMap<u32, Table> = now.collect();
-        let mut tables: Vec<TableBackup> = Vec::new();
-        for mut work in written {
-            if self.options.log {
-                work.stored.prune_before(work.previous_time);
-            } else {
-                // Without the log, only the final state can be restored.
-                work.stored.chunks =
-                    work.stored.required_chunks(None).unwrap_or(work.stored.chunks);
-            }
-            match tables.last_mut().filter(|t| t.table.tid == work.table.tid) {
-                Some(table) => table.partitions.push(work.stored),
-                None => {
-                    let Some(table) = now.get(&work.table.tid.0) else { continue };
-                    tables.push(TableBackup {
-                        table: table.clone(),
-                        partitions: vec![work.stored],
-                        complete_until: None,
-                    });
-                }
-            }
-        }
-        // A table that was dropped during the backup and lacks partitions is omitted entirely.
-        tables.retain(|t| t.partitions.len() == t.table.partition_num as usize);
-
+        let mut tables = self.assemble_tables(written, earlier_tables).await?;
         watermarks.lower_to(Watermarks::read(self.client).await?);
-        tables.iter_mut().for_each(|saved| watermarks.annotate(saved, time));
+        for saved in &mut tables {
+            watermarks.annotate(saved, time);
+        }
 
-        let partitions = || tables.iter().flat_map(|t| &t.partitions);
+        let partitions = || tables.iter().flat_map(|saved| &saved.partitions);
         let since = partitions()
             .map(PartitionBackup::earliest_restorable)
             .try_fold(0, |limit, since| since.map(|since| since.max(limit)));
-        let admin = self.client.admin();
-        let (databases, settings) = if self.lease.source.is_empty() {
-            let settings = admin.conf_get("").await.map_err(refused)?.rows;
-            let mut settings: Vec<_> =
-                settings.into_iter().map(|row| (row.key, row.value)).collect();
-            match admin.conf_get(SCHEDULE_SETTING).await {
-                Ok(schedule) => {
-                    settings.extend(schedule.rows.into_iter().map(|row| (row.key, row.value)));
-                }
-                // No schedule is configured.
-                Err(e) if e.code == Code::InvalidParameter => {}
-                Err(e) => return Err(refused(e)),
-            }
-            (admin.show_db().await.map_err(refused)?.names, settings)
-        } else {
-            (Vec::new(), Vec::new())
-        };
+
+        // Only a cluster-wide backup has the settings and the list of databases.
+        let mut settings = Vec::new();
+        let mut databases = Vec::new();
+        if self.lease.source.is_empty() {
+            settings = self.read_settings().await.map_err(refused)?;
+            databases = self.client.admin().show_db().await.map_err(refused)?.names;
+        }
         let table_defaults = source::table_defaults(
             self.client,
             self.options.db.as_deref(),
@@ -659,6 +700,7 @@ impl BackupCoordinator<'_> {
         )
         .await
         .map_err(refused)?;
+
         // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
         let has_runs = tables.iter().any(TableBackup::has_runs);
         let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
@@ -679,27 +721,98 @@ impl BackupCoordinator<'_> {
             tables,
             scheduled: self.options.scheduled,
         };
-        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
+
         if backup.of.is_empty() {
-            match admin.saved_metadata(!self.options.without_passwords).await {
-                // An older nameserver ignores the request to omit password hashes.
-                Ok(saved) if self.options.without_passwords && !saved.without_passwords => {
-                    tracing::warn!("the backup has no metadata, since it would have passwords");
+            self.write_metadata(&backup).await?;
+        }
+        self.write_manifest(&backup).await?;
+        self.remove_leftovers(&backup).await;
+        Ok(backup)
+    }
+
+    /// Groups the uploaded partitions by table, and keeps only the chunks that a restore may need.
+    async fn assemble_tables(
+        &self,
+        written: Vec<PartitionTask>,
+        earlier_tables: Vec<Table>,
+    ) -> Result<Vec<TableBackup>, Error> {
+        // Definitions may have changed since the backup started.
+        let definitions = self.tables().await?;
+        let earlier_tables: BTreeMap<u32, Table> =
+            earlier_tables.into_iter().map(|table| (table.tid.0, table)).collect();
+        let has_history = self.level >= TABLE_HISTORY_LEVEL;
+        let defined =
+            |table| if has_history { table } else { mark_unfilled_indexes(table, &earlier_tables) };
+        let definitions = definitions.into_iter().map(|table| (table.tid.0, defined(table)));
+        let definitions: BTreeMap<u32, Table> = definitions.collect();
+
+        let mut tables: Vec<TableBackup> = Vec::new();
+        for mut task in written {
+            if self.options.log {
+                task.stored.prune_before(task.previous_time);
+            } else {
+                // Without the log, only the final state can be restored.
+                task.stored.chunks =
+                    task.stored.required_chunks(None).unwrap_or(task.stored.chunks);
+            }
+
+            match tables.last_mut().filter(|saved| saved.table.tid == task.table.tid) {
+                Some(table) => table.partitions.push(task.stored),
+                None => {
+                    let Some(table) = definitions.get(&task.table.tid.0) else { continue };
+                    tables.push(TableBackup {
+                        table: table.clone(),
+                        partitions: vec![task.stored],
+                        complete_until: None,
+                    });
                 }
-                Ok(saved) => {
-                    let [metadata, access] = &private;
-                    self.location.write(metadata, saved.data).await?;
-                    if !saved.access.is_empty() {
-                        self.location.write(access, saved.access).await?;
-                    }
-                }
-                // An older nameserver gives the metadata to admins only.
-                Err(e) if e.code == Code::NotAllowed => {
-                    tracing::warn!(error = e.text, "the backup has no metadata");
-                }
-                Err(e) => return Err(refused(e)),
             }
         }
+
+        // A table that was dropped during the backup and lacks partitions is omitted entirely.
+        tables.retain(|saved| saved.partitions.len() == saved.table.partition_num as usize);
+        Ok(tables)
+    }
+
+    /// Returns the settings of the cluster, including the backup schedule.
+    async fn read_settings(&self) -> Result<Vec<(String, String)>, Refusal> {
+        let admin = self.client.admin();
+        let mut rows = admin.conf_get("").await?.rows;
+        match admin.conf_get(SCHEDULE_SETTING).await {
+            Ok(schedule) => rows.extend(schedule.rows),
+            // No schedule is configured.
+            Err(e) if e.code == Code::InvalidParameter => {}
+            Err(e) => return Err(e),
+        }
+        Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
+    }
+
+    /// Saves the cluster metadata and the access policy, if the nameserver provides them as requested.
+    async fn write_metadata(&self, backup: &Backup) -> Result<(), Error> {
+        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
+        match self.client.admin().saved_metadata(!self.options.without_passwords).await {
+            // An older nameserver ignores the request to omit password hashes.
+            Ok(saved) if self.options.without_passwords && !saved.without_passwords => {
+                tracing::warn!("the backup has no metadata, since it would have passwords");
+            }
+            Ok(saved) => {
+                let [metadata, access] = &private;
+                self.location.write(metadata, saved.data).await?;
+                if !saved.access.is_empty() {
+                    self.location.write(access, saved.access).await?;
+                }
+            }
+            // An older nameserver gives the metadata to admins only.
+            Err(e) if e.code == Code::NotAllowed => {
+                tracing::warn!(error = e.text, "the backup has no metadata");
+            }
+            Err(e) => return Err(Error::Rejected(e.text)),
+        }
+        Ok(())
+    }
+
+    /// Checks the chunks and the lease, and then writes the manifest.
+    async fn write_manifest(&self, backup: &Backup) -> Result<(), Error> {
         // Another process may have deleted files or taken over the backup.
         let missing = catalog::missing_chunks(self.location, backup.chunks()).await?;
         if BackupLease::read(self.location, &backup.name).await?.as_ref() != Some(&self.lease) {
@@ -709,17 +822,20 @@ impl BackupCoordinator<'_> {
             let text = format!("{path} was deleted during the backup: retry the command");
             return Err(Error::Rejected(text));
         }
-        probe::read_back(self.location, &backup).await?;
-        backup.for_storage().write(self.location).await?;
-        // Remove the files that were only needed to resume. This is best effort: leftovers are removed when the backup
-        // is deleted.
-        let needed: BTreeSet<&str> = backup.chunks().map(|p| p.path.as_str()).collect();
-        let kept = Backup::path(&backup.name, crate::manifest::FILE);
+
+        probe::read_back(self.location, backup).await?;
+        backup.for_storage().write(self.location).await
+    }
+
+    /// Removes the files that were only needed to resume. Any that remain are removed when the backup is deleted.
+    async fn remove_leftovers(&self, backup: &Backup) {
+        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
+        let needed: BTreeSet<&str> = backup.chunks().map(|chunk| chunk.path.as_str()).collect();
+        let manifest = Backup::path(&backup.name, crate::manifest::FILE);
         for (path, _) in self.location.files(&backup.name).await.unwrap_or_default() {
-            if path != kept && !private.contains(&path) && !needed.contains(path.as_str()) {
+            if path != manifest && !private.contains(&path) && !needed.contains(path.as_str()) {
                 let _ = self.location.delete(&path).await;
             }
         }
-        Ok(backup)
     }
 }

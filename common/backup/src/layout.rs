@@ -23,14 +23,14 @@ pub(crate) fn new_backup_name(now: u64) -> String {
 
 /// Returns whether `folder` is a valid backup name.
 pub(crate) fn is_backup_name(folder: &str) -> bool {
-    let shape = |(at, c): (usize, u8)| match at {
-        8 => c == b'T',
-        15 => c == b'Z',
-        16 => c == b'-',
-        0..15 => c.is_ascii_digit(),
-        _ => c.is_ascii_hexdigit(),
+    let fits_pattern = |(position, byte): (usize, u8)| match position {
+        8 => byte == b'T',
+        15 => byte == b'Z',
+        16 => byte == b'-',
+        0..15 => byte.is_ascii_digit(),
+        _ => byte.is_ascii_hexdigit(),
     };
-    folder.len() == 21 && folder.bytes().enumerate().all(shape)
+    folder.len() == 21 && folder.bytes().enumerate().all(fits_pattern)
 }
 
 #[cfg(test)]

@@ -117,15 +117,18 @@ impl BackupLease {
         location: &BackupLocation,
     ) -> Result<Vec<PartitionCheckpoint>, Error> {
         let files = location.files(&self.name).await?;
-        let parts = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
+        let paths = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
         let read =
-            futures::stream::iter(parts).map(|name| async move { location.read(&name).await });
+            futures::stream::iter(paths).map(|name| async move { location.read(&name).await });
         let read: Vec<_> = read.buffer_unordered(16).try_collect().await?;
+
         // A truncated checkpoint is ignored.
-        let parts = read
+        let checkpoints = read
             .iter()
             .filter_map(|bytes| serde_json::from_slice::<PartitionCheckpoint>(bytes).ok());
-        Ok(parts.filter(|p| p.partition.all_chunks().all(BackupChunk::has_valid_path)).collect())
+        Ok(checkpoints
+            .filter(|checkpoint| checkpoint.partition.all_chunks().all(BackupChunk::has_valid_path))
+            .collect())
     }
 
     /// Returns the paths of the chunks that are required to resume this backup.
@@ -136,8 +139,8 @@ impl BackupLease {
         &self,
         location: &BackupLocation,
     ) -> Result<BTreeSet<String>, Error> {
-        let parts = self.checkpoints(location).await?;
-        let chunks = parts.iter().flat_map(|part| part.partition.all_chunks());
+        let checkpoints = self.checkpoints(location).await?;
+        let chunks = checkpoints.iter().flat_map(|checkpoint| checkpoint.partition.all_chunks());
         Ok(chunks.map(|chunk| chunk.path.clone()).collect())
     }
 }
@@ -154,13 +157,16 @@ pub(crate) async fn ensure_not_running(
     location: &BackupLocation,
     lease: &BackupLease,
 ) -> Result<(), Error> {
+    // A holder on this machine that has exited need not be waited for.
     let ProcessId { machine, pid } = &lease.holder;
     if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
+
+    // Both times come from the location, so the clocks of the machines do not matter.
     let now = location_time(location, &lease.name).await?;
     match lease.last_renewed(location).await? {
-        Some(seen) if (now - seen).num_milliseconds() < LEASE_TIMEOUT_MS => {
+        Some(renewed_at) if (now - renewed_at).num_milliseconds() < LEASE_TIMEOUT_MS => {
             Err(Error::Rejected(format!(
                 "backup {} is being made: wait until it is done, or for a minute if it was interrupted",
                 lease.name
@@ -177,6 +183,7 @@ async fn location_time(location: &BackupLocation, folder: &str) -> Result<DateTi
     let files = location.files(folder).await?;
     // Deletion may fail under a retention policy. The file is then removed with the backup.
     let _ = location.delete(&path).await;
+
     let time =
         files.into_iter().find(|(name, _)| *name == path).map(|(_, meta)| meta.last_modified);
     time.ok_or_else(|| {

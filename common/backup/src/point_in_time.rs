@@ -60,7 +60,7 @@ pub(crate) enum RestoreError {
 /// Formats a timestamp as RFC 3339 in UTC.
 pub(crate) fn format_timestamp(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
-    time.map_or_else(|| ms.to_string(), |t| t.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
+    time.map_or_else(|| ms.to_string(), |time| time.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
 }
 
 /// Returns the definition of a table at `until`, or at the backup time. The stored definition may be newer, because
@@ -75,8 +75,8 @@ fn definition_at(table: &Table, until: Option<u64>, backup: &Backup) -> Option<T
 
 /// Finds `table` in another backup by its ID and creation index.
 fn find_same_table<'a>(backup: &'a Backup, table: &Table) -> Option<&'a TableBackup> {
-    let key = |t: &Table| (t.tid, t.created_index);
-    backup.tables.iter().find(|it| key(&it.table) == key(table))
+    let key = |table: &Table| (table.tid, table.created_index);
+    backup.tables.iter().find(|saved| key(&saved.table) == key(table))
 }
 
 impl RestoreOptions {
@@ -101,8 +101,8 @@ impl RestoreOptions {
 
     /// Returns whether `backup` contains everything that is selected.
     fn is_contained_in(&self, backup: &Backup) -> bool {
-        let is_there = |it: &TableBackup| self.selected_definition(it, backup).is_some();
-        self.is_covered_by(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
+        let is_selected = |saved: &TableBackup| self.selected_definition(saved, backup).is_some();
+        self.is_covered_by(backup) && (self.db.is_none() || backup.tables.iter().any(is_selected))
     }
 
     /// Counts the selected tables that a standby had not received up to `time` when it made `backup`.
@@ -113,32 +113,40 @@ impl RestoreOptions {
 
     /// Explains why none of `backups` contains the requested tables.
     fn not_found_error(&self, url: &str, backups: &[Backup]) -> RestoreError {
+        // Without a requested time, the error points out that the table was dropped.
         let dropped = backups.iter().rev().flat_map(|backup| &backup.tables);
-        let dropped = dropped.filter(|it| self.table.is_some() && self.selects(&it.table));
-        let dropped = dropped.filter_map(|it| match it.table.hidden {
+        let dropped = dropped.filter(|saved| self.table.is_some() && self.selects(&saved.table));
+        let dropped = dropped.filter_map(|saved| match saved.table.hidden {
             Some(Hidden::Dropped(at)) => Some(at),
             _ => None,
         });
-        if let (Some(at), None) = (dropped.into_iter().next(), self.at) {
+        if self.at.is_none()
+            && let Some(at) = dropped.into_iter().next()
+        {
             return RestoreError::TableDropped { at };
         }
-        let of = match (&self.db, &self.table) {
+
+        let selected = match (&self.db, &self.table) {
             (None, _) => "all tables: give --db or --table".to_owned(),
             (Some(db), None) => format!("the whole database {db}"),
             (Some(db), Some(name)) => {
                 let table = Table { db: db.clone(), ..Table::new(name, 1, 1) };
                 let tables = backups.iter().rev().flat_map(|backup| &backup.tables);
-                let mut like = tables.map(|it| &it.table).filter(|it| it.name == *name);
-                let like = like.find(|it| it.db != *db).map_or_else(String::new, |like| {
-                    format!("; it has {}: did you mean that?", like.full_name())
-                });
-                format!("table {}{like}", table.full_name())
+                let mut namesake =
+                    tables.map(|other| &other.table).filter(|other| other.name == *name);
+                let namesake =
+                    namesake.find(|other| other.db != *db).map_or_else(String::new, |namesake| {
+                        format!("; it has {}: did you mean that?", namesake.full_name())
+                    });
+                format!("table {}{namesake}", table.full_name())
             }
         };
-        let then = self.at.map_or_else(String::new, |at| format!(" at {}", format_timestamp(at)));
-        let target = format!("{of}{then}");
+
+        let time_suffix =
+            self.at.map_or_else(String::new, |at| format!(" at {}", format_timestamp(at)));
+        let target = format!("{selected}{time_suffix}");
         match backups {
-            [one] => RestoreError::NotInBackup { backup: one.name.clone(), target },
+            [backup] => RestoreError::NotInBackup { backup: backup.name.clone(), target },
             _ => RestoreError::NotInAnyBackup { url: url.to_owned(), target },
         }
     }
@@ -147,105 +155,115 @@ impl RestoreOptions {
 /// Plans the restore of `selection` from the complete backups at `url`. `own_cluster_id` identifies the target cluster.
 pub(crate) fn plan_restore(
     url: &str,
-    mut all: Vec<Backup>,
+    mut backups: Vec<Backup>,
     selection: &RestoreOptions,
     own_cluster_id: &str,
 ) -> Result<RestorePlan, RestoreError> {
-    all.sort_by_key(|backup| backup.time);
-    let mut backup = choose_backup(url, &all, selection, own_cluster_id)?;
+    backups.sort_by_key(|backup| backup.time);
+    let mut backup = choose_backup(url, &backups, selection, own_cluster_id)?;
     if !selection.is_contained_in(&backup) {
         return Err(selection.not_found_error(url, std::slice::from_ref(&backup)));
     }
     if selection.at.is_some_and(|at| at > backup.time) {
         return Err(RestoreError::AfterBackup { backup: backup.name, end: backup.time });
     }
+
     if let Some(at) = selection.at {
         // A dropped table may only have been saved by a later backup, after its tablet came back, or by one that was
         // passed over because its standby lagged.
-        let later = all.iter().filter(|other| other.id == backup.id && other.time >= at);
-        for it in
+        let later = backups.iter().filter(|other| other.id == backup.id && other.time >= at);
+        for saved in
             later.filter(|other| selection.is_covered_by(other)).flat_map(|other| &other.tables)
         {
-            if it.table.hidden.is_some() && find_same_table(&backup, &it.table).is_none() {
-                backup.tables.push(it.clone());
+            if saved.table.hidden.is_some() && find_same_table(&backup, &saved.table).is_none() {
+                backup.tables.push(saved.clone());
             }
         }
     }
+
     let (backup, at) =
-        backup_before_drop(&all, &backup, selection).unwrap_or((backup, selection.at));
+        backup_before_drop(&backups, &backup, selection).unwrap_or((backup, selection.at));
     let selection = &RestoreOptions { at, ..selection.clone() };
     let is_earlier =
         |other: &Backup| other.id == backup.id && at.is_some_and(|at| other.time <= at);
-    all.retain(|other| is_earlier(other) && other.name != backup.name);
-    build_plan(backup, &all, selection)
+    backups.retain(|other| is_earlier(other) && other.name != backup.name);
+    build_plan(backup, &backups, selection)
 }
 
 /// Finds a later backup with the selected table's final rows, if the table was dropped after `chosen`. Returns that
 /// backup and the time just before the drop.
 fn backup_before_drop(
-    all: &[Backup],
+    backups: &[Backup],
     chosen: &Backup,
     selection: &RestoreOptions,
 ) -> Option<(Backup, Option<u64>)> {
     if selection.at.is_some() || !selection.backup.is_empty() || selection.table.is_none() {
         return None;
     }
-    let table = chosen.tables.iter().find_map(|it| selection.selected_definition(it, chosen))?;
-    let later = all.iter().filter(|other| other.id == chosen.id && other.time > chosen.time);
+
+    let table =
+        chosen.tables.iter().find_map(|saved| selection.selected_definition(saved, chosen))?;
+    let later = backups.iter().filter(|other| other.id == chosen.id && other.time > chosen.time);
     later.rev().find_map(|other| {
-        let it = find_same_table(other, &table)?;
-        let Some(Hidden::Dropped(at)) = it.table.hidden else { return None };
+        let saved = find_same_table(other, &table)?;
+        let Some(Hidden::Dropped(at)) = saved.table.hidden else { return None };
         let last = Some(at.saturating_sub(1));
-        let has_it =
-            it.partitions.iter().all(|partition| partition.required_chunks(last).is_some());
-        (has_it && it.complete_until.is_none()).then(|| (other.clone(), last))
+        let has_chunks =
+            saved.partitions.iter().all(|partition| partition.required_chunks(last).is_some());
+        (has_chunks && saved.complete_until.is_none()).then(|| (other.clone(), last))
     })
 }
 
 fn choose_backup(
     url: &str,
-    all: &[Backup],
+    backups: &[Backup],
     selection: &RestoreOptions,
     own_cluster_id: &str,
 ) -> Result<Backup, RestoreError> {
     if !selection.backup.is_empty() {
-        let named = all.iter().find(|backup| backup.name == selection.backup);
+        let named = backups.iter().find(|backup| backup.name == selection.backup);
         return named.cloned().ok_or_else(|| RestoreError::UnknownBackup {
             name: selection.backup.clone(),
             url: url.to_owned(),
         });
     }
+
+    // If several clusters share the location, the target cluster's own backups take precedence.
     let candidates: Vec<&Backup> =
-        all.iter().filter(|backup| selection.is_contained_in(backup)).collect();
+        backups.iter().filter(|backup| selection.is_contained_in(backup)).collect();
     let mut ids: BTreeSet<&str> = candidates.iter().map(|backup| backup.id.as_str()).collect();
     if ids.len() > 1 && ids.contains(own_cluster_id) {
         ids.retain(|id| *id == own_cluster_id);
     }
+
     let newest = |id: &str| candidates.iter().rfind(|backup| backup.id == id).copied();
-    let one = ids.first().copied().unwrap_or_default();
-    let found = match (ids.len(), selection.at) {
+    let cluster_id = ids.first().copied().unwrap_or_default();
+    let chosen = match (ids.len(), selection.at) {
         (0, _) => None,
-        (1, None) => newest(one),
+        (1, None) => newest(cluster_id),
         (1, Some(at)) => {
             // The earliest backup after that time covers it, unless a later one has what its standby still lacked.
-            let after = candidates.iter().filter(|backup| backup.id == one && backup.time >= at);
+            let after =
+                candidates.iter().filter(|backup| backup.id == cluster_id && backup.time >= at);
             let Some(first) = after.min_by_key(|backup| selection.count_lagging(backup, at)) else {
-                let end =
-                    newest(one).map_or(0, |backup| backup.complete_until().unwrap_or(backup.time));
+                let end = newest(cluster_id)
+                    .map_or(0, |backup| backup.complete_until().unwrap_or(backup.time));
                 return Err(RestoreError::AfterNewestBackup { url: url.to_owned(), end });
             };
             Some(*first)
         }
         _ => {
             let names = ids.iter().filter_map(|id| newest(id));
-            let names = names.map(|b| format!("{} (cluster {}, id {})", b.name, b.cluster, b.id));
+            let names = names.map(|backup| {
+                format!("{} (cluster {}, id {})", backup.name, backup.cluster, backup.id)
+            });
             return Err(RestoreError::AmbiguousCluster {
                 url: url.to_owned(),
                 candidates: names.collect(),
             });
         }
     };
-    found.cloned().ok_or_else(|| selection.not_found_error(url, all))
+    chosen.cloned().ok_or_else(|| selection.not_found_error(url, backups))
 }
 
 /// Builds the plan from the chosen backup. `earlier` contains the preceding backups, oldest first.
@@ -261,33 +279,40 @@ fn build_plan(
         let changed = before.is_some_and(|before| before.level < TABLE_HISTORY_LEVEL);
         until.is_some() && (backup.level < TABLE_HISTORY_LEVEL || (changed && table.created == 0))
     };
-    let (mut tables, mut lacks): (Vec<TableBackup>, _) = (Vec::new(), Vec::new());
+
+    // A table that cannot be restored is an omission. The restore fails for it only if no other table remains.
+    let mut tables: Vec<TableBackup> = Vec::new();
+    let mut omissions = Vec::new();
     let mut first_error = None;
-    for it in &backup.tables {
-        let Some(mut table) = selection.selected_definition(it, &backup) else { continue };
-        if selection.at.is_some_and(|at| !it.is_complete_at(at)) {
-            let lag = it.lag_warning().unwrap_or_default();
+    for saved in &backup.tables {
+        let Some(mut table) = selection.selected_definition(saved, &backup) else { continue };
+        if selection.at.is_some_and(|at| !saved.is_complete_at(at)) {
+            let lag = saved.lag_warning().unwrap_or_default();
             let error = RestoreError::StandbyLagged { backup: backup.name.clone(), lag };
-            lacks.push(error.to_string());
+            omissions.push(error.to_string());
             first_error.get_or_insert(error);
             continue;
         }
-        let chunks = it.partitions.iter().map(|partition| partition.required_chunks(until));
+
+        let chunks = saved.partitions.iter().map(|partition| partition.required_chunks(until));
         let Some(chunks) = chunks.collect::<Option<Vec<_>>>() else {
-            let error = too_early_error(&backup, it);
-            lacks.push(error.to_string());
+            let error = too_early_error(&backup, saved);
+            omissions.push(error.to_string());
             first_error.get_or_insert(error);
             continue;
         };
-        if lacks_history(&it.table) {
-            let old = earlier.iter().rev().find_map(|other| find_same_table(other, &it.table));
+
+        // Without a history, the earlier backups are the only evidence of the table's definition.
+        if lacks_history(&saved.table) {
+            let old = earlier.iter().rev().find_map(|other| find_same_table(other, &saved.table));
             match old {
                 Some(old) => approximate_definition(&mut table, &old.table),
                 None if chunks.iter().all(Vec::is_empty) => {
-                    if let Some(first) = first_entry_time(it).filter(|_| selection.table.is_some())
+                    if let Some(first) =
+                        first_entry_time(saved).filter(|_| selection.table.is_some())
                     {
                         return Err(RestoreError::BeforeFirstRow {
-                            table: it.table.full_name(),
+                            table: saved.table.full_name(),
                             first,
                         });
                     }
@@ -302,53 +327,76 @@ fn build_plan(
                 None => {}
             }
         }
+
         let name = |table: &Table| (table.db.clone(), table.name.clone());
         if tables.iter().any(|other| name(&other.table) == name(&table)) {
             let text = "two tables had this name around that time, and only one is restored";
-            lacks.push(format!("{}: {text}", table.full_name()));
+            omissions.push(format!("{}: {text}", table.full_name()));
             continue;
         }
+
         let partition = |(partition, chunks): (&PartitionBackup, _)| PartitionBackup {
             chunks,
             ..partition.clone()
         };
-        let partitions = it.partitions.iter().zip(chunks).map(partition).collect();
-        tables.push(TableBackup { table, partitions, complete_until: it.complete_until });
+        let partitions = saved.partitions.iter().zip(chunks).map(partition).collect();
+        tables.push(TableBackup { table, partitions, complete_until: saved.complete_until });
     }
-    if let (true, Some(error)) = (tables.is_empty(), first_error) {
+    if tables.is_empty()
+        && let Some(error) = first_error
+    {
         return Err(error);
     }
-    let mut databases: BTreeSet<String> = backup.databases.iter().cloned().collect();
-    if let Some(before) = before {
-        databases.extend(before.databases.iter().cloned());
-        let then =
-            before.visible_tables().map(|it| &it.table).filter(|table| selection.selects(table));
-        let gone = then.filter(|table| find_same_table(&backup, table).is_none());
-        lacks.extend(gone.map(|table| {
-            let (name, time, old) = (table.full_name(), format_timestamp(before.time), &before.name);
-            format!("table {name} was dropped after {time}, and its later rows are in no backup: --table {name} {old} restores it as it was then")
-        }));
+    omissions.extend(dropped_table_omissions(&backup, before, selection));
+
+    let mut databases = BTreeSet::new();
+    if selection.db.is_none() {
+        databases.extend(backup.databases.iter().cloned());
+        databases.extend(before.iter().flat_map(|before| before.databases.iter().cloned()));
     }
-    if before.is_none() && selection.table.is_none() && until.is_some_and(|at| at < backup.since) {
+    Ok(RestorePlan { backup, until, tables, databases, omissions })
+}
+
+/// Describes the dropped tables that `backup` may lack at the selected time. `before` is the preceding backup.
+fn dropped_table_omissions(
+    backup: &Backup,
+    before: Option<&Backup>,
+    selection: &RestoreOptions,
+) -> Vec<String> {
+    let mut omissions = Vec::new();
+    if let Some(before) = before {
+        let time = format_timestamp(before.time);
+        let old = &before.name;
+        for TableBackup { table, .. } in before.visible_tables() {
+            if selection.selects(table) && find_same_table(backup, table).is_none() {
+                let name = table.full_name();
+                let text = format!(
+                    "table {name} was dropped after {time}, and its later rows are in no backup: --table {name} {old} restores it as it was then"
+                );
+                omissions.push(text);
+            }
+        }
+    } else if selection.table.is_none()
+        && selection.until(backup).is_some_and(|time| time < backup.since)
+    {
         let since = format_timestamp(backup.since);
-        lacks.push(format!(
+        omissions.push(format!(
             "tables that were dropped before {since} may be missing: an older backup had them"
         ));
     }
-    if selection.db.is_some() {
-        databases.clear();
-    }
-    Ok(RestorePlan { backup, until, tables, databases, omissions: lacks })
+    omissions
 }
 
 /// Returns the write time of the table's earliest log entry in the backup.
 fn first_entry_time(saved: &TableBackup) -> Option<u64> {
-    let chunks = saved.partitions.iter().flat_map(|p| &p.chunks);
+    let chunks = saved.partitions.iter().flat_map(|partition| &partition.chunks);
     chunks.filter(|chunk| !chunk.rows).map(|chunk| chunk.since).min()
 }
 
 fn too_early_error(backup: &Backup, saved: &TableBackup) -> RestoreError {
-    let (table, end, backup) = (saved.table.full_name(), backup.time, backup.name.clone());
+    let table = saved.table.full_name();
+    let end = backup.time;
+    let backup = backup.name.clone();
     match saved.partitions.iter().map(PartitionBackup::earliest_restorable).max().flatten() {
         Some(earliest) if earliest < end => {
             RestoreError::BeforeRetainedLog { table, backup, earliest }
@@ -372,13 +420,14 @@ fn approximate_definition(table: &mut Table, before: &Table) {
 /// Marks the indexes that were still backfilling as deleted, and returns them so that they can be added again after the
 /// restore.
 pub(crate) fn take_unfilled_indexes(table: &mut Table) -> Vec<Index> {
-    let unfilled = table.indexes.iter_mut().filter(|i| i.added.filling && !i.deleted);
-    let taken = unfilled.map(|index| {
-        let taken = Index { added: Default::default(), ..index.clone() };
-        index.deleted = true;
-        taken
-    });
-    taken.collect()
+    let mut unfilled = Vec::new();
+    for index in &mut table.indexes {
+        if index.added.filling && !index.deleted {
+            unfilled.push(Index { added: Default::default(), ..index.clone() });
+            index.deleted = true;
+        }
+    }
+    unfilled
 }
 
 #[cfg(test)]
@@ -451,7 +500,8 @@ mod tests {
         );
 
         let one = |name: &str, at| {
-            let (db, table) = (Some(String::new()), Some(name.to_owned()));
+            let db = Some(String::new());
+            let table = Some(name.to_owned());
             plan_restore(
                 "/b",
                 all(),

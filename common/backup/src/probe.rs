@@ -14,19 +14,21 @@ const READ_BACK_BYTES: u64 = 8 << 20;
 /// upload, the upload is retried with a checksum, because a bucket with object lock requires one.
 pub(crate) async fn begin(
     location: &BackupLocation,
-    all: &[BackupFolder],
+    folders: &[BackupFolder],
     cluster_id: &str,
     scope: &str,
 ) -> Result<(BackupLocation, BackupLease, Vec<PartitionCheckpoint>), Error> {
-    let rejection = match start::start_or_resume(location, all, cluster_id, scope).await {
-        Ok((started, parts)) => return Ok((location.clone(), started, parts)),
+    let rejection = match start::start_or_resume(location, folders, cluster_id, scope).await {
+        Ok((lease, checkpoints)) => return Ok((location.clone(), lease, checkpoints)),
         Err(rejection @ Error::Location(_)) => rejection,
         Err(other) => return Err(other),
     };
+
     let Some(location) = location.with_checksums() else { return Err(rejection) };
-    let (started, parts) =
-        start::start_or_resume(&location, all, cluster_id, scope).await.map_err(|_| rejection)?;
-    Ok((location, started, parts))
+    let (lease, checkpoints) = start::start_or_resume(&location, folders, cluster_id, scope)
+        .await
+        .map_err(|_| rejection)?;
+    Ok((location, lease, checkpoints))
 }
 
 /// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are uploaded.
@@ -43,6 +45,7 @@ pub(crate) async fn check_ranges(
         Err(Error::Location(reason)) => location.read(&name).await.map(|_| reason)?,
         Err(other) => return Err(other),
     };
+
     Err(Error::Location(format!(
         "{} does not serve range requests, so a backup there could not be restored; use another store or remove the proxy in front of it ({problem})",
         location.url()
@@ -55,6 +58,7 @@ pub(crate) async fn read_back(location: &BackupLocation, backup: &Backup) -> Res
     let folder = Backup::path(&backup.name, "");
     let written = || backup.chunks().filter(|chunk| chunk.path.starts_with(&folder));
     let small = written().filter(|chunk| chunk.bytes <= READ_BACK_BYTES);
+
     let result = match (small.max_by_key(|chunk| chunk.bytes), written().next()) {
         (Some(chunk), _) => chunk::read(location, chunk, |_| Ok(())).await,
         (None, Some(chunk)) => location

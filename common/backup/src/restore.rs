@@ -119,60 +119,43 @@ async fn run_restore(
     options: &RestoreOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<RestoreSummary, Error> {
-    let found = catalog::list(location).await?;
-    if let Some(BackupFolder::Unreadable(name, reason)) =
-        found.iter().find(|it| it.name() == options.backup)
-    {
-        return Err(Error::Rejected(format!("backup {name} cannot be read: {reason}")));
-    }
-    let own = source::identity(client).await.unwrap_or_default();
-    let unread =
-        if options.backup.is_empty() { catalog::unreadable_hint(&found) } else { String::new() };
-    let found = point_in_time::plan_restore(
-        location.url(),
-        catalog::complete(found).collect(),
-        options,
-        &own,
-    );
-    let RestorePlan { backup, until, mut tables, databases, omissions: lacks } =
-        found.map_err(|reason| Error::Rejected(format!("{reason}{unread}")))?;
-    let mut restored = RestoreSummary {
+    let RestorePlan { backup, until, mut tables, databases, omissions } =
+        load_plan(client, location, options).await?;
+    let mut summary = RestoreSummary {
         time: until.unwrap_or(backup.time),
         backup: backup.name.clone(),
-        omissions: lacks,
+        omissions,
         ..RestoreSummary::default()
     };
     if options.at.is_none() {
-        tables.iter().for_each(|saved| restored.report_lag(saved));
+        for saved in &tables {
+            summary.report_lag(saved);
+        }
     }
+
+    // Indexes that were still backfilling are added again once the rows are restored.
     let mut unfilled = Vec::new();
-    for it in &mut tables {
-        apply_overrides(&mut it.table, options);
-        let indexes = take_unfilled_indexes(&mut it.table);
-        let (db, name) = (&it.table.db, &it.table.name);
+    for saved in &mut tables {
+        apply_overrides(&mut saved.table, options);
+        let indexes = take_unfilled_indexes(&mut saved.table);
+        let Table { db, name, .. } = &saved.table;
         unfilled.extend(indexes.into_iter().map(|index| (db.clone(), name.clone(), index)));
     }
+
+    // Check what can be checked before anything is created.
     let is_new = check_names_available(client, &tables).await?;
-    restored.notes.extend(zones::lower_options(client, &mut tables).await?);
+    summary.notes.extend(zones::lower_options(client, &mut tables).await?);
     let level = source::format_level(client).await?;
     tables.iter().try_for_each(|saved| check_level(saved, backup.level, level))?;
-    let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
-    let mut created = Vec::new();
-    if level < TABLE_HISTORY_LEVEL {
-        // From format level 3, databases are created together with their tables.
-        for db in of_tables().cloned().collect::<BTreeSet<String>>() {
-            if create_db(client, &db).await? {
-                created.push(db);
-            }
-        }
-    }
+
+    let created_dbs = create_dbs_in_advance(client, &tables, level).await?;
     let mut restoring = Vec::new();
-    let made = async {
-        for it in tables {
-            restoring.push(create_hidden_table(client, it).await?);
+    let loading = async {
+        for saved in tables {
+            restoring.push(create_hidden_table(client, saved).await?);
         }
-        let replicas = restoring.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
-        let run = RestoreCoordinator {
+        let replicas = restoring.iter().flat_map(|restored| &restored.replicas).map(Vec::len).sum();
+        let coordinator = RestoreCoordinator {
             client,
             location,
             until,
@@ -182,43 +165,94 @@ async fn run_restore(
             bytes: AtomicU64::new(0),
             progress,
         };
-        run.restore_tables(&restoring).await
+        coordinator.restore_tables(&restoring).await
     };
-    if let Err(e) = made.await {
-        // If this request fails, the cluster removes the hidden tables later.
-        for table in &restoring {
-            let _ = client.admin().give_up_restore(table.tid).await;
-        }
-        for db in created {
-            let _ = client.admin().drop_db(&db).await;
-        }
+    if let Err(e) = loading.await {
+        roll_back(client, &restoring, &created_dbs).await;
         return Err(e);
     }
-    restored.tables = restoring
+
+    // The tables are visible now, so later failures are only reported.
+    summary.tables = restoring
         .iter()
-        .map(|t| TableName { db: t.table.db.clone(), name: t.table.name.clone() })
+        .map(|restored| TableName {
+            db: restored.table.db.clone(),
+            name: restored.table.name.clone(),
+        })
         .collect();
     for db in databases {
         if let Err(e) = create_db(client, &db).await {
-            restored.omissions.push(e.to_string());
+            summary.omissions.push(e.to_string());
         }
     }
-    defaults::restore(client, &backup, options, &mut restored).await;
+    defaults::restore(client, &backup, options, &mut summary).await;
     for (db, table, index) in unfilled {
         if let Err(e) = add_index(client, &db, &table, &index).await {
             let text = format!("index {} of {table} is not added again: {}", index.name, e.text);
-            restored.omissions.push(text);
+            summary.omissions.push(text);
         }
     }
+
     if options.db.is_none() {
-        restore_settings(client, &backup, options, &mut restored.notes).await;
+        restore_settings(client, &backup, options, &mut summary.notes).await;
         if level >= TABLE_HISTORY_LEVEL {
-            restored.notes.extend(users::restore_users(client, location, &backup, is_new).await);
+            summary.notes.extend(users::restore_users(client, location, &backup, is_new).await);
         } else {
-            restored.notes.push("users are restored from format level 3 on".into());
+            summary.notes.push("users are restored from format level 3 on".into());
         }
     }
-    Ok(restored)
+    Ok(summary)
+}
+
+/// Lists the backups in the location, and plans the restore from them.
+async fn load_plan(
+    client: &Client,
+    location: &BackupLocation,
+    options: &RestoreOptions,
+) -> Result<RestorePlan, Error> {
+    let folders = catalog::list(location).await?;
+    if let Some(BackupFolder::Unreadable(name, reason)) =
+        folders.iter().find(|folder| folder.name() == options.backup)
+    {
+        return Err(Error::Rejected(format!("backup {name} cannot be read: {reason}")));
+    }
+
+    let cluster_id = source::identity(client).await.unwrap_or_default();
+    let hint =
+        if options.backup.is_empty() { catalog::unreadable_hint(&folders) } else { String::new() };
+    let backups = catalog::complete(folders).collect();
+    point_in_time::plan_restore(location.url(), backups, options, &cluster_id)
+        .map_err(|reason| Error::Rejected(format!("{reason}{hint}")))
+}
+
+/// Creates the databases of the tables if the format level requires that. Returns those that did not exist.
+async fn create_dbs_in_advance(
+    client: &Client,
+    tables: &[TableBackup],
+    level: Level,
+) -> Result<Vec<String>, Error> {
+    let databases = || tables.iter().map(|saved| &saved.table.db).filter(|db| !db.is_empty());
+    let mut created = Vec::new();
+    if level < TABLE_HISTORY_LEVEL {
+        // From format level 3, databases are created together with their tables.
+        for db in databases().cloned().collect::<BTreeSet<String>>() {
+            if create_db(client, &db).await? {
+                created.push(db);
+            }
+        }
+    }
+    Ok(created)
+}
+
+/// Removes the hidden tables and the databases that a failed restore has created.
+async fn roll_back(client: &Client, tables: &[RestoringTable], databases: &[String]) {
+    // If this request fails, the cluster removes the hidden tables later.
+    for table in tables {
+        let _ = client.admin().give_up_restore(table.tid).await;
+    }
+    for db in databases {
+        let _ = client.admin().drop_db(db).await;
+    }
 }
 
 /// Fails if a cluster at format level `level` cannot store the chunks of a table that was backed up at `saved_at`.
@@ -280,6 +314,7 @@ async fn restore_settings(
             }
             continue;
         }
+
         if let Err(e) = client.admin().conf_set(key, value).await {
             notes.push(format!("setting {key} is not {value}: {}", e.text));
         }
@@ -288,7 +323,9 @@ async fn restore_settings(
 
 fn apply_overrides(table: &mut Table, options: &RestoreOptions) {
     if options.keep_expired {
-        table.indexes.iter_mut().for_each(|index| index.ttl = Ttl::default());
+        for index in &mut table.indexes {
+            index.ttl = Ttl::default();
+        }
     }
     table.db = options.new_db.clone().unwrap_or_else(|| std::mem::take(&mut table.db));
     table.name = options.new_name.clone().unwrap_or_else(|| std::mem::take(&mut table.name));
@@ -300,18 +337,25 @@ fn apply_overrides(table: &mut Table, options: &RestoreOptions) {
 async fn check_names_available(client: &Client, tables: &[TableBackup]) -> Result<bool, Error> {
     let refused = |e: Refusal| Error::Rejected(format!("cannot list the tables: {}", e.text));
     let existing = client.admin().show_table("", "", true).await.map_err(refused)?.tables;
-    let existing: BTreeSet<(String, String)> =
-        existing.into_iter().filter_map(|row| row.table).map(|t| (t.db, t.name)).collect();
-    let key = |t: &&TableBackup| existing.contains(&(t.table.db.clone(), t.table.name.clone()));
-    let taken: Vec<String> = tables.iter().filter(key).map(|t| t.table.full_name()).collect();
+    let existing: BTreeSet<(String, String)> = existing
+        .into_iter()
+        .filter_map(|row| row.table)
+        .map(|table| (table.db, table.name))
+        .collect();
+    let exists = |saved: &&TableBackup| {
+        existing.contains(&(saved.table.db.clone(), saved.table.name.clone()))
+    };
+    let taken: Vec<String> =
+        tables.iter().filter(exists).map(|saved| saved.table.full_name()).collect();
     if taken.is_empty() {
         return Ok(existing.is_empty());
     }
-    let some = taken[..taken.len().min(5)].join(", ");
+
+    let names = taken[..taken.len().min(5)].join(", ");
     let more =
         if taken.len() > 5 { format!(" and {} more", taken.len() - 5) } else { String::new() };
     Err(Error::Rejected(format!(
-        "already there: {some}{more}. Drop them first, or restore beside them with --as"
+        "already there: {names}{more}. Drop them first, or restore beside them with --as"
     )))
 }
 
@@ -336,6 +380,7 @@ pub(crate) async fn create_hidden_table(
             e.text
         ))
     };
+
     let since = Instant::now();
     let tid = loop {
         match client.admin().begin_restore(&table).await {
@@ -347,12 +392,15 @@ pub(crate) async fn create_hidden_table(
             Err(e) => return Err(refused(e)),
         }
     };
-    let shown = client.admin().show_restoring(tid).await.map_err(refused)?.tables;
-    let row = shown.into_iter().next().ok_or_else(|| refused(Code::TableNotFound.into()))?;
-    let endpoints = |p: &ns::PartitionRow| p.replicas.iter().map(|r| r.endpoint.clone()).collect();
+
+    let rows = client.admin().show_restoring(tid).await.map_err(refused)?.tables;
+    let row = rows.into_iter().next().ok_or_else(|| refused(Code::TableNotFound.into()))?;
+    let endpoints = |partition: &ns::PartitionRow| {
+        partition.replicas.iter().map(|replica| replica.endpoint.clone()).collect()
+    };
     Ok(RestoringTable {
         tid,
-        created_index: row.table.map_or(0, |t| t.created_index),
+        created_index: row.table.map_or(0, |table| table.created_index),
         replicas: row.partitions.iter().map(endpoints).collect(),
         table,
         partitions,
@@ -366,18 +414,21 @@ impl RestoreCoordinator<'_> {
     /// Loads all replicas, and then makes the tables visible together.
     async fn restore_tables(&self, tables: &[RestoringTable]) -> Result<(), Error> {
         let mut loaded: BTreeMap<ReplicaKey, Member> = BTreeMap::new();
-        let mut tries = 0;
+        let mut retries = 0;
         loop {
             self.load_replicas(tables, &mut loaded).await?;
-            let restored =
-                (0..).zip(tables).map(|(at, table)| table.loaded_replicas(at, &loaded)).collect();
+
+            let restored = (0..)
+                .zip(tables)
+                .map(|(table_index, table)| table.loaded_replicas(table_index, &loaded))
+                .collect();
             match self.client.admin().end_restore(restored).await {
                 Ok(_) => return Ok(()),
                 Err(refusal)
-                    if refusal.code == Code::TabletNotHealthy && tries < MAX_FINISH_RETRIES =>
+                    if refusal.code == Code::TabletNotHealthy && retries < MAX_FINISH_RETRIES =>
                 {
                     // Tablets have restarted, so query them again for their new incarnations. They still have the rows.
-                    tries += 1;
+                    retries += 1;
                     loaded.clear();
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -393,21 +444,24 @@ impl RestoreCoordinator<'_> {
         loaded: &mut BTreeMap<ReplicaKey, Member>,
     ) -> Result<(), Error> {
         let mut remaining: Vec<ReplicaKey> = Vec::new();
-        for (at, table) in tables.iter().enumerate() {
+        for (table_index, table) in tables.iter().enumerate() {
             for (pid, endpoints) in table.replicas.iter().enumerate() {
-                remaining.extend(endpoints.iter().map(|endpoint| (at, pid, endpoint.clone())));
+                remaining
+                    .extend(endpoints.iter().map(|endpoint| (table_index, pid, endpoint.clone())));
             }
         }
         remaining.retain(|replica| !loaded.contains_key(replica));
-        let filled = futures::stream::iter(remaining).map(|replica| async move {
-            let filled = self.load_replica(&tables[replica.0], replica.1, &replica.2).await;
+
+        let loads = futures::stream::iter(remaining).map(|replica| async move {
+            let outcome = self.load_replica(&tables[replica.0], replica.1, &replica.2).await;
             self.done.fetch_add(1, Ordering::Relaxed);
             self.report_progress();
-            (replica, filled)
+            (replica, outcome)
         });
-        let mut filled = filled.buffer_unordered(MAX_CONCURRENT_REPLICAS);
+        let mut loads = loads.buffer_unordered(MAX_CONCURRENT_REPLICAS);
+
         let mut failed: BTreeMap<(usize, usize), Refusal> = BTreeMap::new();
-        while let Some((replica, outcome)) = filled.next().await {
+        while let Some((replica, outcome)) = loads.next().await {
             match outcome {
                 Ok(member) => _ = loaded.insert(replica, member),
                 // Another replica may succeed. In contrast, a corrupt chunk or a rejection by the location affects all
@@ -418,11 +472,14 @@ impl RestoreCoordinator<'_> {
                 Err(refusal) => return Err(Error::Rejected(refusal.text)),
             }
         }
-        for ((at, pid), refusal) in failed {
-            if loaded.keys().all(|(table, partition, _)| (*table, *partition) != (at, pid)) {
+
+        // One loaded replica per partition is enough, because the others catch up from it.
+        for ((table_index, pid), refusal) in failed {
+            if loaded.keys().all(|(table, partition, _)| (*table, *partition) != (table_index, pid))
+            {
                 let text = format!(
                     "no tablet could restore partition {pid} of table {}: {}",
-                    tables[at].table.full_name(),
+                    tables[table_index].table.full_name(),
                     refusal.text
                 );
                 return Err(Error::Rejected(text));
@@ -445,13 +502,17 @@ impl RestoreCoordinator<'_> {
         pid: usize,
         endpoint: &str,
     ) -> Result<Member, Refusal> {
-        let mut since = Instant::now();
+        let mut failing_since = Instant::now();
         loop {
             let attempt_start = Instant::now();
             match self.try_load_replica(table, pid, endpoint).await {
                 Err(refusal)
                     if is_retryable(&refusal)
-                        && should_retry(&mut since, attempt_start, TABLET_RETRY_TIMEOUT) =>
+                        && should_retry(
+                            &mut failing_since,
+                            attempt_start,
+                            TABLET_RETRY_TIMEOUT,
+                        ) =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -475,6 +536,7 @@ impl RestoreCoordinator<'_> {
             until: self.until.unwrap_or(0),
             ..Default::default()
         };
+
         let progress = |bytes| {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             self.report_progress();
@@ -492,10 +554,10 @@ impl RestoringTable {
         loaded: &BTreeMap<ReplicaKey, Member>,
     ) -> ns::RestoredTable {
         let members = |pid: usize| {
-            let of = loaded
+            let replicas = loaded
                 .iter()
                 .filter(|((table, partition, _), _)| (*table, *partition) == (table_index, pid));
-            ns::RestoredPartition { replicas: of.map(|(_, member)| *member).collect() }
+            ns::RestoredPartition { replicas: replicas.map(|(_, member)| *member).collect() }
         };
         let partitions = (0..self.replicas.len()).map(members).collect();
         ns::RestoredTable { tid: self.tid, partitions }

@@ -28,9 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(crate) async fn format_level(client: &Client) -> Result<Level, Error> {
     let since = Instant::now();
     loop {
-        let answers = client.admin().show_level().await;
-        let known = answers.iter().filter_map(|(_, answer)| Some(answer.as_ref().ok()?.level));
-        match known.max() {
+        let replies = client.admin().show_level().await;
+        let levels = replies.iter().filter_map(|(_, reply)| Some(reply.as_ref().ok()?.level));
+        match levels.max() {
             Some(level) if level >= 2 => return Ok(Level(level)),
             // The responding nameservers may not know a leader yet.
             level if since.elapsed() > NO_LEADER_TIMEOUT => {
@@ -54,16 +54,16 @@ pub(crate) async fn tables(
     db: Option<&str>,
     name: Option<&str>,
 ) -> Result<Vec<Table>, Error> {
-    let shown = client.admin().show_table(db.unwrap_or_default(), "", true).await;
-    matching_definitions(shown, db, name)
+    let reply = client.admin().show_table(db.unwrap_or_default(), "", true).await;
+    matching_definitions(reply, db, name)
 }
 
 /// Reports an empty selection as an error if a database or table was named explicitly.
 pub(crate) fn reject_empty_selection(db: Option<&str>, name: Option<&str>) -> Result<(), Error> {
     let Some(db) = db else { return Ok(()) };
-    let of = name.map_or(String::new(), |name| format!(" {name}"));
+    let table = name.map_or(String::new(), |name| format!(" {name}"));
     let db = if db.is_empty() { String::new() } else { format!(" in database {db}") };
-    Err(Error::Rejected(format!("there is no table{of}{db}")))
+    Err(Error::Rejected(format!("there is no table{table}{db}")))
 }
 
 /// Returns the dropped tables that match `db` and `name` and can still be undropped.
@@ -87,6 +87,7 @@ fn matching_definitions(
     let matching = rows.filter(|table| {
         db.is_none_or(|db| table.db == db) && name.is_none_or(|name| table.name == name)
     });
+
     let table =
         |table: pb::Table| Table::try_from(&table).map_err(|e| Error::Rejected(e.to_string()));
     matching.map(table).collect()
@@ -102,6 +103,7 @@ pub(crate) async fn ensure_identity(client: &Client) -> Result<String, Refusal> 
     if let Some(id) = identity(client).await {
         return Ok(id);
     }
+
     // If several backups race, the cluster keeps the first ID, so read it back.
     let admin = client.admin();
     admin.conf_set(CLUSTER_ID_SETTING, &format!("{:016x}", rand::random::<u64>())).await?;

@@ -10,36 +10,36 @@ use crate::location::{BackupLocation, Error};
 /// Starts a backup, or resumes an interrupted one of the same cluster and scope.
 pub(crate) async fn start_or_resume(
     location: &BackupLocation,
-    all: &[BackupFolder],
+    folders: &[BackupFolder],
     id: &str,
-    of: &str,
+    scope: &str,
 ) -> Result<(BackupLease, Vec<PartitionCheckpoint>), Error> {
     let secret = format!("{:032x}", rand::random::<u128>());
-    let same = all.iter().find_map(|found| match found {
-        BackupFolder::Unfinished(started) if started.id == id && started.source == of => {
-            Some(started)
-        }
+    let interrupted = folders.iter().find_map(|folder| match folder {
+        BackupFolder::Unfinished(lease) if lease.id == id && lease.source == scope => Some(lease),
         _ => None,
     });
-    let Some(started) = same else {
+
+    let Some(lease) = interrupted else {
         let now = wall_ms();
-        let (id, of) = (id.to_owned(), of.to_owned());
-        let started = BackupLease {
+        let lease = BackupLease {
             name: new_backup_name(now),
-            id,
-            source: of,
+            id: id.to_owned(),
+            source: scope.to_owned(),
             started_at: now,
             secret,
             holder: this_process(),
         };
-        started.write(location).await?;
-        return Ok((started, Vec::new()));
+        lease.write(location).await?;
+        return Ok((lease, Vec::new()));
     };
-    ensure_not_running(location, started).await?;
-    tracing::info!(name = started.name, "resuming an interrupted backup");
+
+    ensure_not_running(location, lease).await?;
+    tracing::info!(name = lease.name, "resuming an interrupted backup");
+
     // The new secret fences off tablets that still work for the interrupted process.
-    let started = BackupLease { secret, holder: this_process(), ..started.clone() };
-    started.write(location).await?;
-    let parts = started.checkpoints(location).await?;
-    Ok((started, parts))
+    let lease = BackupLease { secret, holder: this_process(), ..lease.clone() };
+    lease.write(location).await?;
+    let checkpoints = lease.checkpoints(location).await?;
+    Ok((lease, checkpoints))
 }

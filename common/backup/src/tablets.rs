@@ -43,10 +43,11 @@ impl TabletConnections {
 
     /// Returns the connection to a tablet, creating it on first use.
     pub(crate) fn connection(&self, endpoint: &str) -> Result<TabletConnection, Refusal> {
-        let mut all = self.connections.lock();
-        if let Some(known) = all.get(endpoint) {
-            return Ok(known.clone());
+        let mut connections = self.connections.lock();
+        if let Some(connection) = connections.get(endpoint) {
+            return Ok(connection.clone());
         }
+
         let invalid_endpoint =
             |e: tonic::transport::Error| Refusal::new(Code::RpcFailed, e.to_string());
         let address = Endpoint::from_shared(format!("http://{endpoint}"))
@@ -55,13 +56,14 @@ impl TabletConnections {
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(4))
             .keep_alive_while_idle(true);
-        let new = TabletConnection {
+
+        let connection = TabletConnection {
             tablet: TabletClient::new(secure::connect_lazy(&address).for_cluster(&self.cluster_id)),
             slots: Arc::new(Semaphore::new(MAX_PARTITIONS_PER_TABLET)),
             storage_reached: Arc::default(),
         };
-        all.insert(endpoint.to_owned(), new.clone());
-        Ok(new)
+        connections.insert(endpoint.to_owned(), connection.clone());
+        Ok(connection)
     }
 }
 
@@ -74,22 +76,26 @@ impl TabletConnections {
         request: pb::RestoreRequest,
         progress: impl Fn(u64),
     ) -> Result<pb::RestoreReply, Refusal> {
-        let TabletConnection { mut tablet, slots: places, storage_reached: answered } =
-            self.connection(endpoint)?;
-        let _slot = places.acquire().await;
-        let request =
-            pb::RestoreRequest { place: Some(location_message(location, &answered)), ..request };
+        let TabletConnection { mut tablet, slots, storage_reached } = self.connection(endpoint)?;
+        let _slot = slots.acquire().await;
+
+        let request = pb::RestoreRequest {
+            place: Some(location_message(location, &storage_reached)),
+            ..request
+        };
         let failed = |status: &tonic::Status| {
             status_to_result(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
         };
         let mut replies = tablet.restore(request).await.map_err(|e| failed(&e))?.into_inner();
-        let mut read = 0;
+
+        // The tablet streams its progress. Only the final reply names the replica.
+        let mut bytes_read = 0;
         while let Some(reply) = replies.message().await.map_err(|e| failed(&e))? {
             status_to_result(Ok(reply.status.as_ref()))?;
-            if reply.done > read {
-                answered.store(true, Ordering::Relaxed);
-                progress(reply.done - read);
-                read = reply.done;
+            if reply.done > bytes_read {
+                storage_reached.store(true, Ordering::Relaxed);
+                progress(reply.done - bytes_read);
+                bytes_read = reply.done;
             }
             if reply.member.is_some() {
                 return Ok(reply);

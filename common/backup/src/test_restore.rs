@@ -57,12 +57,14 @@ async fn restore_all_partitions(
 ) -> Result<TestRestoreSummary, Error> {
     let level = source::format_level(client).await?;
     backup.visible_tables().try_for_each(|saved| check_level(saved, backup.level, level))?;
+
     let tablets = TabletConnections::for_client(client);
-    let partitions = backup.visible_tables().map(|it| it.partitions.len()).sum();
-    let (bytes, mut summary) = (AtomicU64::new(0), TestRestoreSummary::default());
-    for it in backup.visible_tables() {
-        for (pid, partition) in it.partitions.iter().enumerate() {
-            let table = it.table.full_name();
+    let partitions = backup.visible_tables().map(|saved| saved.partitions.len()).sum();
+    let bytes = AtomicU64::new(0);
+    let mut summary = TestRestoreSummary::default();
+    for saved in backup.visible_tables() {
+        for (pid, partition) in saved.partitions.iter().enumerate() {
+            let table = saved.table.full_name();
             let failed = |reason: &dyn std::fmt::Display| {
                 let name = &backup.name;
                 let text = format!(
@@ -73,21 +75,8 @@ async fn restore_all_partitions(
             let chunks = partition
                 .required_chunks(None)
                 .ok_or_else(|| failed(&"a part of it is missing"))?;
-            let scratch = Table {
-                // A second attempt replaces the first one.
-                name: format!("rehearsal-{}-{pid}", it.table.tid),
-                db: String::new(),
-                partition_num: 1,
-                replica_num: 1,
-                options: Options::default(),
-                ..it.table.clone()
-            };
-            let scratch = TableBackup {
-                table: scratch,
-                partitions: vec![partition.clone()],
-                complete_until: None,
-            };
-            let pending = create_hidden_table(client, scratch).await?;
+
+            let pending = create_hidden_table(client, scratch_table(saved, pid)).await?;
             let read = |more| {
                 let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
                 progress(BackupProgress { done: summary.partitions, partitions, bytes });
@@ -97,14 +86,16 @@ async fn restore_all_partitions(
                     .await;
             // If this request fails, the cluster removes the hidden table later.
             let _ = client.admin().give_up_restore(pending.tid).await;
+
             let rows = rows.map_err(|refusal| failed(&refusal.text))?;
-            if let Some(wanted) = partition.rows.filter(|wanted| *wanted != rows) {
-                return Err(failed(&format!("it has {rows} rows instead of {wanted}")));
+            if let Some(expected) = partition.rows.filter(|expected| *expected != rows) {
+                return Err(failed(&format!("it has {rows} rows instead of {expected}")));
             }
             summary.partitions += 1;
             summary.rows += rows;
         }
     }
+
     let is_own = source::identity(client).await.as_ref() == Some(&backup.id);
     if is_own
         && backup.of.is_empty()
@@ -114,6 +105,20 @@ async fn restore_all_partitions(
         LastVerifiedBackup { time, at: wall_ms() }.record(client).await;
     }
     Ok(summary)
+}
+
+/// Returns a table with one replica that consists of one partition of `saved`.
+fn scratch_table(saved: &TableBackup, pid: usize) -> TableBackup {
+    let table = Table {
+        // A second attempt replaces the first one.
+        name: format!("rehearsal-{}-{pid}", saved.table.tid),
+        db: String::new(),
+        partition_num: 1,
+        replica_num: 1,
+        options: Options::default(),
+        ..saved.table.clone()
+    };
+    TableBackup { table, partitions: vec![saved.partitions[pid].clone()], complete_until: None }
 }
 
 /// Restores one partition and returns its row count.
@@ -135,6 +140,7 @@ async fn restore_partition(
         memory,
         ..Default::default()
     };
+
     let mut since = Instant::now();
     loop {
         let attempt_start = Instant::now();

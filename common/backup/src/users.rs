@@ -22,7 +22,8 @@ pub(crate) async fn restore_users(
 ) -> Option<String> {
     let admin = client.admin();
     // With authentication enabled, only an admin can read the policy.
-    let is_open = || async { admin.show_access().await.is_ok_and(|shown| !shown.on) };
+    let is_open = || async { admin.show_access().await.is_ok_and(|policy| !policy.on) };
+
     let text = match location.read(&Backup::path(&backup.name, ACCESS_FILE)).await {
         Ok(text) => text,
         Err(Error::Missing(_)) => {
@@ -37,6 +38,7 @@ pub(crate) async fn restore_users(
             return not_restored(&reason, is_open);
         }
     };
+
     let text = String::from_utf8_lossy(&text);
     let access: Access = match serde_json::from_str(&text) {
         Ok(access) => access,
@@ -48,12 +50,15 @@ pub(crate) async fn restore_users(
     if access.users.is_empty() {
         return None;
     }
+
+    // Write access to the backup location must not grant access to a cluster that is in use.
     let names = access.users.keys().cloned().collect::<Vec<_>>().join(", ");
     if !is_new {
         let reason = format!("this cluster was in use before ({names})");
         let is_open = access.on && is_open().await;
         return not_restored(&reason, is_open);
     }
+
     let tls = match access.tls {
         true => ". Connections had to be encrypted: stela access on --tls",
         false => "",

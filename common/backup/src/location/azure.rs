@@ -36,6 +36,7 @@ pub(super) fn expand(settings: &mut BTreeMap<String, String>) {
         settings.remove(CONNECTION_STRING);
         expanded = parsed;
     }
+
     if let (Some(explicit), Some(other)) = (settings.get(ACCOUNT), expanded.get(ACCOUNT))
         && explicit != other
     {
@@ -44,6 +45,8 @@ pub(super) fn expand(settings: &mut BTreeMap<String, String>) {
         );
         return;
     }
+
+    // Explicit settings take precedence over the translated ones.
     if settings.contains_key("azure_endpoint") {
         expanded.remove("azure_storage_endpoint");
     }
@@ -59,6 +62,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, Connec
         let (name, value) = field.split_once('=').ok_or(ConnectionStringError::MalformedField)?;
         fields.insert(name.trim().to_ascii_lowercase(), value.trim());
     }
+
     let field = |name: &str| fields.get(name).copied();
     if field("usedevelopmentstorage").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         return Ok([("azure_storage_use_emulator", "true".to_owned())].into());
@@ -72,6 +76,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, Connec
     };
     let account = field("accountname").map(str::to_owned).or_else(account_of_endpoint);
     let account = account.ok_or(ConnectionStringError::MissingAccount)?;
+
     let endpoint = field("blobendpoint").map_or_else(
         || {
             let protocol = field("defaultendpointsprotocol").unwrap_or("https");
@@ -85,6 +90,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, Connec
         (None, Some(signature)) => ("azure_storage_sas_key", signature.to_owned()),
         (None, None) => return Err(ConnectionStringError::MissingCredential),
     };
+
     let mut settings = BTreeMap::from([(ACCOUNT, account), credential]);
     if endpoint.starts_with("http://") {
         settings.insert("azure_allow_http", "true".to_owned());

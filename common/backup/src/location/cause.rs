@@ -34,10 +34,13 @@ pub(super) fn classify(error: &(dyn Error + 'static), settings: &Settings) -> Ca
         use HttpErrorKind::{Connect, Interrupted, Request, Timeout};
         matches!(error.kind(), Connect | Interrupted | Request | Timeout)
     });
+
     // The error type that holds the response is private to `object_store`, so parse its message.
     let answer = text.split_once("status code: ").map(|(_, answer)| answer);
     let status: Option<u16> = answer.and_then(|answer| answer.get(..3)?.parse().ok());
     let is_busy = |status| matches!(status, 408 | 429 | 500 | 502..=506);
+
+    // The store's own message is preferred to the status line.
     let body = answer.or_else(|| text.split_once("error response: ").map(|(_, answer)| answer));
     let message = body.and_then(|body| parse_xml_error(body).or_else(|| parse_json_error(body)));
     let message = message.or_else(|| {
@@ -47,6 +50,7 @@ pub(super) fn classify(error: &(dyn Error + 'static), settings: &Settings) -> Ca
             _ => line.to_owned(),
         })
     });
+
     let code = message.as_deref().and_then(|message| message.split_once(':')).map(|(code, _)| code);
     let is_transient = code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
     let innermost = || chain(error).last().map_or_else(String::new, ToString::to_string);
@@ -84,6 +88,7 @@ pub(super) fn sanitize(text: &str, settings: &Settings) -> String {
             text = text.replace(secret, "...");
         }
     }
+
     match text.char_indices().nth(MAX_MESSAGE_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text,

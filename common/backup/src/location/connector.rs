@@ -59,11 +59,12 @@ impl StoreHttpService {
         if bytes <= SMALL_REQUEST_BYTES {
             return self.requests.execute(request).await;
         }
+
         let timeout =
             RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_UPLOAD_BYTES_PER_SECOND);
-        let sent = tokio::time::timeout(timeout, self.uploads.execute(request)).await;
-        let silent = io::Error::new(io::ErrorKind::TimedOut, "the upload timed out");
-        sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
+        let response = tokio::time::timeout(timeout, self.uploads.execute(request)).await;
+        let timeout_error = io::Error::new(io::ErrorKind::TimedOut, "the upload timed out");
+        response.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, timeout_error)))
     }
 }
 
@@ -74,12 +75,15 @@ async fn add_content_md5(request: &mut HttpRequest) -> Result<(), HttpError> {
     if request.method() != Method::PUT || !request.headers().contains_key("x-amz-checksum-sha256") {
         return Ok(());
     }
-    let (mut body, mut hasher) = (request.body().clone(), Md5::new());
+
+    let mut body = request.body().clone();
+    let mut hasher = Md5::new();
     while let Some(frame) = body.frame().await {
         if let Some(bytes) = frame?.data_ref() {
             hasher.update(bytes);
         }
     }
+
     let digest = HeaderValue::try_from(BASE64_STANDARD.encode(hasher.finalize()))
         .map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
     request.headers_mut().insert("content-md5", digest);

@@ -144,7 +144,9 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     if stream.read_line(&mut first).await? == 0 {
         return Ok(None);
     }
-    let (mut length, mut range, mut content_md5) = (0, None, None);
+    let mut length = 0;
+    let mut range = None;
+    let mut content_md5 = None;
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
@@ -245,7 +247,8 @@ impl Store {
 
     fn list(&self, asked: &BTreeMap<String, String>) -> String {
         let text = |name: &str| asked.get(name).map(String::as_str).unwrap_or_default();
-        let (prefix, after) = (text("prefix"), text("continuation-token"));
+        let prefix = text("prefix");
+        let after = text("continuation-token");
         let mut names: Vec<(String, usize)> = Vec::new();
         for (name, body) in self.objects.iter().filter(|(name, _)| name.starts_with(prefix)) {
             let folder =
@@ -255,7 +258,8 @@ impl Store {
                 names.push((name, body.len()));
             }
         }
-        let (more, mut found) = (names.len() > LIST_PAGE_SIZE, String::new());
+        let more = names.len() > LIST_PAGE_SIZE;
+        let mut found = String::new();
         names.truncate(LIST_PAGE_SIZE);
         for (name, size) in &names {
             if name.ends_with('/') {

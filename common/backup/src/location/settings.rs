@@ -138,7 +138,8 @@ impl Settings {
         let Ok((scheme, _)) = parse(url).and_then(|url| scheme(&url)) else {
             return Self::default();
         };
-        let known = |name: &str| match scheme {
+
+        let is_store_setting = |name: &str| match scheme {
             ObjectStoreScheme::AmazonS3 => {
                 name == CA_BUNDLE_FILE
                     || PROFILE_VARIABLES.contains(&name)
@@ -153,14 +154,15 @@ impl Settings {
             }
             _ => false,
         };
-        let all = std::env::vars_os().filter_map(|(name, value)| {
+
+        let variables = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.to_str()?.to_ascii_lowercase();
-            known(&name).then(|| Some((name, value.into_string().ok()?))).flatten()
+            is_store_setting(&name).then(|| Some((name, value.into_string().ok()?))).flatten()
         });
-        let mut all: BTreeMap<String, String> =
-            all.filter(|(_, value)| !value.is_empty()).collect();
-        azure::expand(&mut all);
-        Self(all)
+        let mut variables: BTreeMap<String, String> =
+            variables.filter(|(_, value)| !value.is_empty()).collect();
+        azure::expand(&mut variables);
+        Self(variables)
     }
 
     /// Rejects variables that would otherwise be ignored, so that a backup never uses unintended credentials.
@@ -202,6 +204,8 @@ impl Settings {
         sent.0.retain(|name, _| {
             !is_machine_local(name) && (has_credentials || !is_credential_companion(name))
         });
+
+        // Servers cannot read this machine's files, so they get the contents.
         sent.0.remove(CA_BUNDLE_FILE);
         if let Ok(Some(pem)) = self.ca_bundle() {
             sent.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
@@ -229,27 +233,32 @@ impl Settings {
     }
 
     fn with_fallback(self, own: Self) -> Self {
-        let mut all = own.0;
-        let own_account = AZURE_ACCOUNTS.iter().find_map(|name| all.get(*name)).cloned();
+        let mut merged = own.0;
+        let own_account = AZURE_ACCOUNTS.iter().find_map(|name| merged.get(*name)).cloned();
+
+        // The credentials of the command and of the server are never mixed.
         if self.has_credentials() {
-            all.retain(|name, _| {
+            merged.retain(|name, _| {
                 !is_credential(name) && !is_machine_local(name) && !is_credential_companion(name)
             });
         }
+
         let sets_one_of = |group: &[&str]| group.iter().any(|name| self.0.contains_key(*name));
         for group in GROUPS.into_iter().filter(|group| sets_one_of(group)) {
-            all.retain(|name, _| !group.contains(&name.as_str()));
+            merged.retain(|name, _| !group.contains(&name.as_str()));
         }
+
         // The endpoint of an Azure account is of no use for another account.
         let named_account = AZURE_ACCOUNTS.iter().find_map(|name| self.0.get(*name));
         if named_account.zip(own_account).is_some_and(|(named, own)| *named != own) {
-            all.retain(|name, _| !ENDPOINTS.contains(&name.as_str()));
+            merged.retain(|name, _| !ENDPOINTS.contains(&name.as_str()));
         }
         if sets_one_of(ENDPOINTS) {
-            all.retain(|name, _| !ADDRESSING.contains(&name.as_str()));
+            merged.retain(|name, _| !ADDRESSING.contains(&name.as_str()));
         }
-        all.extend(self.0);
-        Self(all)
+
+        merged.extend(self.0);
+        Self(merged)
     }
 }
 

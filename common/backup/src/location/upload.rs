@@ -87,9 +87,14 @@ impl Upload {
         while self.in_flight.len() >= max_in_flight.max(1) {
             self.wait_for_part().await?;
         }
-        let (location, store, name) =
-            (self.location.clone(), self.store.clone(), self.name.clone());
-        let (path, id, number) = (self.path.clone(), self.id.clone(), self.started_parts);
+
+        let location = self.location.clone();
+        let store = self.store.clone();
+        let name = self.name.clone();
+        let path = self.path.clone();
+        let id = self.id.clone();
+        let number = self.started_parts;
+
         self.started_parts += 1;
         self.in_flight.spawn(async move {
             let send = || store.put_part(&path, &id, number, part.clone().into());
@@ -116,6 +121,7 @@ impl Upload {
         while !self.in_flight.is_empty() {
             self.wait_for_part().await?;
         }
+
         let parts: Vec<PartId> = std::mem::take(&mut self.parts).into_values().collect();
         let complete = || self.store.complete_multipart(&self.path, &self.id, parts.clone());
         match self.location.with_retries(&self.name, complete).await {
@@ -126,9 +132,10 @@ impl Upload {
                     .location
                     .length(&self.name)
                     .await
-                    .is_ok_and(|there| there == self.length) => {}
+                    .is_ok_and(|length| length == self.length) => {}
             Err(e) => return Err(e),
         }
+
         self.completed = true;
         Ok(())
     }
@@ -139,9 +146,12 @@ impl Drop for Upload {
         if self.completed {
             return;
         }
+
         // Remove the uploaded parts, if the store allows it.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let (store, path, id) = (self.store.clone(), self.path.clone(), self.id.clone());
+            let store = self.store.clone();
+            let path = self.path.clone();
+            let id = self.id.clone();
             runtime.spawn(async move { store.abort_multipart(&path, &id).await });
         }
     }
