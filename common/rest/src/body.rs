@@ -50,6 +50,7 @@ impl<S: Sync> FromRequest<S> for RequestBody {
         let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
         // The path names the table, so the bodies for different tables take turns.
         let account = account.in_lane(request.uri().path());
+
         let encoding = request
             .headers()
             .get(CONTENT_ENCODING)
@@ -85,6 +86,7 @@ pub(crate) async fn read_charged<T>(
         let text = format!("the content encoding {encoding} is not supported: use gzip, or none");
         return Err(Failure::nothing_stored(Refusal::new(Code::Malformed, text)));
     }
+
     // The expanded body is dropped while the request waits for its reservation.
     let extra = |bytes: &[u8]| {
         let extra = match is_gzip {
@@ -96,6 +98,8 @@ pub(crate) async fn read_charged<T>(
         metering::add_prepaid_bytes(extra + bytes.len() * (IN_MEMORY_COPIES - 1));
         extra
     };
+
+    // A request whose caller has disconnected is not handled, even if its body has arrived.
     let collecting = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra);
     let collected = disconnected.0.run_until_cancelled(collecting).await;
     let collected = collected.filter(|_| !disconnected.0.is_cancelled());
@@ -104,8 +108,8 @@ pub(crate) async fn read_charged<T>(
     })?;
 
     let charged = collected.map_err(rejection)?;
-    handle(if is_gzip { expand(&charged).map_err(rejection)?.into() } else { charged.clone() })
-        .await
+    let bytes = if is_gzip { expand(&charged).map_err(rejection)?.into() } else { charged.clone() };
+    handle(bytes).await
 }
 
 fn rejection(error: BodyError) -> Failure {
@@ -137,36 +141,46 @@ fn expand(gzip: &[u8]) -> std::result::Result<Vec<u8>, BodyError> {
 
 /// Returns the number of objects and arrays, and the total number of values and keys, without parsing the JSON.
 fn count_elements(json: &[u8]) -> (usize, usize) {
-    let (mut nested, mut all, mut quoted, mut escaped) = (0, 0, false, false);
+    let mut containers = 0;
+    let mut values = 0;
+    let mut quoted = false;
+    let mut escaped = false;
+
     for byte in json {
         match byte {
             _ if escaped => escaped = false,
             b'\\' if quoted => escaped = true,
             b'"' => quoted = !quoted,
-            b'{' | b'[' if !quoted => (nested, all) = (nested + 1, all + 1),
-            b',' | b':' if !quoted => all += 1,
+            b'{' | b'[' if !quoted => {
+                containers += 1;
+                values += 1;
+            }
+            b',' | b':' if !quoted => values += 1,
             _ => {}
         }
     }
-    (nested, all)
+    (containers, values)
 }
 
 /// Parses a body as a sequence of JSON values, such as JSON Lines or a single value.
 pub(crate) fn parse_values(bytes: &[u8]) -> Result<Vec<Value>> {
     // Small values take many times their length in memory.
-    let (nested, all) = count_elements(bytes);
-    if nested > MAX_CONTAINERS || all > MAX_VALUES {
+    let (containers, values) = count_elements(bytes);
+    if containers > MAX_CONTAINERS || values > MAX_VALUES {
         let text = format!(
             "the body has more than {MAX_CONTAINERS} rows, or {MAX_VALUES} values: send it in parts"
         );
         return Err(Failure::nothing_stored(Refusal::new(Code::TooLarge, text)));
     }
+
     // Editors on Windows begin a file with a byte order mark.
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let parse = |bytes: &[u8]| {
         let values = serde_json::Deserializer::from_slice(bytes).into_iter();
         values.collect::<std::result::Result<Vec<Value>, _>>()
     };
+
+    // Bare non-finite numbers are not JSON, so a second attempt puts them in quotes.
     let parsed = parse(bytes).or_else(|e| {
         let mut quoted = Vec::new();
         let read = NonFiniteQuoter::new(bytes).read_to_end(&mut quoted);
@@ -186,6 +200,7 @@ pub(crate) fn parse_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Resul
             format!("the body must contain exactly one JSON value, found {}", values.len()),
         ))
     })?;
+
     serde_json::from_value(value).map_err(|e| {
         Failure::nothing_stored(Refusal::new(
             Code::Malformed,

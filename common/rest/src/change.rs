@@ -41,6 +41,7 @@ pub(super) async fn alter_table(
         stela_client::extend_idempotency_key(&bytes);
         let changes = body::parse_value::<Changes>(&bytes)?;
         let mut table = gateway.upstream(lane).table(&name).await?;
+
         for column in &changes.add_columns {
             if column.not_null {
                 let text = format!("column {}: an added column must be nullable, because it is null in existing rows", column.name);
@@ -50,6 +51,7 @@ pub(super) async fn alter_table(
             table = gateway.upstream(lane).client().await?.table(&name.db, &name.table).await?;
             table.add_column(&column.name, column.kind()?).await?;
         }
+
         let mut omitted = BTreeMap::new();
         for index in &changes.add_indexes {
             let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
@@ -61,15 +63,19 @@ pub(super) async fn alter_table(
                     index.time_unit()?,
                 )
                 .await?;
-            omitted.extend((rows > 0).then(|| (index.name(), rows)));
+            if rows > 0 {
+                omitted.insert(index.name(), rows);
+            }
         }
         for index in &changes.drop_indexes {
             table.drop_index(index).await?;
         }
+
         if changes.ttl_minutes.is_some() || changes.ttl_rows.is_some() {
             let limits = [changes.ttl_minutes, changes.ttl_rows].map(Option::unwrap_or_default);
             table.set_ttl(Ttl::either(limits[0], limits[1]), None).await?;
         }
+
         gateway.clear_table_cache();
         if omitted.is_empty() { empty_success() } else { Ok(ok(json!({ "omitted": omitted }))) }
     })

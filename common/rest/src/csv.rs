@@ -26,7 +26,9 @@ pub(crate) fn write_row(text: &mut Vec<u8>, fields: &[String], row: &impl Serial
 fn write_line(text: &mut Vec<u8>, cells: impl Iterator<Item = String>) {
     let start = text.len();
     for (number, cell) in cells.enumerate() {
-        text.extend((number > 0).then_some(b','));
+        if number > 0 {
+            text.push(b',');
+        }
         text.extend_from_slice(cell.as_bytes());
     }
 

@@ -72,12 +72,14 @@ pub(super) async fn compute(
     body::read(request, async |bytes| {
         let FeatureRequest { definition, entities } = body::parse_value(&bytes)?;
         let output = Output::parse(format, &parameters)?;
+
         let path = |table: &str| TablePath { db: db.clone(), table: table.to_owned() };
         let paths: Vec<TablePath> = definition.tables()?.into_iter().map(path).collect();
         let locate = |path: &TablePath, error| definition.locate_table_error(&path.table, error);
         let opening =
             paths.iter().map(|path| upstream.table(path).map_err(move |error| locate(path, error)));
         let cached = try_join_all(opening).await?;
+
         match respond(&definition, &cached, &entities, output).await {
             // A table may have been altered or recreated since it was cached.
             Err(failure) if failure.may_be_stale_schema() => {

@@ -19,14 +19,9 @@ impl<S: Sync> FromRequestParts<S> for Format {
     type Rejection = Infallible;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let first = head
-            .headers
-            .get(ACCEPT)
-            .and_then(|types| types.to_str().ok()?.split([',', ';']).next());
-        Ok(if first.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("text/csv")) {
-            Self::Csv
-        } else {
-            Self::Json
-        })
+        let header = head.headers.get(ACCEPT).and_then(|types| types.to_str().ok());
+        let first_type = header.and_then(|types| types.split([',', ';']).next());
+        let is_csv = first_type.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("text/csv"));
+        Ok(if is_csv { Self::Csv } else { Self::Json })
     }
 }

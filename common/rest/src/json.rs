@@ -33,12 +33,13 @@ impl<'a> InputRow<'a> {
 }
 
 impl Serialize for InputRow<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let table = self.table;
-        let kind = |at: Option<usize>| Some(table.columns.get(at?)?.kind);
+        let kind = |position: Option<usize>| Some(table.columns.get(position?)?.kind);
+
         match self.row {
             Value::Object(fields) => {
-                let mut map = to.serialize_map(Some(fields.len()))?;
+                let mut map = serializer.serialize_map(Some(fields.len()))?;
                 for (name, value) in fields {
                     let is_row_time =
                         name == "time" && value.as_str().and_then(parse_rfc3339).is_some();
@@ -49,39 +50,42 @@ impl Serialize for InputRow<'_> {
                 map.end()
             }
             Value::Array(values) => {
-                let mut list = to.serialize_seq(Some(values.len()))?;
-                for (at, value) in values.iter().enumerate() {
-                    list.serialize_element(&Field(value, kind(Some(at))))?;
+                let mut list = serializer.serialize_seq(Some(values.len()))?;
+                for (position, value) in values.iter().enumerate() {
+                    list.serialize_element(&Field(value, kind(Some(position))))?;
                 }
                 list.end()
             }
-            other => other.serialize(to),
+            other => other.serialize(serializer),
         }
     }
 }
 
 impl Serialize for Field<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if let (Value::String(text), Some(kind)) = (self.0, self.1) {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // A string may stand for a number or a time, depending on the type of its column.
+        if let Self(Value::String(text), Some(kind)) = *self {
             match kind {
                 ColumnType::Float | ColumnType::Double => {
                     if let Some((_, number)) = NOT_FINITE.iter().find(|(name, _)| name == text) {
-                        return to.serialize_f64(*number);
+                        return serializer.serialize_f64(*number);
                     }
                 }
                 ColumnType::BigInt | ColumnType::Timestamp => {
                     if let Ok(number) = text.parse::<i64>() {
-                        return to.serialize_i64(number);
+                        return serializer.serialize_i64(number);
                     }
                     if let Some(millis) =
                         parse_rfc3339(text).filter(|_| kind == ColumnType::Timestamp)
                     {
-                        return to.serialize_i64(millis);
+                        return serializer.serialize_i64(millis);
                     }
                 }
                 _ => {}
             }
         }
+
+        // An object whose only field is `base64` stands for bytes.
         let bytes = match self.0 {
             Value::Object(fields) if fields.len() == 1 => {
                 fields.get(BASE64).and_then(Value::as_str)
@@ -89,8 +93,8 @@ impl Serialize for Field<'_> {
             _ => None,
         };
         match bytes.map(|text| BASE64_STANDARD.decode(text)) {
-            None => self.0.serialize(to),
-            Some(Ok(bytes)) => to.serialize_bytes(&bytes),
+            None => self.0.serialize(serializer),
+            Some(Ok(bytes)) => serializer.serialize_bytes(&bytes),
             Some(Err(e)) => Err(S::Error::custom(format!("invalid base64: {e}"))),
         }
     }
@@ -105,10 +109,10 @@ fn parse_rfc3339(text: &str) -> Option<i64> {
 pub(crate) fn possibly_rounded_columns<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
     let is_long = |value: &Value| value.as_i64().is_some_and(|n| n.unsigned_abs() >= 1 << 53);
     let columns = table.columns.iter().enumerate();
-    let value = |at: usize, name: &str| row.get(name).or_else(|| row.get(at));
+    let value = |position: usize, name: &str| row.get(name).or_else(|| row.get(position));
     columns
-        .filter(|(at, column)| {
-            column.kind == ColumnType::BigInt && value(*at, &column.name).is_some_and(is_long)
+        .filter(|(position, column)| {
+            column.kind == ColumnType::BigInt && value(*position, &column.name).is_some_and(is_long)
         })
         .map(|(_, column)| column.name.as_str())
         .collect()
@@ -138,8 +142,8 @@ impl OutputRow {
     /// Converts 64-bit integers to strings.
     pub(crate) fn with_numbers_as_text(mut self, table: &Table) -> Self {
         for (name, value) in &mut self.0 {
-            if let Some(at) = table.column(name) {
-                convert_bigint_to_text(value, &table.columns[at]);
+            if let Some(position) = table.column(name) {
+                convert_bigint_to_text(value, &table.columns[position]);
             }
         }
         self
@@ -147,13 +151,13 @@ impl OutputRow {
 }
 
 impl Serialize for OutputRow {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.0.iter().map(|(name, value)| (name, value)))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
 }
 
 impl<'de> Deserialize<'de> for OutputRow {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Fields;
         impl<'de> Visitor<'de> for Fields {
             type Value = OutputRow;
@@ -170,7 +174,8 @@ impl<'de> Deserialize<'de> for OutputRow {
                 Ok(OutputRow(fields))
             }
         }
-        from.deserialize_map(Fields)
+
+        deserializer.deserialize_map(Fields)
     }
 }
 
@@ -181,8 +186,9 @@ pub(crate) struct NamedValues<'a> {
 }
 
 impl Serialize for NamedValues<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.fields.iter().zip(self.values.iter().map(|StoredValue(value)| value)))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer
+            .collect_map(self.fields.iter().zip(self.values.iter().map(|StoredValue(value)| value)))
     }
 }
 
@@ -197,7 +203,7 @@ pub(crate) fn convert_numbers_to_text(values: &mut [StoredValue], columns: &[Col
 pub(crate) struct StoredValue(Value);
 
 impl<'de> Deserialize<'de> for StoredValue {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Any;
         macro_rules! visits {
             ($($method:ident($of:ty)),*) => {
@@ -214,8 +220,10 @@ impl<'de> Deserialize<'de> for StoredValue {
             visits!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
 
             fn visit_f64<E>(self, number: f64) -> Result<StoredValue, E> {
-                let is_it = |of: &f64| *of == number || of.is_nan() && number.is_nan();
-                let name = NOT_FINITE.iter().find(|(_, of)| is_it(of)).map(|(name, _)| *name);
+                let is_same =
+                    |special: &f64| *special == number || special.is_nan() && number.is_nan();
+                let name =
+                    NOT_FINITE.iter().find(|(_, special)| is_same(special)).map(|(name, _)| *name);
                 Ok(StoredValue(name.map_or_else(|| json!(number), Value::from)))
             }
 
@@ -227,6 +235,7 @@ impl<'de> Deserialize<'de> for StoredValue {
                 Ok(StoredValue(json!({ BASE64: BASE64_STANDARD.encode(bytes) })))
             }
         }
-        from.deserialize_any(Any)
+
+        deserializer.deserialize_any(Any)
     }
 }

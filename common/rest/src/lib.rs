@@ -1,14 +1,14 @@
 //! The HTTP/JSON API for tables, served on the port of every server.
 //!
-//! A server forwards requests through its own client, which routes them to the leaders. `rows` reads and writes rows,
-//! `watch` streams new rows, `manage` creates and drops databases and tables, and `openmldb` implements the endpoints
-//! of OpenMLDB's API server. `features` computes feature windows, and `influx` accepts line protocol.
+//! A server forwards requests through its own client, which routes them to the leaders. [`rows`] reads and writes rows,
+//! [`watch`] streams new rows, [`manage`] creates and drops databases and tables, and [`openmldb`] implements the
+//! endpoints of OpenMLDB's API server. [`features`] computes feature windows, and [`influx`] accepts line protocol.
 //! `GET /openapi.json` describes all endpoints.
 //!
 //! **Invariants**
-//! * External input can neither cause a panic nor use unbounded memory: every request runs within `memory`, which
+//! * External input can neither cause a panic nor use unbounded memory: every request runs within [`memory`], which
 //!   draws its body, its state and its response from the server's [budget](stela_common::budget).
-//! * Requests run on dedicated `threads`, and expensive ones on further threads, so they delay neither heartbeats and
+//! * Requests run on dedicated [`threads`], and expensive ones on further threads, so they delay neither heartbeats and
 //!   elections nor small requests.
 //! * The response to a write reports whether anything was stored: `"stored"` is the number of rows, or `null` if the
 //!   outcome is unknown.
@@ -66,10 +66,9 @@ impl Gateway {
     #[must_use]
     pub fn new(options: impl Fn() -> Options + Send + Sync + 'static) -> Arc<Self> {
         let options = Arc::new(options);
-        let (regular, bulk) = (Upstream::new(options.clone()), Upstream::new(options));
         Arc::new(Self {
-            regular,
-            bulk,
+            regular: Upstream::new(options.clone()),
+            bulk: Upstream::new(options),
             threads: Threads::default(),
             throttled: influx::ThrottledDatabases::default(),
         })

@@ -48,9 +48,9 @@ pub(super) struct Column {
 impl Column {
     pub(super) fn kind(&self) -> Result<ColumnType> {
         ColumnType::parse(&self.kind).ok_or_else(|| {
-            let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
-            let (name, kind) = (&self.name, &self.kind);
-            Failure::invalid(format!("column {name}: no type '{kind}': there are {known}"))
+            let types = "bool, smallint, int, bigint, float, double, string, date, timestamp";
+            let Self { name, kind, .. } = self;
+            Failure::invalid(format!("column {name}: no type '{kind}': there are {types}"))
         })
     }
 }
@@ -81,10 +81,12 @@ impl Table {
     fn definition(self, db: &str) -> Result<NewTable> {
         let mut table = NewTable::new(&self.name).in_db(db);
         for column in &self.columns {
-            let (name, kind) = (&column.name, column.kind()?);
+            let name = &column.name;
+            let kind = column.kind()?;
             table =
                 if column.not_null { table.required(name, kind) } else { table.column(name, kind) };
         }
+
         for index in &self.indexes {
             let names: Vec<&str> = index.columns.iter().map(String::as_str).collect();
             table = table.index(&index.name(), &names, index.time.as_deref());
@@ -92,6 +94,7 @@ impl Table {
                 table = table.time_unit(unit);
             }
         }
+
         if self.ttl_minutes.is_some() || self.ttl_rows.is_some() {
             table =
                 table.ttl(Ttl::either(self.ttl_minutes.unwrap_or(0), self.ttl_rows.unwrap_or(0)));
@@ -102,6 +105,7 @@ impl Table {
             })?;
             table = table.replace(replace);
         }
+
         for (name, value) in &self.options {
             if TableOption::named(name).is_none() {
                 return Err(unknown_field_error(name));
@@ -112,13 +116,17 @@ impl Table {
                 other => table.option(name, &other.to_string()),
             };
         }
+
         if self.exist_ok {
             table = table.exist_ok();
         }
         if let Some(partitions) = self.partitions {
             table = table.partitions(partitions);
         }
-        Ok(self.replicas.map_or(table.clone(), |replicas| table.replicas(replicas)))
+        if let Some(replicas) = self.replicas {
+            table = table.replicas(replicas);
+        }
+        Ok(table)
     }
 }
 
@@ -171,6 +179,7 @@ pub(super) async fn create_db(
     struct Database {
         name: String,
     }
+
     body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let Database { name } = body::parse_value(&bytes)?;

@@ -127,6 +127,7 @@ pub(crate) fn ok(rest: impl Serialize) -> Response {
         #[serde(flatten)]
         rest: T,
     }
+
     match serde_json::to_string(&SuccessBody { code: 0, msg: "ok", rest }) {
         Ok(mut body) => {
             body.push('\n');

@@ -55,6 +55,7 @@ impl RowWriter {
             Format::Json => body.extend_from_slice(br#"{"code":0,"msg":"ok","rows":["#),
             Format::Csv => csv::write_header(&mut body, &fields),
         }
+
         let reserved = Reserved::default();
         Self {
             format,
@@ -93,7 +94,9 @@ impl RowWriter {
         match self.format {
             Format::Csv => csv::write_row(&mut self.body, &self.fields, &row),
             Format::Json => {
-                self.body.extend((self.rows > 0).then_some(b','));
+                if self.rows > 0 {
+                    self.body.push(b',');
+                }
                 serde_json::to_writer(&mut self.body, &row).map_err(|error| {
                     Failure::invalid(format!("cannot serialize the response as JSON: {error}"))
                 })?;
@@ -132,6 +135,8 @@ impl RowWriter {
         if self.format == Format::Json {
             return json_response(StatusCode::OK, self.body);
         }
+
+        // CSV has no place for the token and the warnings, so they go into headers.
         let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CACHE_CONTROL, "no-store")];
         let warning = self.warnings.first().map(|text| [(WARNING_HEADER, header_text(text))]);
         (headers, next.map(|token| [(NEXT_PAGE_HEADER, token)]), warning, self.body).into_response()

@@ -58,6 +58,7 @@ impl Instant {
             let first = Duration::from_millis(millis.parse().ok()?);
             return Some(Self { first, last: first + Duration::from_nanos(999_999) });
         }
+
         let with_plus = || {
             text.rsplit_once(' ').and_then(|(time, zone)| {
                 DateTime::parse_from_rfc3339(&format!("{time}+{zone}")).ok()
@@ -96,14 +97,21 @@ const LATER_PARAMETERS: [&str; 7] =
 /// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
 const AGGREGATE_MARKER: &str = "every";
 
+/// Returns whether an endpoint with the `accepted` parameters supports `name`, directly or as part of a query.
+fn is_accepted(name: &str, accepted: &[&str]) -> bool {
+    accepted.contains(&name)
+        || name == "param" && accepted.contains(&"where")
+        || accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name)
+}
+
 /// Returns the error for a parameter that an endpoint does not accept, which lists all that it accepts.
 fn unknown_parameter(name: &str, accepted: &[&str], table: &TableHandle) -> Failure {
     let (later, first): (Vec<&str>, Vec<&str>) =
         accepted.iter().partition(|name| LATER_PARAMETERS.contains(name));
     let columns = table.schema().columns.iter().map(|column| column.name.as_str());
     let later = later.into_iter().filter(|name| *name != AGGREGATE_MARKER);
-    let all: Vec<&str> = first.into_iter().chain(columns).chain(later).collect();
-    let mut text = format!("no parameter '{name}': there are {}", all.join(", "));
+    let names: Vec<&str> = first.into_iter().chain(columns).chain(later).collect();
+    let mut text = format!("no parameter '{name}': there are {}", names.join(", "));
     if accepted.contains(&AGGREGATE_MARKER) {
         text = format!("{text}; for queries, also {}", QueryText::describe_parameters());
     }
@@ -140,125 +148,165 @@ impl RowParams {
         pairs: &[(String, String)],
         accepted: &[&str],
     ) -> Result<Self> {
-        let mut params = Self::default();
-        let mut columns: Vec<(&str, &str)> = Vec::new();
         let is_column = |name: &str| table.schema().column(name).is_some();
-        let is_accepted = |name: &str| {
-            accepted.contains(&name)
-                || name == "param" && accepted.contains(&"where")
-                || accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name)
-        };
-        let mut named: Vec<&str> = Vec::new();
         // If the request has `key`, it selects no key by columns, so ambiguous names are parameters.
         let has_key =
             pairs.iter().any(|(name, _)| name == "/key" || name == "key" && !is_column(name));
+
+        let mut params = Self::default();
+        let mut columns: Vec<(&str, &str)> = Vec::new();
+        let mut names: Vec<&str> = Vec::new();
         for (word, value) in pairs {
             let value = value.as_str();
             let name = word.strip_prefix('/').unwrap_or(word);
-            let is_parameter = name.len() < word.len() || has_key && is_accepted(name);
-            let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
-            let instant = || Instant::parse(value);
-            let number = || {
-                value.parse::<u64>().ok().or(instant().map(|_| 0)).ok_or_else(|| {
-                    invalid(if value.contains(':') || value.matches('-').count() == 2 {
-                        "not an RFC 3339 time with a zone, after 1970"
-                    } else {
-                        "not a time in ms since 1970"
-                    })
-                })
-            };
-            let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
+            let is_parameter = name.len() < word.len() || has_key && is_accepted(name, accepted);
+
             // If a column has the same name as a parameter, the column takes precedence.
             if !is_parameter && is_column(name) {
                 columns.push((name, value));
                 continue;
             }
-            if !is_accepted(name) {
+
+            if !is_accepted(name, accepted) {
                 return Err(unknown_parameter(name, accepted, table));
             }
-            if ["start", "end"].contains(&name) && named.contains(&name) {
+            if ["start", "end"].contains(&name) && names.contains(&name) {
                 return Err(Failure::invalid(format!("give {name} only once")));
             }
-            named.push(name);
-            match name {
-                "from" | "start" => params.instants[0] = instant(),
-                "to" | "end" => params.instants[1] = instant(),
-                _ => {}
-            }
-            match name {
-                "key" => params.keys.push(value.given()),
-                "index" => params.index = Some(value.to_owned()),
-                "from" | "start" => params.start = Some(number()?),
-                "to" => params.end = Some(EndBound::Inclusive(number()?)),
-                "end" => params.end = Some(EndBound::Exclusive(number()?)),
-                "oldest_first" => params.oldest_first = flag()?,
-                "limit" => {
-                    let limit =
-                        value.parse().ok().filter(|limit| (1..=MAX_PAGE_ROWS).contains(limit));
-                    params.limit = Some(limit.ok_or_else(|| {
+            names.push(name);
+            params.set(name, value)?;
+        }
+
+        params.check_combination(&names)?;
+        params.reject_ambiguous_columns(table, &columns)?;
+        params.select_keys_by_columns(table, &columns, accepted)?;
+        Ok(params)
+    }
+
+    /// Sets one parameter, which the endpoint must accept.
+    fn set(&mut self, name: &str, value: &str) -> Result<()> {
+        let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
+        let instant = || Instant::parse(value);
+        let number = || {
+            value.parse::<u64>().ok().or(instant().map(|_| 0)).ok_or_else(|| {
+                invalid(if value.contains(':') || value.matches('-').count() == 2 {
+                    "not an RFC 3339 time with a zone, after 1970"
+                } else {
+                    "not a time in ms since 1970"
+                })
+            })
+        };
+        let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
+
+        // A bound that is an instant has the placeholder 0 until the unit of the index is known.
+        match name {
+            "from" | "start" => self.instants[0] = instant(),
+            "to" | "end" => self.instants[1] = instant(),
+            _ => {}
+        }
+
+        match name {
+            "key" => self.keys.push(value.given()),
+            "index" => self.index = Some(value.to_owned()),
+            "from" | "start" => self.start = Some(number()?),
+            "to" => self.end = Some(EndBound::Inclusive(number()?)),
+            "end" => self.end = Some(EndBound::Exclusive(number()?)),
+            "oldest_first" => self.oldest_first = flag()?,
+            "limit" => {
+                let limit = value.parse().ok().filter(|limit| (1..=MAX_PAGE_ROWS).contains(limit));
+                self.limit =
+                    Some(limit.ok_or_else(|| {
                         invalid("invalid: it must be an integer from 1 to 10000")
                     })?);
-                }
-                "page" => params.page = Some(value.to_owned()),
-                "newest" => params.newest = flag()?,
-                "if_absent" => params.if_absent = flag()?,
-                name if QueryText::accepts(name) => params.query.set(name, value)?,
-                "format" if value == "csv" => params.format = Some(Format::Csv),
-                "format" if value == "json" => params.format = Some(Format::Json),
-                "format" => return Err(invalid("neither csv nor json")),
-                "numbers" if value == "text" => params.numbers_as_text = true,
-                "numbers" => return Err(invalid("not 'numbers=text'")),
-                _ => params.after = Some(value.to_owned()),
+            }
+            "page" => self.page = Some(value.to_owned()),
+            "newest" => self.newest = flag()?,
+            "if_absent" => self.if_absent = flag()?,
+            name if QueryText::accepts(name) => self.query.set(name, value)?,
+            "format" if value == "csv" => self.format = Some(Format::Csv),
+            "format" if value == "json" => self.format = Some(Format::Json),
+            "format" => return Err(invalid("neither csv nor json")),
+            "numbers" if value == "text" => self.numbers_as_text = true,
+            "numbers" => return Err(invalid("not 'numbers=text'")),
+            _ => self.after = Some(value.to_owned()),
+        }
+        Ok(())
+    }
+
+    /// Rejects parameters that exclude each other, or that do not apply to this kind of read.
+    fn check_combination(&self, names: &[&str]) -> Result<()> {
+        for [name, other] in [["start", "from"], ["end", "to"], ["newest", "oldest_first"]] {
+            if names.contains(&name) && names.contains(&other) {
+                return Err(Failure::invalid(format!("give either {name} or {other}")));
             }
         }
-        for [one, other] in [["start", "from"], ["end", "to"], ["newest", "oldest_first"]] {
-            if named.contains(&one) && named.contains(&other) {
-                return Err(Failure::invalid(format!("give either {one} or {other}")));
-            }
-        }
-        let is_aggregate = !params.query.aggregates.is_empty();
+
+        let is_aggregate = !self.query.aggregates.is_empty();
         let is_misplaced = |name: &str| match is_aggregate {
             true => ["limit", "page", "newest", "oldest_first"].contains(&name),
             false => !["where", "param"].contains(&name) && QueryText::accepts(name),
         };
-        if let Some(name) = named.iter().find(|name| is_misplaced(name)) {
+        if let Some(name) = names.iter().find(|name| is_misplaced(name)) {
             return Err(Failure::invalid(match is_aggregate {
                 true => format!("{name} cannot be combined with aggregates, such as count=true"),
                 false => format!("{name} needs an aggregate, such as count=true or avg=COLUMN"),
             }));
         }
-        // Reject ambiguous names. Otherwise `zone=UTC` would silently select an empty key in a table with a column
-        // `zone`.
+        Ok(())
+    }
+
+    /// Rejects a column that is also valid as a parameter of the aggregate query. Otherwise `zone=UTC` would silently
+    /// select an empty key in a table with a column `zone`.
+    fn reject_ambiguous_columns(
+        &self,
+        table: &TableHandle,
+        columns: &[(&str, &str)],
+    ) -> Result<()> {
+        let is_aggregate = !self.query.aggregates.is_empty();
         let is_also_parameter = |(name, value): &&(&str, &str)| {
-            let mut other = params.query.clone();
+            let mut query = self.query.clone();
             is_aggregate
                 && !QueryText::is_later_parameter(name)
-                && other.set(name, value).is_ok()
-                && other.to_query(&table.schema().columns, None).is_ok()
+                && query.set(name, value).is_ok()
+                && query.to_query(&table.schema().columns, None).is_ok()
         };
+
         if let Some((name, value)) = columns.iter().find(is_also_parameter) {
             return Err(Failure::invalid(format!(
                 "{name} is a column and a parameter: write /{name}={value} for the parameter, or /key=.. for a key"
             )));
         }
-        if !columns.is_empty() {
-            if !params.keys.is_empty() || params.index.is_some() {
-                return Err(Failure::invalid("give either the key, or the columns of an index"));
-            }
-            // Repeating one column with several values selects several keys.
-            let is_one = columns.iter().all(|(name, _)| *name == columns[0].0);
-            for columns in columns.chunks(if is_one { 1 } else { columns.len() }) {
-                let (index, key) = table.key_of(columns).map_err(|mut e| {
-                    for (name, _) in columns.iter().filter(|(name, _)| is_accepted(name)) {
-                        e.text += &format!("; for the parameter {name}, write /{name}=..");
-                    }
-                    e
-                })?;
-                params.index = Some(index);
-                params.keys.push(key);
-            }
+        Ok(())
+    }
+
+    /// Selects the index and the keys that the values of `columns` identify.
+    fn select_keys_by_columns(
+        &mut self,
+        table: &TableHandle,
+        columns: &[(&str, &str)],
+        accepted: &[&str],
+    ) -> Result<()> {
+        if columns.is_empty() {
+            return Ok(());
         }
-        Ok(params)
+        if !self.keys.is_empty() || self.index.is_some() {
+            return Err(Failure::invalid("give either the key, or the columns of an index"));
+        }
+
+        // Repeating one column with several values selects several keys.
+        let is_single_column = columns.iter().all(|(name, _)| *name == columns[0].0);
+        let columns_per_key = if is_single_column { 1 } else { columns.len() };
+        for columns in columns.chunks(columns_per_key) {
+            let (index, key) = table.key_of(columns).map_err(|mut error| {
+                for (name, _) in columns.iter().filter(|(name, _)| is_accepted(name, accepted)) {
+                    error.text += &format!("; for the parameter {name}, write /{name}=..");
+                }
+                error
+            })?;
+            self.index = Some(index);
+            self.keys.push(key);
+        }
+        Ok(())
     }
 
     /// Converts the bounds that are instants, such as `end=1766200000000ms`, to the unit of the index.
@@ -292,14 +340,16 @@ impl RowParams {
             _ => {
                 let columns =
                     table.schema().live_indexes().map(|(_, index)| index.columns.join("=..&"));
-                let ways: Vec<String> =
-                    columns.filter(|c| !c.is_empty()).map(|c| format!("?{c}=..")).collect();
-                let ways = if ways.is_empty() {
+                let alternatives: Vec<String> = columns
+                    .filter(|names| !names.is_empty())
+                    .map(|names| format!("?{names}=.."))
+                    .collect();
+                let alternatives = if alternatives.is_empty() {
                     String::new()
                 } else {
-                    format!(", or {}", ways.join(" or "))
+                    format!(", or {}", alternatives.join(" or "))
                 };
-                Err(Failure::invalid(format!("give one key: ?key=..{ways}")))
+                Err(Failure::invalid(format!("give one key: ?key=..{alternatives}")))
             }
         }
     }
@@ -312,7 +362,8 @@ pub(super) async fn read(
     Query(pairs): UrlParameters,
     format: Format,
 ) -> Result {
-    let (gateway, pairs) = (&gateway, &pairs);
+    let gateway = &gateway;
+    let pairs = &pairs;
     let read =
         |table: Arc<TableHandle>| async move { read_from(gateway, &table, pairs, format).await };
     gateway.regular.with_table(&name, read).await
@@ -351,6 +402,7 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
         let text = "newest and where go together only without a key: for the newest row that meets a condition, give limit=1";
         return Err(Failure::invalid(text));
     }
+
     // With several keys, the page token starts with the index of the key to resume at.
     let several = params.keys.len() > 1;
     let mut page = params.page.as_deref();
@@ -363,7 +415,8 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
     }
 
     let (mut writer, limit) = start_page(table, params);
-    let (mut next, mut bytes) = (None, 0);
+    let mut next = None;
+    let mut bytes = 0;
     while key_index < params.keys.len() && writer.rows() < limit && bytes < MAX_PAGE_BYTES {
         let key = params.keys[key_index].to_key();
         let mut scan = within!(table.scan::<OutputRow>(&params.keys[key_index]), params);
@@ -377,8 +430,8 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
         }
 
         let mut reserved = Reserved::default();
-        let found = scan.stored_page(&mut reserved).await?;
-        for (time, value) in &found.rows {
+        let stored_page = scan.stored_page(&mut reserved).await?;
+        for (time, value) in &stored_page.rows {
             let convert = || {
                 let row: OutputRow = table.convert(&key, *time, value)?;
                 bytes += row.size();
@@ -387,12 +440,13 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
             writer.push(key.len() + value.len(), convert).await?;
         }
 
-        next = found.next.filter(|_| !params.newest);
+        next = stored_page.next.filter(|_| !params.newest);
         if !several || next.is_some() {
             break;
         }
         key_index += 1;
     }
+
     if several {
         next = (key_index < params.keys.len())
             .then(|| format!("{key_index}k{}", next.unwrap_or_default()));
@@ -422,6 +476,29 @@ async fn aggregates(table: &TableHandle, params: &RowParams) -> Result {
     .await
 }
 
+/// The position of a read of all keys, which its page token holds.
+#[derive(Default)]
+struct TablePosition {
+    pid: u32,
+    cursor: Bytes,
+    /// The last key is needed because tablets of the first release also return its older rows.
+    last_key: Bytes,
+}
+
+impl TablePosition {
+    fn parse(token: &str) -> Option<Self> {
+        let parts: Vec<&str> = token.split('.').collect();
+        let [pid, cursor, last_key] = parts[..] else { return None };
+        let decode = |text| BASE64_URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from);
+        Some(Self { pid: pid.parse().ok()?, cursor: decode(cursor)?, last_key: decode(last_key)? })
+    }
+
+    fn into_token(self) -> String {
+        let encode = |bytes| BASE64_URL_SAFE_NO_PAD.encode(bytes);
+        format!("{}.{}.{}", self.pid, encode(self.cursor), encode(self.last_key))
+    }
+}
+
 /// Returns a page of the rows of all keys, partition by partition.
 async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParams) -> Result {
     if params.start.is_some() || params.end.is_some() || params.index.is_some() {
@@ -430,41 +507,39 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     if params.oldest_first {
         return Err(Failure::invalid("oldest_first needs a key"));
     }
+
     let invalid_page = || Failure::invalid("'page' is not from an answer to the same request");
-    // The page token holds the partition, the cursor in it, and the last key. The key is needed because tablets of the
-    // first release also return its older rows.
-    let (mut pid, mut cursor, mut last) = match &params.page {
-        None => (0, Bytes::new(), Bytes::new()),
-        Some(page) => {
-            let parts: Vec<&str> = page.split('.').collect();
-            let [pid, cursor, last] = parts[..] else { return Err(invalid_page()) };
-            let bytes = |text| BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid_page());
-            (pid.parse().map_err(|_| invalid_page())?, bytes(cursor)?.into(), bytes(last)?.into())
-        }
+    let TablePosition { mut pid, mut cursor, mut last_key } = match &params.page {
+        None => TablePosition::default(),
+        Some(token) => TablePosition::parse(token).ok_or_else(invalid_page)?,
     };
+
     let client = gateway.regular.client().await?;
     let (mut writer, limit) = start_page(table, params);
     let partitions = table.schema().partition_num;
     let mut bytes = 0;
     while writer.rows() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
-        let left = u32::try_from(limit - writer.rows()).unwrap_or(0).min(1000);
+        let max_rows = u32::try_from(limit - writer.rows()).unwrap_or(0).min(1000);
         let conditions = &params.query.conditions;
         let page =
-            client.traverse_where(table, pid, left, cursor, params.newest, conditions).await?;
+            client.traverse_where(table, pid, max_rows, cursor, params.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
-            if !(params.newest && std::mem::replace(&mut last, key.clone()) == key) {
+            let is_older_row =
+                params.newest && std::mem::replace(&mut last_key, key.clone()) == key;
+            if !is_older_row {
                 let convert = || Ok(params.format_row(table, table.convert(&key, time, &value)?));
                 writer.push(key.len() + value.len(), convert).await?;
             }
         }
-        (pid, cursor) = match page.next {
-            Some(next) => (pid, next),
-            None => (pid + 1, Bytes::new()),
-        };
+
+        if page.next.is_none() {
+            pid += 1;
+        }
+        cursor = page.next.unwrap_or_default();
     }
-    let text = |bytes| BASE64_URL_SAFE_NO_PAD.encode(bytes);
-    let next = (pid < partitions).then(|| format!("{pid}.{}.{}", text(cursor), text(last)));
+
+    let next = (pid < partitions).then(|| TablePosition { pid, cursor, last_key }.into_token());
     Ok(writer.finish(next))
 }
 
@@ -480,12 +555,12 @@ struct Written {
 /// Extracts the rows of a body. Each row is an object or an array, either at the top level or inside an array.
 pub(super) fn flatten_rows(values: Vec<Value>) -> Vec<Value> {
     let is_row = |value: &Value| value.is_object() || value.is_array();
-    let each = values.into_iter().flat_map(|value| match value {
+    let rows = values.into_iter().flat_map(|value| match value {
         Value::Array(rows) if !rows.is_empty() && rows.iter().all(is_row) => rows,
         Value::Array(rows) if rows.is_empty() => Vec::new(),
         row => vec![row],
     });
-    each.collect()
+    rows.collect()
 }
 
 /// `POST`: stores rows. With the header `Idempotency-Key`, a retried request stores no duplicates.
@@ -502,8 +577,13 @@ pub(super) async fn write(
     let table = upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     let params = RowParams::parse(&table, &pairs, &["if_absent"])
         .map_err(|e| Failure::nothing_stored(e.refusal))?;
+
     body::read(request, async |bytes| {
-        let (bytes, params, headers, disconnected) = (&bytes, &params, &headers, &disconnected);
+        let bytes = &bytes;
+        let params = &params;
+        let headers = &headers;
+        let disconnected = &disconnected;
+
         // The rare retry after a schema change parses the body again, so that the parsed rows need not be kept.
         let put = |table: Arc<_>| async move {
             let rows = flatten_rows(body::parse_values(bytes)?);
@@ -527,9 +607,9 @@ pub(super) async fn put(
     let row_bytes = table.schema().columns.len() * size_of::<stela_client::Value>();
     reserved.resize(rows.len() * row_bytes).await.map_err(Failure::nothing_stored)?;
 
-    let given: Vec<InputRow<'_>> =
+    let input_rows: Vec<InputRow<'_>> =
         rows.iter().map(|row| InputRow::new(row, table.schema())).collect();
-    let mut put = table.put_all(&given).until_cancelled(disconnected.0.clone());
+    let mut put = table.put_all(&input_rows).until_cancelled(disconnected.0.clone());
     if if_absent {
         put = put.if_absent();
     }
@@ -540,7 +620,7 @@ pub(super) async fn put(
     // Freeing the rows costs almost as much as parsing them. If that were left until the response, a thread would parse
     // all queued bodies before it frees any, and their puts would reach the tablets in bursts.
     let stored = rows.len();
-    drop(given);
+    drop(input_rows);
     drop(rows);
 
     // The put replaces these values with encoded rows, which it reserves itself.
@@ -563,24 +643,29 @@ pub(super) async fn replace(
         expected: Value,
         row: Value,
     }
+
     let upstream = gateway.upstream(lane);
     upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
     let id = id.as_deref();
+
     body::read(request, async |bytes| {
         let CompareAndPutBody { expected, row } = body::parse_value(&bytes)?;
-        let (expected, row) = (&expected, &row);
+        let expected = &expected;
+        let row = &row;
         let put = |table: Arc<TableHandle>| async move {
-            let given = |row| InputRow::new(row, table.schema());
+            let input_row = |row| InputRow::new(row, table.schema());
             let rounded = if may_round {
                 json::possibly_rounded_columns(expected, table.schema())
             } else {
                 Vec::new()
             };
-            let expected = Some(expected).filter(|row| !row.is_null()).map(given);
-            let (expected, row) = (expected.as_ref(), given(row));
+            let expected = Some(expected).filter(|row| !row.is_null()).map(input_row);
+            let expected = expected.as_ref();
+            let row = input_row(row);
+
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
@@ -599,6 +684,7 @@ pub(super) async fn count(
     struct Count {
         count: u64,
     }
+
     let pairs = &pairs;
     let count = |table: Arc<TableHandle>| async move {
         let params =
@@ -618,7 +704,8 @@ pub(super) async fn delete(
     Query(pairs): UrlParameters,
     headers: HeaderMap,
 ) -> Result {
-    let (pairs, headers) = (&pairs, &headers);
+    let pairs = &pairs;
+    let headers = &headers;
     let delete = |table: Arc<TableHandle>| async move {
         let params = RowParams::parse(&table, pairs, &RANGE_PARAMETERS)?.in_unit_of(&table).await?;
         let mut delete = within!(table.delete(params.key(&table)?), params);

@@ -108,6 +108,7 @@ async fn run_while_small<T>(
             return Poll::Ready(Some(done));
         }
 
+        // The allowance is a token bucket: elapsed time refills it, and CPU time drains it.
         let cpu_time = thread_cpu_time().saturating_sub(before);
         let now = Instant::now();
         let earned = (now - counted_until).mul_f64(MAX_SMALL_CPU_SHARE);
@@ -137,6 +138,7 @@ impl LazyRuntime {
         if let Some(runtime) = self.0.get() {
             return Ok(runtime);
         }
+
         let mut threads = Builder::new_multi_thread();
         threads.worker_threads(workers).thread_name(name).on_thread_start(on_thread_start);
         // If a concurrent request installed its runtime first, shut this one down.

@@ -137,6 +137,7 @@ impl Upstream {
         let Some(handle) = other.tables.lock().get(name).map(|cached| cached.handle.clone()) else {
             return;
         };
+
         let mut tables = self.tables.lock();
         if !tables.contains_key(name) && tables.len() < MAX_CACHED_TABLES {
             let fetched_at = Instant::now() - TABLE_CACHE_TTL;
@@ -202,6 +203,7 @@ impl Upstream {
             (table.tid(), schema.columns.len(), schema.live_indexes().count(), schema.version())
         };
         let before = shape(&table);
+
         let result = operation(table.clone()).await;
         if !result.as_ref().is_err_and(Failure::may_be_stale_schema) {
             return result;
@@ -219,6 +221,8 @@ impl Upstream {
     /// Fetches a table's current definition, and caches its handle.
     pub(crate) async fn open(&self, name: &TablePath) -> Result<Arc<TableHandle>, Refusal> {
         let opened = self.client().await?.table(&name.db, &name.table).await;
+
+        // A server error says nothing about the table, so its cached handle stays.
         match &opened {
             Ok(table) => self.cache_table(name, table.clone()),
             Err(e) if reply::status(e.code).is_server_error() => return opened,

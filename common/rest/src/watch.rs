@@ -67,6 +67,8 @@ async fn start_stream(
         params.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
     }
     let after = params.after.as_deref().map(str::parse::<WatchToken>).transpose()?;
+
+    // The feed runs until the client drops the response.
     let (events, queued) = mpsc::channel(QUEUED_EVENTS);
     let (opened_tx, opened_rx) = oneshot::channel();
     tokio::spawn(async move {
@@ -76,10 +78,12 @@ async fn start_stream(
             _ = feed.run(&gateway, after, opened_tx) => {}
         }
     });
+
     // Report an invalid request as an HTTP error, before the stream starts.
     if let Ok(Err(refusal)) = opened_rx.await {
         return Err(refusal.into());
     }
+
     let events = ReceiverStream::new(queued).map(|(event, _)| Ok::<_, Infallible>(event));
     // By default, nginx holds events back until they fill its buffer.
     let unbuffered = [("x-accel-buffering", "no")];
@@ -110,8 +114,10 @@ impl Feed {
             Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
         };
         opened_tx.send(Ok(())).ok()?;
+
         // Send an id without data, so that a client that disconnects before the first row resumes from here.
         self.events.send(self.position(&token)).await.ok()?;
+
         loop {
             let memory = RequestMemory::new(self.account.clone());
             let part = self.clone().run_part(token, memory.clone());
@@ -164,7 +170,7 @@ impl Feed {
         mut watch: Watch<'_, OutputRow>,
         memory: &RequestMemory,
     ) -> Option<WatchToken> {
-        let mut sent = Arc::new(watch.token().clone());
+        let mut sent_token = Arc::new(watch.token().clone());
         let mut has_sent = false;
         let mut overdrawn_intervals = 0;
         let mut pacer = Pacer::default();
@@ -174,7 +180,7 @@ impl Feed {
             let blocks_others = !self.account.has_capacity(MIN_CAPACITY_BYTES)
                 || (is_drained && memory.is_overdrawn());
             if has_sent && blocks_others {
-                return Some(Arc::unwrap_or_clone(sent));
+                return Some(Arc::unwrap_or_clone(sent_token));
             }
 
             pacer.tick().await;
@@ -190,22 +196,24 @@ impl Feed {
                 Ok(Some(Err(refusal))) => (self.error(&refusal), Arc::new(watch.token().clone())),
                 Ok(None) => return None,
                 // A watch that has become idle gives back the memory of its largest replies, and the overdraft.
-                Err(_) if *watch.token() == *sent => {
+                Err(_) if *watch.token() == *sent_token => {
                     overdrawn_intervals += u32::from(memory.is_overdrawn());
                     if (has_sent && memory.is_large())
                         || overdrawn_intervals > MAX_IDLE_OVERDRAWN_INTERVALS
                     {
-                        return Some(Arc::unwrap_or_clone(sent));
+                        return Some(Arc::unwrap_or_clone(sent_token));
                     }
                     continue;
                 }
                 Err(_) => (self.position(watch.token()), Arc::new(watch.token().clone())),
             };
+
+            // If the client stalls, the event is dropped, and the watch resumes after the last one that was sent.
             match timeout(SEND_TIMEOUT, self.events.send(event)).await {
                 Ok(queued) => queued.ok()?,
-                Err(_) => return Some(Arc::unwrap_or_clone(sent)),
+                Err(_) => return Some(Arc::unwrap_or_clone(sent_token)),
             }
-            sent = token;
+            sent_token = token;
             has_sent = true;
         }
     }

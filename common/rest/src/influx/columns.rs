@@ -145,21 +145,21 @@ impl ColumnMap {
         }
 
         for name in table.live_indexes().flat_map(|(_, index)| &index.columns) {
-            if let Some(Some(at)) = map.by_name.get(name) {
-                map.columns[*at].is_essential = true;
+            if let Some(Some(position)) = map.by_name.get(name) {
+                map.columns[*position].is_essential = true;
             }
         }
-        for at in reserved.iter().flatten() {
-            map.by_name.insert(table.columns[*at].name.clone(), None);
+        for position in reserved.iter().flatten() {
+            map.by_name.insert(table.columns[*position].name.clone(), None);
         }
         map
     }
 
     fn push(&mut self, column: MappedColumn) {
-        let at = self.columns.len();
-        self.by_name.insert(column.name.clone(), Some(at));
+        let position = self.columns.len();
+        self.by_name.insert(column.name.clone(), Some(position));
         if let Some(source) = &column.source {
-            self.by_source[usize::from(source.is_tag)].insert(source.name.clone(), at);
+            self.by_source[usize::from(source.is_tag)].insert(source.name.clone(), position);
         }
         self.columns.push(column);
     }
@@ -172,12 +172,12 @@ impl ColumnMap {
             .values()
             .flatten()
             .copied()
-            .filter(|at| is_unknown(&self.columns[*at]))
+            .filter(|position| is_unknown(&self.columns[*position]))
             .collect()
     }
 
-    pub(super) fn reserve_for_field(&mut self, at: usize) {
-        self.columns[at].is_for_field = true;
+    pub(super) fn reserve_for_field(&mut self, position: usize) {
+        self.columns[position].is_for_field = true;
     }
 
     /// Rejects a point whose only field is `time`, as InfluxDB does.
@@ -197,43 +197,45 @@ impl ColumnMap {
     pub(super) fn locate(&mut self, number: usize, cell: Cell<'_>) -> Result<Location, DropReason> {
         let is_source =
             |source: &ColumnSource| source.is_tag == cell.is_tag && source.name == cell.name;
-        if let Some(&at) = self.recent.get(number)
-            && self.columns[at].source.as_ref().is_some_and(is_source)
+        if let Some(&position) = self.recent.get(number)
+            && self.columns[position].source.as_ref().is_some_and(is_source)
         {
-            return Ok(Location::Existing(at));
+            return Ok(Location::Existing(position));
         }
 
         let location = self.search(cell)?;
-        if let Location::Existing(at) = location {
+        if let Location::Existing(position) = location {
             self.recent.truncate(number);
-            self.recent.push(at);
+            self.recent.push(position);
         }
         Ok(location)
     }
 
     fn search(&mut self, cell: Cell<'_>) -> Result<Location, DropReason> {
-        if let Some(at) = self.by_source[usize::from(cell.is_tag)].get(cell.name) {
-            return Ok(Location::Existing(*at));
+        if let Some(position) = self.by_source[usize::from(cell.is_tag)].get(cell.name) {
+            return Ok(Location::Existing(*position));
         }
         if cell.is_tag && self.is_time(cell.name) {
             return Err(DropReason::ReservedName(Excerpt::of(cell.name)));
         }
 
         for name in cell.candidates() {
-            let at = match self.by_name.get(&name) {
-                Some(Some(at)) if cell.is_tag && self.columns[*at].is_for_field => continue,
-                Some(Some(at)) if self.columns[*at].source.is_none() => *at,
+            let position = match self.by_name.get(&name) {
+                Some(Some(position)) if cell.is_tag && self.columns[*position].is_for_field => {
+                    continue;
+                }
+                Some(Some(position)) if self.columns[*position].source.is_none() => *position,
                 Some(_) => continue,
                 None if check_name("column", &name).is_ok() => return Ok(Location::Missing(name)),
                 None => return Err(DropReason::NameTooLong(Excerpt::of(&name))),
             };
 
             // A column of another type than `string` cannot have been created for a tag.
-            let column = &mut self.columns[at];
+            let column = &mut self.columns[position];
             if cell.value.value(column.kind).is_some() {
                 column.source = Some(cell.source());
-                self.by_source[usize::from(cell.is_tag)].insert(cell.name.to_owned(), at);
-                return Ok(Location::Existing(at));
+                self.by_source[usize::from(cell.is_tag)].insert(cell.name.to_owned(), position);
+                return Ok(Location::Existing(position));
             } else if !cell.is_tag || column.is_essential {
                 return Err(cell.type_conflict(column.kind));
             }
@@ -264,8 +266,8 @@ impl ColumnMap {
 
     fn add(&mut self, cell: Cell<'_>, max_columns: usize) -> Result<(), DropReason> {
         match self.search(cell)? {
-            Location::Existing(at) => {
-                let kind = self.columns[at].kind;
+            Location::Existing(position) => {
+                let kind = self.columns[position].kind;
                 let fits = kind == cell.column_type() || cell.value.value(kind).is_some();
                 if fits { Ok(()) } else { Err(cell.type_conflict(kind)) }
             }

@@ -156,6 +156,7 @@ impl Ingestion<'_> {
                 pending_bytes = 0;
             }
         }
+
         self.flush_all(&mut measurements).await?;
         Ok(measurements)
     }
@@ -168,6 +169,8 @@ impl Ingestion<'_> {
     ) -> Result<(), Refusal> {
         self.check_connection()?;
         let deferred = std::mem::take(&mut measurement.deferred);
+
+        // Even if the table cannot be created or extended, the lines that fit it are stored.
         let obstacle = self
             .catalog
             .prepare(&name, &mut measurement.target, &self.lines, &deferred)

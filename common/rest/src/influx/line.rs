@@ -38,6 +38,7 @@ impl Point<'_> {
         if let Some(series) = self.verbatim_series {
             return key.push_str(series);
         }
+
         push_escaped(key, &self.measurement);
         for (name, value) in &self.tags {
             key.push(',');
@@ -48,17 +49,16 @@ impl Point<'_> {
     }
 }
 
-fn push_escaped(to: &mut String, text: &str) {
+fn push_escaped(key: &mut String, text: &str) {
     if !text.bytes().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'\\')) {
-        return to.push_str(text);
+        return key.push_str(text);
     }
+
     for character in text.chars() {
-        to.extend(
-            matches!(character, ',' | '=' | ' ' | '\\')
-                .then_some('\\')
-                .into_iter()
-                .chain([character]),
-        );
+        if matches!(character, ',' | '=' | ' ' | '\\') {
+            key.push('\\');
+        }
+        key.push(character);
     }
 }
 
@@ -165,6 +165,29 @@ impl<'a> Lines<'a> {
     fn parse_point(&mut self, point: &mut Point<'a>) -> Parsed<()> {
         point.tags.clear();
         point.fields.clear();
+        self.parse_series(point)?;
+
+        self.skip_whitespace();
+        if matches!(self.rest, [] | [b'\n', ..]) {
+            return Err(SyntaxError::NoField);
+        }
+        while point.fields.is_empty() || self.accept(b',') {
+            let name = self.parse_key("field", point)?;
+            let value = self.parse_value(&name)?;
+            point.fields.push((name, value));
+        }
+
+        self.skip_whitespace();
+        let time = self.take_word()?;
+        let invalid_time = |_| SyntaxError::InvalidTime(Excerpt::of(time));
+        point.time = (!time.is_empty()).then(|| time.parse().map_err(invalid_time)).transpose()?;
+        self.skip_whitespace();
+        if matches!(self.rest, [] | [b'\n', ..]) { Ok(()) } else { Err(SyntaxError::TrailingText) }
+    }
+
+    /// Parses the measurement and the tags, and sorts the tags.
+    #[inline]
+    fn parse_series(&mut self, point: &mut Point<'a>) -> Parsed<()> {
         let start = self.rest;
         self.has_special_character = false;
         point.measurement = self.parse_name("the measurement", false)?;
@@ -176,6 +199,8 @@ impl<'a> Lines<'a> {
             }
             point.tags.push((name, value));
         }
+
+        // Text that is already canonical serves as the series key. Strictly ascending tags have no duplicates.
         let is_sorted = point.tags.is_sorted_by(|a, b| a.0 < b.0);
         let is_verbatim = is_sorted && !self.has_special_character;
         point.verbatim_series = is_verbatim.then(|| self.text_since(start)).transpose()?;
@@ -185,21 +210,7 @@ impl<'a> Lines<'a> {
                 return Err(SyntaxError::DuplicateTag(Excerpt::of(&pair[0].0)));
             }
         }
-        self.skip_whitespace();
-        if matches!(self.rest, [] | [b'\n', ..]) {
-            return Err(SyntaxError::NoField);
-        }
-        while point.fields.is_empty() || self.accept(b',') {
-            let name = self.parse_key("field", point)?;
-            let value = self.parse_value(&name)?;
-            point.fields.push((name, value));
-        }
-        self.skip_whitespace();
-        let time = self.take_word()?;
-        let invalid_time = |_| SyntaxError::InvalidTime(Excerpt::of(time));
-        point.time = (!time.is_empty()).then(|| time.parse().map_err(invalid_time)).transpose()?;
-        self.skip_whitespace();
-        if matches!(self.rest, [] | [b'\n', ..]) { Ok(()) } else { Err(SyntaxError::TrailingText) }
+        Ok(())
     }
 
     /// Parses the name of a tag or a field, and the `=` after it.
@@ -208,6 +219,7 @@ impl<'a> Lines<'a> {
         if point.tags.len() + point.fields.len() >= MAX_COLUMNS {
             return Err(SyntaxError::TooManyColumns(MAX_COLUMNS));
         }
+
         let name = self.parse_name("the name of a tag or a field", true)?;
         if self.accept(b'=') {
             Ok(name)
@@ -219,17 +231,22 @@ impl<'a> Lines<'a> {
     /// Parses text up to an unescaped comma or space, or with `ends_at_equals` an equals sign.
     #[inline]
     fn parse_name(&mut self, what: &'static str, ends_at_equals: bool) -> Parsed<Cow<'a, str>> {
-        let (mut end, mut is_escaped) = (0, false);
+        let mut end = 0;
+        let mut is_escaped = false;
         loop {
             end += length_before(&self.rest[end..], &NAME_DELIMITERS);
             match self.rest[end..] {
-                [b'\\', b',' | b' ' | b'=', ..] => (end, is_escaped) = (end + 2, true),
+                [b'\\', b',' | b' ' | b'=', ..] => {
+                    end += 2;
+                    is_escaped = true;
+                }
                 [] | [b',' | b' ' | b'\n', ..] => break,
                 [b'=', ..] if ends_at_equals => break,
                 _ => end += 1,
             }
             self.has_special_character = true;
         }
+
         let text = self.take(end)?;
         if text.is_empty() {
             return Err(SyntaxError::Empty(what));
@@ -242,6 +259,7 @@ impl<'a> Lines<'a> {
         if self.accept(b'"') {
             return self.parse_string(name).map(FieldValue::String);
         }
+
         let text = self.take_word()?;
         let value = match (text, text.strip_suffix(['i', 'u'])) {
             ("t" | "T" | "true" | "True" | "TRUE", _) => Some(FieldValue::Bool(true)),
@@ -287,7 +305,7 @@ impl<'a> Lines<'a> {
     #[inline]
     fn text_since(&self, start: &'a [u8]) -> Parsed<&'a str> {
         let text = match self.text {
-            Some(all) => all.get(all.len() - start.len()..all.len() - self.rest.len()),
+            Some(body) => body.get(body.len() - start.len()..body.len() - self.rest.len()),
             None => str::from_utf8(&start[..start.len() - self.rest.len()]).ok(),
         };
         text.ok_or(SyntaxError::NotUtf8)
@@ -321,7 +339,8 @@ static WORD_DELIMITERS: ByteSet = byte_set(b", \t\r\n");
 const fn byte_set(mut members: &[u8]) -> ByteSet {
     let mut set = [false; 256];
     while let [member, others @ ..] = members {
-        (set[*member as usize], members) = (true, others);
+        set[*member as usize] = true;
+        members = others;
     }
     set
 }
@@ -334,13 +353,11 @@ fn length_before(bytes: &[u8], delimiters: &ByteSet) -> usize {
 
 /// Removes the backslash before each of these characters.
 fn unescape(text: &str, escaped: &[char]) -> String {
-    let (mut plain, mut characters) = (String::with_capacity(text.len()), text.chars().peekable());
+    let mut plain = String::with_capacity(text.len());
+    let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
-        plain.push(
-            characters
-                .next_if(|next| character == '\\' && escaped.contains(next))
-                .unwrap_or(character),
-        );
+        let unescaped = characters.next_if(|next| character == '\\' && escaped.contains(next));
+        plain.push(unescaped.unwrap_or(character));
     }
     plain
 }
@@ -351,23 +368,26 @@ fn unescape(text: &str, escaped: &[char]) -> String {
 /// # Panics
 /// The parser has violated one of these rules.
 pub fn fuzz_line_protocol(body: &[u8]) {
-    let (mut lines, mut point, mut last) = (Lines::new(body), Point::default(), 0);
+    let mut lines = Lines::new(body);
+    let mut point = Point::default();
+    let mut last_number = 0;
     while let Some((start, parsed)) = lines.next_into(&mut point) {
-        assert!(std::mem::replace(&mut last, start.number) < start.number);
+        assert!(std::mem::replace(&mut last_number, start.number) < start.number);
         if parsed.is_err() {
             continue;
         }
+
         let series = series_of(&point);
         assert_eq!(series, series_of(&Point { verbatim_series: None, ..point.clone() }));
         let line = format!("m{series} v=1");
         if !line.contains("\\\\") {
-            let mut again = Point::default();
+            let mut reparsed = Point::default();
             assert_eq!(
-                Lines::new(line.as_bytes()).next_into(&mut again).map(|(_, parsed)| parsed),
+                Lines::new(line.as_bytes()).next_into(&mut reparsed).map(|(_, parsed)| parsed),
                 Some(Ok(())),
                 "{line}"
             );
-            assert_eq!(again.tags, point.tags);
+            assert_eq!(reparsed.tags, point.tags);
         }
     }
 }
@@ -386,7 +406,8 @@ mod tests {
     use super::*;
 
     fn parse(body: &[u8]) -> Vec<(usize, Parsed<Point<'_>>)> {
-        let (mut lines, mut point) = (Lines::new(body), Point::default());
+        let mut lines = Lines::new(body);
+        let mut point = Point::default();
         std::iter::from_fn(|| {
             lines
                 .next_into(&mut point)

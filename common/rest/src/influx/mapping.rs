@@ -82,11 +82,16 @@ impl Target {
             let page = client
                 .traverse(&self.table, pid, self.table.first_index(), 0, Bytes::new())
                 .await?;
+
+            // A tag appears in the series key, so a value whose name is missing there is a field.
             for values in page.rows.iter().filter_map(|(_, _, row)| self.table.decode(row).ok()) {
                 let series = values[series_column].text().replace("\\ ", " ");
-                for at in unknown.extract_if(.., |at| values[*at] != Value::Null) {
-                    if !stela_name(&series).contains(&format!(",{}=", schema.columns[at].name)) {
-                        self.map.reserve_for_field(at);
+                for position in unknown.extract_if(.., |position| values[*position] != Value::Null)
+                {
+                    if !stela_name(&series)
+                        .contains(&format!(",{}=", schema.columns[position].name))
+                    {
+                        self.map.reserve_for_field(position);
                     }
                 }
             }
@@ -123,9 +128,9 @@ impl Target {
         let mut missing = None;
         for (number, cell) in Cell::all_of(point).enumerate() {
             match self.map.locate(number, cell)? {
-                Location::Existing(at) => {
-                    let kind = self.map.columns[at].kind;
-                    buffers.values[at] = buffers
+                Location::Existing(position) => {
+                    let kind = self.map.columns[position].kind;
+                    buffers.values[position] = buffers
                         .convert(cell.value, kind)
                         .ok_or_else(|| cell.type_conflict(kind))?;
                 }
@@ -133,24 +138,26 @@ impl Target {
             }
         }
 
-        if let Some(at) = self.series {
+        if let Some(position) = self.series {
             let mut series = buffers.empty_string();
             point.write_series(&mut series);
-            buffers.values[at] = Value::Varchar(series);
+            buffers.values[position] = Value::Varchar(series);
         }
+
         let millis = TimeUnit::Milliseconds.floor(time);
-        if let Some(at) = self.time {
+        if let Some(position) = self.time {
             let time =
                 if self.unit == TimeUnit::Milliseconds { millis } else { self.unit.floor(time) };
             let time = i64::try_from(time).unwrap_or(i64::MAX);
-            buffers.values[at] = match self.map.columns[at].kind {
+            buffers.values[position] = match self.map.columns[position].kind {
                 ColumnType::Timestamp => Value::Timestamp(time),
                 _ => Value::BigInt(time),
             };
         }
-        if let Some(at) = self.nanos.filter(|_| self.nanos_of(time) != 0) {
+        if let Some(position) = self.nanos.filter(|_| self.nanos_of(time) != 0) {
             let nanos = Field::Whole(self.nanos_of(time).into());
-            buffers.values[at] = nanos.value(self.map.columns[at].kind).unwrap_or(Value::Null);
+            buffers.values[position] =
+                nanos.value(self.map.columns[position].kind).unwrap_or(Value::Null);
         }
 
         // New columns cannot make an invalid row valid, so they are reported only for a valid one.

@@ -1,8 +1,8 @@
 //! The endpoints through which Telegraf and InfluxDB's clients write. `docs/develop/line-protocol.md` describes the
 //! mapping.
 //!
-//! `line` parses line protocol, `mapping` converts its points to rows, and `ingest` stores them. `tables`
-//! creates tables and columns, which `columns` names, and `report` chooses the status.
+//! [`mod@line`] parses line protocol, [`mapping`] converts its points to rows, and [`ingest`] stores them. [`tables`]
+//! creates tables and columns, which [`columns`] names, and [`report`] chooses the status.
 
 mod columns;
 mod error;
@@ -84,6 +84,8 @@ pub(super) async fn write(
             disconnected: &disconnected,
             report: Mutex::default(),
         };
+
+        // Repeating a request leaves the same points, so one that met a stale table simply runs again.
         let mut report = ingestion.run().await;
         if report.has_stale_table {
             report = ingestion.run().await;
@@ -93,6 +95,7 @@ pub(super) async fn write(
         }
         Ok(report)
     });
+
     match written.await.map(|report| report.error_response(api, &db)) {
         Ok(None) => ping().await,
         Ok(Some(response)) => response,

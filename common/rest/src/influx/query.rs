@@ -146,6 +146,10 @@ async fn check_ttl(client: &Client, name: &str, minutes: u64) -> Result<(), Refu
 /// Returns a field of a short form, in which a sender such as `curl -d` may have left characters unencoded.
 fn form_parameter(form: &[u8], name: &str) -> Option<String> {
     const MAX_FORM_BYTES: usize = 4096;
+    if form.len() > MAX_FORM_BYTES {
+        return None;
+    }
+
     let encode = |byte: &u8| {
         if b"%+=&".contains(byte) || byte.is_ascii_alphanumeric() {
             char::from(*byte).to_string()
@@ -153,7 +157,6 @@ fn form_parameter(form: &[u8], name: &str) -> Option<String> {
             format!("%{byte:02X}")
         }
     };
-    let query: String =
-        Some(form).filter(|form| form.len() <= MAX_FORM_BYTES)?.iter().map(encode).collect();
+    let query: String = form.iter().map(encode).collect();
     parameter(&format!("/?{query}").parse().ok()?, name)
 }

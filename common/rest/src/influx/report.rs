@@ -64,6 +64,7 @@ impl Report {
         let Some(error) = &self.failure else {
             return (self.dropped > 0).then(|| self.partial_write(api));
         };
+
         let text = match error.code {
             Code::DatabaseNotFound => format!(
                 "{DATABASE_NOT_FOUND}: {}; create it with CREATE DATABASE at /query",

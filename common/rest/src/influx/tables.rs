@@ -129,17 +129,17 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// Creates or extends a table for the `wanted` lines. Even after an error, `target` is its latest known definition.
+    /// Creates or extends a table for the `deferred` lines. Even on error, `target` is its latest known definition.
     pub(super) async fn prepare(
         &self,
         name: &str,
         target: &mut Option<Target>,
         lines: &TimedLines<'_>,
-        wanted: &[LineStart],
+        deferred: &[LineStart],
     ) -> Result<(), Refusal> {
         for _ in 0..MAX_CHANGES {
             *target = self.open(name).await?;
-            let mut additions = plan(target.as_mut(), lines, wanted).await;
+            let mut additions = plan(target.as_mut(), lines, deferred).await;
             if additions.columns().is_empty() {
                 return Ok(());
             }
@@ -149,7 +149,7 @@ impl<'a> Catalog<'a> {
                 match target.as_mut().filter(|target| target.table.format_level() >= MERGE_LEVEL) {
                     Some(target) => {
                         target.infer_fields(self.upstream.client().await?).await?;
-                        additions = plan(Some(target), lines, wanted).await;
+                        additions = plan(Some(target), lines, deferred).await;
                     }
                     None => additions.cells.retain(|column| !column.has_suffix()),
                 }
@@ -268,11 +268,11 @@ pub(super) fn ignore(expected: Code, error: Refusal) -> Result<(), Refusal> {
     if error.code == expected { Ok(()) } else { Err(error) }
 }
 
-/// Returns the columns that the valid ones of the `wanted` lines need in a table, or in a new one.
+/// Returns the columns that the valid ones of the `deferred` lines need in a table, or in a new one.
 async fn plan(
     mut target: Option<&mut Target>,
     lines: &TimedLines<'_>,
-    wanted: &[LineStart],
+    deferred: &[LineStart],
 ) -> Additions {
     let mut map = target.as_ref().map_or_else(map_of_new_table, |target| target.map.clone());
     let existing = map.columns.len();
@@ -280,7 +280,7 @@ async fn plan(
     let mut point = Point::default();
     let mut buffers = RowBuffers::default();
 
-    for line in wanted {
+    for line in deferred {
         consume_budget().await;
         let Some(time) = lines.parse_again(*line, &mut point) else { continue };
         let Some(target) = &mut target else {
