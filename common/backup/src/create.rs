@@ -9,42 +9,39 @@
 //!    later time. A standby first gets a few seconds to receive the writes up to that time.
 //! 4. Check that all chunks exist, and write `backup.json` to complete the backup.
 //!
+//! [`upload`] sends the requests of steps 2 and 3, and [`finish`] implements step 4.
+//!
 //! A dropped table is backed up one last time, so that any point in time before the drop can be restored. Tables that
 //! are created during the backup are included.
+
+mod finish;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 use stela_common::clock::wall_ms;
-use stela_proto::nameserver as ns;
-use stela_proto::tablet as pb;
-use stela_types::code::{Code, Refusal};
+use stela_types::code::Refusal;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
 use crate::catalog::{self, BackupFolder};
-use crate::chunk::{BackupChunk, RUNS_LEVEL};
-use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
-use crate::layout::{PRIVATE_FILES, TOKEN_FILE};
+use crate::chunk::BackupChunk;
+use crate::completeness::Watermarks;
+use crate::layout::TOKEN_FILE;
 use crate::lease::{BackupLease, PartitionCheckpoint};
 use crate::location::{BackupLocation, Error};
-use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
+use crate::manifest::{Backup, PartitionBackup, scope};
 use crate::probe;
 use crate::records::LastBackup;
-use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
-use crate::tablets::{
-    TabletConnection, TabletConnections, is_retryable, location_message, should_retry,
-    status_to_result,
-};
+use crate::source::{self, TABLE_HISTORY_LEVEL};
+use crate::tablets::TabletConnections;
 
 /// The interval at which a running backup renews its token.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a partition may be without a leader.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a backup waits for a standby to receive the writes up to the backup time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -52,8 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_PASSES: usize = 10;
 /// The maximum number of log chunks after a partition's latest snapshot.
 const MAX_LOG_CHUNKS: usize = 200;
-/// The number of partitions that are backed up concurrently across the cluster.
-const MAX_CONCURRENT_PARTITIONS: usize = 64;
 
 /// What to back up, and how.
 #[derive(Clone, Debug, Default)]
@@ -245,26 +240,6 @@ impl PartitionTask {
             wrote_snapshot: false,
         }
     }
-
-    /// Records the final reply of an upload. Returns whether the leader uploaded any chunk.
-    fn record_upload(&mut self, reply: pb::BackupReply, level: Level) -> bool {
-        let changed = !reply.pieces.is_empty();
-        if reply.anew {
-            // The leader's log does not continue from the end of the previous backup.
-            self.stored.chunks.clear();
-        }
-        self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
-        self.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
-
-        self.stored.last = reply.last;
-        self.stored.epoch = reply.last_epoch;
-        self.stored.uncleans = reply.uncleans;
-        if level >= TABLE_HISTORY_LEVEL {
-            self.stored.rows = reply.rows;
-            self.stored.memory = reply.memory;
-        }
-        changed
-    }
 }
 
 /// Identifies a partition by table ID, the table's creation index, and partition ID.
@@ -305,17 +280,6 @@ fn is_log_too_long(stored: &PartitionBackup) -> bool {
 
 fn taken_over_error() -> Error {
     Error::Rejected("another backup has taken over from this one".into())
-}
-
-/// Marks an index as still backfilling unless it was complete in the `earlier_tables` definition. Below format level 3,
-/// a table has no history from which to get its definition at the backup time.
-fn mark_unfilled_indexes(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
-    let Some(before) = earlier_tables.get(&table.tid.0) else { return table };
-    for (position, index) in table.indexes.iter_mut().enumerate() {
-        index.added.filling |=
-            before.indexes.get(position).is_none_or(|before| before.added.filling);
-    }
-    table
 }
 
 impl BackupCoordinator<'_> {
@@ -466,375 +430,6 @@ impl BackupCoordinator<'_> {
             match BackupLease::read(self.location, &self.lease.name).await {
                 Ok(Some(lease)) if lease != self.lease => return taken_over_error(),
                 Ok(_) | Err(_) => self.lease.renew(self.location).await,
-            }
-        }
-    }
-
-    /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
-    async fn back_up_partitions(
-        &self,
-        tasks: Vec<PartitionTask>,
-        until: u64,
-        watermarks: &Watermarks,
-    ) -> Result<Vec<PartitionTask>, Error> {
-        self.done.store(0, Ordering::Relaxed);
-        self.partitions.store(tasks.len(), Ordering::Relaxed);
-
-        let uploads = futures::stream::iter(tasks).map(|task| async {
-            let written = self.back_up_partition(task, until, watermarks).await;
-            self.done.fetch_add(1, Ordering::Relaxed);
-            self.report_progress();
-            written
-        });
-        let written: Vec<Option<PartitionTask>> =
-            uploads.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
-        Ok(written.into_iter().flatten().collect())
-    }
-
-    fn report_progress(&self) {
-        (self.progress)(BackupProgress {
-            done: self.done.load(Ordering::Relaxed),
-            partitions: self.partitions.load(Ordering::Relaxed),
-            bytes: self.bytes.load(Ordering::Relaxed),
-        });
-    }
-
-    /// Backs up one partition through its current leader, retrying on transient errors. Returns `None` if the table was
-    /// dropped and cannot be saved.
-    async fn back_up_partition(
-        &self,
-        mut task: PartitionTask,
-        until: u64,
-        watermarks: &Watermarks,
-    ) -> Result<Option<PartitionTask>, Error> {
-        let mut failing_since = Instant::now();
-        // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
-        let is_dropped = task.table.hidden.is_some();
-        let timeout = if is_dropped { NO_LEADER_TIMEOUT / 10 } else { NO_LEADER_TIMEOUT };
-
-        loop {
-            let attempt_start = Instant::now();
-            let Some(leader) = self.find_leader(&task).await? else { return Ok(None) };
-            let attempt = match leader {
-                Some(leader) => self.request_upload(&leader, &mut task, until).await,
-                None => Err(Refusal::new(Code::TableIsFollower, "it has no leader")),
-            };
-
-            match attempt {
-                Ok(changed) => {
-                    if changed && until == 0 {
-                        self.write_checkpoint(&task).await?;
-                    }
-                    return Ok(Some(task));
-                }
-                // A partition that awaits its first copy has nothing to save, and the manifest marks its table.
-                Err(refusal)
-                    if refusal.code == Code::TableLoading
-                        && watermarks.lacks_copy(&task.table)
-                        && self.level >= COMPLETENESS_LEVEL =>
-                {
-                    return Ok(Some(task));
-                }
-                Err(refusal)
-                    if is_retryable(&refusal)
-                        && should_retry(&mut failing_since, attempt_start, timeout) =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                Err(refusal) if is_dropped => {
-                    let table = task.table.full_name();
-                    tracing::warn!(table, why = refusal.text, "a dropped table is not saved");
-                    return Ok(None);
-                }
-                Err(refusal) => {
-                    let resume_hint = match self.bytes.load(Ordering::Relaxed) {
-                        0 => "",
-                        _ => "; what is done is kept, and the same command continues",
-                    };
-                    let pid = task.pid;
-                    let table = task.table.full_name();
-                    let reason = refusal.text;
-                    let text = format!(
-                        "partition {pid} of table {table} is not saved: {reason}{resume_hint}"
-                    );
-                    return Err(Error::Rejected(text));
-                }
-            }
-        }
-    }
-
-    /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
-    /// the partition has no leader.
-    async fn find_leader(&self, task: &PartitionTask) -> Result<Option<Option<String>>, Error> {
-        let Table { db, name, .. } = &task.table;
-        let admin = self.client.admin();
-        let refused = |e: Refusal| {
-            Error::Rejected(format!("cannot look up the partition leader: {}", e.text))
-        };
-
-        let mut rows = match admin.show_table(db, name, false).await {
-            Ok(reply) => reply.tables,
-            Err(e) if e.code == Code::TableNotFound => Vec::new(),
-            Err(e) => return Err(refused(e)),
-        };
-        let is_same_table = |row: &ns::TableRow| {
-            row.table.as_ref().is_some_and(|table| table.tid == task.table.tid.0 && table.db == *db)
-        };
-        if self.level >= TABLE_HISTORY_LEVEL && !rows.iter().any(is_same_table) {
-            rows = admin.show_dropped().await.map_err(refused)?.tables;
-            if !rows.iter().any(is_same_table) {
-                // The table may have been undropped under another name.
-                rows = admin.show_table(db, "", true).await.map_err(refused)?.tables;
-            }
-        }
-
-        let Some(row) = rows.iter().find(|row| is_same_table(row)) else { return Ok(None) };
-        let partition = row.partitions.iter().find(|partition| partition.pid == task.pid);
-        let leader = partition.and_then(|partition| {
-            partition.replicas.iter().find(|replica| replica.leader && replica.alive)
-        });
-        Ok(Some(leader.map(|replica| replica.endpoint.clone())))
-    }
-
-    /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
-    async fn request_upload(
-        &self,
-        leader: &str,
-        task: &mut PartitionTask,
-        until: u64,
-    ) -> Result<bool, Refusal> {
-        let TabletConnection { mut tablet, slots, storage_reached } =
-            self.tablets.connection(leader)?;
-        let _slot = slots.acquire().await;
-
-        let location = pb::BackupPlace {
-            folder: self.lease.name.clone(),
-            secret: self.lease.secret.clone(),
-            ..location_message(self.location, &storage_reached)
-        };
-        let request = pb::BackupRequest {
-            target: Some(pb::Target { tid: task.table.tid.0, pid: task.pid, epoch: 0 }),
-            place: Some(location),
-            after: task.stored.last,
-            after_epoch: task.stored.epoch,
-            after_uncleans: task.stored.uncleans,
-            whole: task.needs_snapshot,
-            log: self.options.log,
-            until,
-            bytes_s: self.options.bytes_s,
-            stored_runs: task.stored.runs().into_iter().map(Into::into).collect(),
-            accepts_runs: true,
-        };
-
-        let call_error = |status: tonic::Status| {
-            status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into())
-        };
-        let mut replies = tablet.backup(request).await.map_err(call_error)?.into_inner();
-
-        // The leader streams its progress, and lists the chunks in its final reply.
-        let mut bytes_read = 0;
-        while let Some(reply) = replies.message().await.map_err(call_error)? {
-            status_to_result(Ok(reply.status.as_ref()))?;
-
-            self.bytes.fetch_add(reply.done.saturating_sub(bytes_read), Ordering::Relaxed);
-            bytes_read = bytes_read.max(reply.done);
-            self.report_progress();
-            if reply.done > 0 || reply.finished {
-                storage_reached.store(true, Ordering::Relaxed);
-            }
-            if !reply.finished {
-                continue;
-            }
-
-            self.time.fetch_max(reply.time, Ordering::Relaxed);
-            return Ok(task.record_upload(reply, self.level));
-        }
-        Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"))
-    }
-
-    /// Saves the progress of a partition, so that the backup can resume after an interruption.
-    async fn write_checkpoint(&self, task: &PartitionTask) -> Result<(), Error> {
-        let tid = task.table.tid.0;
-        let pid = task.pid;
-        let created_index = task.table.created_index;
-        let checkpoint =
-            PartitionCheckpoint { tid, pid, created_index, partition: task.stored.clone() };
-        let text = serde_json::to_vec(&checkpoint).map_err(|e| Error::Rejected(e.to_string()))?;
-        self.location
-            .write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text)
-            .await
-    }
-
-    /// Writes the metadata and the manifest, which completes the backup.
-    async fn complete(
-        &self,
-        written: Vec<PartitionTask>,
-        earlier_tables: Vec<Table>,
-        time: u64,
-        mut watermarks: Watermarks,
-        cluster: &str,
-    ) -> Result<Backup, Error> {
-        let refused = |e: Refusal| Error::Rejected(e.text);
-        let mut tables = self.assemble_tables(written, earlier_tables).await?;
-        watermarks.lower_to(Watermarks::read(self.client).await?);
-        for saved in &mut tables {
-            watermarks.annotate(saved, time);
-        }
-
-        let partitions = || tables.iter().flat_map(|saved| &saved.partitions);
-        let since = partitions()
-            .map(PartitionBackup::earliest_restorable)
-            .try_fold(0, |limit, since| since.map(|since| since.max(limit)));
-
-        // Only a cluster-wide backup has the settings and the list of databases.
-        let mut settings = Vec::new();
-        let mut databases = Vec::new();
-        if self.lease.source.is_empty() {
-            settings = self.read_settings().await.map_err(refused)?;
-            databases = self.client.admin().show_db().await.map_err(refused)?.names;
-        }
-        let table_defaults = source::table_defaults(
-            self.client,
-            self.options.db.as_deref(),
-            self.options.table.as_deref(),
-        )
-        .await
-        .map_err(refused)?;
-
-        // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
-        let has_runs = tables.iter().any(TableBackup::has_runs);
-        let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
-        let backup = Backup {
-            format: Backup::format(),
-            name: self.lease.name.clone(),
-            cluster: cluster.to_owned(),
-            level,
-            time,
-            started_at: self.lease.started_at,
-            id: self.lease.id.clone(),
-            of: self.lease.source.clone(),
-            // Tables that were dropped before the previous backup are only in that one.
-            since: since.unwrap_or(time).max(self.previous_time).min(time),
-            databases,
-            table_defaults,
-            settings,
-            tables,
-            scheduled: self.options.scheduled,
-        };
-
-        if backup.of.is_empty() {
-            self.write_metadata(&backup).await?;
-        }
-        self.write_manifest(&backup).await?;
-        self.remove_leftovers(&backup).await;
-        Ok(backup)
-    }
-
-    /// Groups the uploaded partitions by table, and keeps only the chunks that a restore may need.
-    async fn assemble_tables(
-        &self,
-        written: Vec<PartitionTask>,
-        earlier_tables: Vec<Table>,
-    ) -> Result<Vec<TableBackup>, Error> {
-        // Definitions may have changed since the backup started.
-        let definitions = self.tables().await?;
-        let earlier_tables: BTreeMap<u32, Table> =
-            earlier_tables.into_iter().map(|table| (table.tid.0, table)).collect();
-        let has_history = self.level >= TABLE_HISTORY_LEVEL;
-        let defined =
-            |table| if has_history { table } else { mark_unfilled_indexes(table, &earlier_tables) };
-        let definitions = definitions.into_iter().map(|table| (table.tid.0, defined(table)));
-        let definitions: BTreeMap<u32, Table> = definitions.collect();
-
-        let mut tables: Vec<TableBackup> = Vec::new();
-        for mut task in written {
-            if self.options.log {
-                task.stored.prune_before(task.previous_time);
-            } else {
-                // Without the log, only the final state can be restored.
-                task.stored.chunks =
-                    task.stored.required_chunks(None).unwrap_or(task.stored.chunks);
-            }
-
-            match tables.last_mut().filter(|saved| saved.table.tid == task.table.tid) {
-                Some(table) => table.partitions.push(task.stored),
-                None => {
-                    let Some(table) = definitions.get(&task.table.tid.0) else { continue };
-                    tables.push(TableBackup {
-                        table: table.clone(),
-                        partitions: vec![task.stored],
-                        complete_until: None,
-                    });
-                }
-            }
-        }
-
-        // A table that was dropped during the backup and lacks partitions is omitted entirely.
-        tables.retain(|saved| saved.partitions.len() == saved.table.partition_num as usize);
-        Ok(tables)
-    }
-
-    /// Returns the settings of the cluster, including the backup schedule.
-    async fn read_settings(&self) -> Result<Vec<(String, String)>, Refusal> {
-        let admin = self.client.admin();
-        let mut rows = admin.conf_get("").await?.rows;
-        match admin.conf_get(SCHEDULE_SETTING).await {
-            Ok(schedule) => rows.extend(schedule.rows),
-            // No schedule is configured.
-            Err(e) if e.code == Code::InvalidParameter => {}
-            Err(e) => return Err(e),
-        }
-        Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
-    }
-
-    /// Saves the cluster metadata and the access policy, if the nameserver provides them as requested.
-    async fn write_metadata(&self, backup: &Backup) -> Result<(), Error> {
-        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
-        match self.client.admin().saved_metadata(!self.options.without_passwords).await {
-            // An older nameserver ignores the request to omit password hashes.
-            Ok(saved) if self.options.without_passwords && !saved.without_passwords => {
-                tracing::warn!("the backup has no metadata, since it would have passwords");
-            }
-            Ok(saved) => {
-                let [metadata, access] = &private;
-                self.location.write(metadata, saved.data).await?;
-                if !saved.access.is_empty() {
-                    self.location.write(access, saved.access).await?;
-                }
-            }
-            // An older nameserver gives the metadata to admins only.
-            Err(e) if e.code == Code::NotAllowed => {
-                tracing::warn!(error = e.text, "the backup has no metadata");
-            }
-            Err(e) => return Err(Error::Rejected(e.text)),
-        }
-        Ok(())
-    }
-
-    /// Checks the chunks and the lease, and then writes the manifest.
-    async fn write_manifest(&self, backup: &Backup) -> Result<(), Error> {
-        // Another process may have deleted files or taken over the backup.
-        let missing = catalog::missing_chunks(self.location, backup.chunks()).await?;
-        if BackupLease::read(self.location, &backup.name).await?.as_ref() != Some(&self.lease) {
-            return Err(taken_over_error());
-        }
-        if let Some(path) = missing.first() {
-            let text = format!("{path} was deleted during the backup: retry the command");
-            return Err(Error::Rejected(text));
-        }
-
-        probe::read_back(self.location, backup).await?;
-        backup.for_storage().write(self.location).await
-    }
-
-    /// Removes the files that were only needed to resume. Any that remain are removed when the backup is deleted.
-    async fn remove_leftovers(&self, backup: &Backup) {
-        let private = PRIVATE_FILES.map(|name| Backup::path(&backup.name, name));
-        let needed: BTreeSet<&str> = backup.chunks().map(|chunk| chunk.path.as_str()).collect();
-        let manifest = Backup::path(&backup.name, crate::manifest::FILE);
-        for (path, _) in self.location.files(&backup.name).await.unwrap_or_default() {
-            if path != manifest && !private.contains(&path) && !needed.contains(path.as_str()) {
-                let _ = self.location.delete(&path).await;
             }
         }
     }

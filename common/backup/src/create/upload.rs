@@ -1,0 +1,246 @@
+//! One pass of a backup: asks the leader of each partition to upload what the location lacks.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use stela_proto::nameserver as ns;
+use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::schema::Table;
+
+use super::{BackupCoordinator, BackupProgress, PartitionTask, RETRY_DELAY};
+use crate::chunk::BackupChunk;
+use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
+use crate::lease::PartitionCheckpoint;
+use crate::location::Error;
+use crate::manifest::Backup;
+use crate::source::TABLE_HISTORY_LEVEL;
+use crate::tablets::{
+    TabletConnection, is_retryable, location_message, should_retry, status_to_result,
+};
+
+/// How long a partition may be without a leader.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of partitions that are backed up concurrently across the cluster.
+const MAX_CONCURRENT_PARTITIONS: usize = 64;
+
+impl BackupCoordinator<'_> {
+    /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
+    pub(super) async fn back_up_partitions(
+        &self,
+        tasks: Vec<PartitionTask>,
+        until: u64,
+        watermarks: &Watermarks,
+    ) -> Result<Vec<PartitionTask>, Error> {
+        self.done.store(0, Ordering::Relaxed);
+        self.partitions.store(tasks.len(), Ordering::Relaxed);
+
+        let uploads = futures::stream::iter(tasks).map(|task| async {
+            let written = self.back_up_partition(task, until, watermarks).await;
+            self.done.fetch_add(1, Ordering::Relaxed);
+            self.report_progress();
+            written
+        });
+        let written: Vec<Option<PartitionTask>> =
+            uploads.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
+        Ok(written.into_iter().flatten().collect())
+    }
+
+    fn report_progress(&self) {
+        (self.progress)(BackupProgress {
+            done: self.done.load(Ordering::Relaxed),
+            partitions: self.partitions.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        });
+    }
+
+    /// Backs up one partition through its current leader, retrying on transient errors. Returns `None` if the table was
+    /// dropped and cannot be saved.
+    async fn back_up_partition(
+        &self,
+        mut task: PartitionTask,
+        until: u64,
+        watermarks: &Watermarks,
+    ) -> Result<Option<PartitionTask>, Error> {
+        let mut failing_since = Instant::now();
+        // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
+        let is_dropped = task.table.hidden.is_some();
+        let timeout = if is_dropped { NO_LEADER_TIMEOUT / 10 } else { NO_LEADER_TIMEOUT };
+
+        loop {
+            let attempt_start = Instant::now();
+            let Some(leader) = self.find_leader(&task).await? else { return Ok(None) };
+            let attempt = match leader {
+                Some(leader) => self.request_upload(&leader, &mut task, until).await,
+                None => Err(Refusal::new(Code::TableIsFollower, "it has no leader")),
+            };
+
+            match attempt {
+                Ok(changed) => {
+                    if changed && until == 0 {
+                        self.write_checkpoint(&task).await?;
+                    }
+                    return Ok(Some(task));
+                }
+                // A partition that awaits its first copy has nothing to save, and the manifest marks its table.
+                Err(refusal)
+                    if refusal.code == Code::TableLoading
+                        && watermarks.lacks_copy(&task.table)
+                        && self.level >= COMPLETENESS_LEVEL =>
+                {
+                    return Ok(Some(task));
+                }
+                Err(refusal)
+                    if is_retryable(&refusal)
+                        && should_retry(&mut failing_since, attempt_start, timeout) =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(refusal) if is_dropped => {
+                    let table = task.table.full_name();
+                    tracing::warn!(table, why = refusal.text, "a dropped table is not saved");
+                    return Ok(None);
+                }
+                Err(refusal) => {
+                    let resume_hint = match self.bytes.load(Ordering::Relaxed) {
+                        0 => "",
+                        _ => "; what is done is kept, and the same command continues",
+                    };
+                    let pid = task.pid;
+                    let table = task.table.full_name();
+                    let reason = refusal.text;
+                    let text = format!(
+                        "partition {pid} of table {table} is not saved: {reason}{resume_hint}"
+                    );
+                    return Err(Error::Rejected(text));
+                }
+            }
+        }
+    }
+
+    /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
+    /// the partition has no leader.
+    async fn find_leader(&self, task: &PartitionTask) -> Result<Option<Option<String>>, Error> {
+        let Table { db, name, .. } = &task.table;
+        let admin = self.client.admin();
+        let refused = |e: Refusal| {
+            Error::Rejected(format!("cannot look up the partition leader: {}", e.text))
+        };
+
+        let mut rows = match admin.show_table(db, name, false).await {
+            Ok(reply) => reply.tables,
+            Err(e) if e.code == Code::TableNotFound => Vec::new(),
+            Err(e) => return Err(refused(e)),
+        };
+        let is_same_table = |row: &ns::TableRow| {
+            row.table.as_ref().is_some_and(|table| table.tid == task.table.tid.0 && table.db == *db)
+        };
+        if self.level >= TABLE_HISTORY_LEVEL && !rows.iter().any(is_same_table) {
+            rows = admin.show_dropped().await.map_err(refused)?.tables;
+            if !rows.iter().any(is_same_table) {
+                // The table may have been undropped under another name.
+                rows = admin.show_table(db, "", true).await.map_err(refused)?.tables;
+            }
+        }
+
+        let Some(row) = rows.iter().find(|row| is_same_table(row)) else { return Ok(None) };
+        let partition = row.partitions.iter().find(|partition| partition.pid == task.pid);
+        let leader = partition.and_then(|partition| {
+            partition.replicas.iter().find(|replica| replica.leader && replica.alive)
+        });
+        Ok(Some(leader.map(|replica| replica.endpoint.clone())))
+    }
+
+    /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
+    async fn request_upload(
+        &self,
+        leader: &str,
+        task: &mut PartitionTask,
+        until: u64,
+    ) -> Result<bool, Refusal> {
+        let TabletConnection { mut tablet, slots, storage_reached } =
+            self.tablets.connection(leader)?;
+        let _slot = slots.acquire().await;
+
+        let location = pb::BackupPlace {
+            folder: self.lease.name.clone(),
+            secret: self.lease.secret.clone(),
+            ..location_message(self.location, &storage_reached)
+        };
+        let request = pb::BackupRequest {
+            target: Some(pb::Target { tid: task.table.tid.0, pid: task.pid, epoch: 0 }),
+            place: Some(location),
+            after: task.stored.last,
+            after_epoch: task.stored.epoch,
+            after_uncleans: task.stored.uncleans,
+            whole: task.needs_snapshot,
+            log: self.options.log,
+            until,
+            bytes_s: self.options.bytes_s,
+            stored_runs: task.stored.runs().into_iter().map(Into::into).collect(),
+            accepts_runs: true,
+        };
+
+        let call_error = |status: tonic::Status| {
+            status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into())
+        };
+        let mut replies = tablet.backup(request).await.map_err(call_error)?.into_inner();
+
+        // The leader streams its progress, and lists the chunks in its final reply.
+        let mut bytes_read = 0;
+        while let Some(reply) = replies.message().await.map_err(call_error)? {
+            status_to_result(Ok(reply.status.as_ref()))?;
+
+            self.bytes.fetch_add(reply.done.saturating_sub(bytes_read), Ordering::Relaxed);
+            bytes_read = bytes_read.max(reply.done);
+            self.report_progress();
+            if reply.done > 0 || reply.finished {
+                storage_reached.store(true, Ordering::Relaxed);
+            }
+            if !reply.finished {
+                continue;
+            }
+
+            self.time.fetch_max(reply.time, Ordering::Relaxed);
+            return Ok(task.record_upload(reply, self.level));
+        }
+        Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"))
+    }
+
+    /// Saves the progress of a partition, so that the backup can resume after an interruption.
+    async fn write_checkpoint(&self, task: &PartitionTask) -> Result<(), Error> {
+        let tid = task.table.tid.0;
+        let pid = task.pid;
+        let created_index = task.table.created_index;
+        let checkpoint =
+            PartitionCheckpoint { tid, pid, created_index, partition: task.stored.clone() };
+        let text = serde_json::to_vec(&checkpoint).map_err(|e| Error::Rejected(e.to_string()))?;
+        self.location
+            .write(&Backup::path(&self.lease.name, &format!("{tid}_{pid}.part")), text)
+            .await
+    }
+}
+
+impl PartitionTask {
+    /// Records the final reply of an upload. Returns whether the leader uploaded any chunk.
+    fn record_upload(&mut self, reply: pb::BackupReply, level: Level) -> bool {
+        let changed = !reply.pieces.is_empty();
+        if reply.anew {
+            // The leader's log does not continue from the end of the previous backup.
+            self.stored.chunks.clear();
+        }
+        self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
+        self.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
+
+        self.stored.last = reply.last;
+        self.stored.epoch = reply.last_epoch;
+        self.stored.uncleans = reply.uncleans;
+        if level >= TABLE_HISTORY_LEVEL {
+            self.stored.rows = reply.rows;
+            self.stored.memory = reply.memory;
+        }
+        changed
+    }
+}
