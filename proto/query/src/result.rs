@@ -10,7 +10,7 @@ use stela_types::schema::Column;
 use super::aggregator::{self, BucketId, GroupKey, PartialResult, bucket_bytes};
 use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::partial::{self, PartialAggregate};
-use super::window::{SlidingWindow, Window};
+use super::window::{SlidingWindow, WindowLength};
 use super::{Lookback, Query, QueryText};
 
 /// The maximum number of buckets in a result, across all groups.
@@ -26,7 +26,7 @@ pub struct QueryResult<'a> {
     pub(crate) partials: PartialResult,
     /// The groups with rows before the range, which are filled even if they have none within it.
     earlier_groups: BTreeSet<GroupKey>,
-    window: Option<Window>,
+    window: Option<WindowLength>,
 }
 
 impl<'a> QueryResult<'a> {

@@ -5,7 +5,7 @@ use stela_types::schema::Column;
 
 use super::bind::bind_next;
 use super::parse::column_number;
-use super::window::Window;
+use super::window::WindowLength;
 use super::{
     Aggregate, Condition, Function, GapFill, Lookback, Query, TimeBuckets, invalid_parameter,
 };
@@ -181,8 +181,8 @@ impl QueryText {
         self.fill_with.as_deref().map(|text| GapFill::parse(text, query)).transpose()
     }
 
-    pub(crate) fn window(&self, every: &TimeBuckets) -> Result<Option<Window>, Refusal> {
-        self.window.as_deref().map(|text| Window::parse(text, every)).transpose()
+    pub(crate) fn window(&self, every: &TimeBuckets) -> Result<Option<WindowLength>, Refusal> {
+        self.window.as_deref().map(|text| WindowLength::parse(text, every)).transpose()
     }
 }
 

@@ -14,9 +14,9 @@ use super::{Query, TimeBuckets, invalid_parameter};
 
 /// The length of a window, in buckets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Window(u64);
+pub(crate) struct WindowLength(u64);
 
-impl Window {
+impl WindowLength {
     /// Parses a length such as `24h`.
     pub(crate) fn parse(text: &str, every: &TimeBuckets) -> Result<Self, Refusal> {
         let millis = |length| match length {
@@ -42,7 +42,7 @@ impl Window {
 /// A window that slides over the buckets of one group, from oldest to newest.
 pub(crate) struct SlidingWindow<'a> {
     query: &'a Query,
-    window: Window,
+    window: WindowLength,
     /// The buckets of the oldest block with their start times, oldest last. Each is merged with all newer buckets that
     /// are not in `newer`.
     older: Vec<(u64, Vec<PartialAggregate>)>,
@@ -62,7 +62,7 @@ struct Block {
 }
 
 impl<'a> SlidingWindow<'a> {
-    pub(crate) fn new(query: &'a Query, window: Window) -> Self {
+    pub(crate) fn new(query: &'a Query, window: WindowLength) -> Self {
         Self {
             query,
             window,
@@ -155,7 +155,7 @@ mod tests {
             None,
         )
         .unwrap();
-        let mut sliding = SlidingWindow::new(&query, Window(BUCKETS));
+        let mut sliding = SlidingWindow::new(&query, WindowLength(BUCKETS));
         for bucket in 0..3 * BUCKETS {
             let mut parts = query.empty_partials();
             for part in &mut parts {
