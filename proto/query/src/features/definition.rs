@@ -106,6 +106,7 @@ impl FeatureDefinition {
             (_, Some(lookup)) if self.table != table => format!("lookup '{}'", lookup.name),
             _ => "feature definition".to_owned(),
         };
+
         error.text = format!("{owner}: 'table': {}", error.text);
         error
     }
@@ -121,9 +122,10 @@ impl FeatureDefinition {
                 "a feature definition must have 1 to {MAX_WINDOWS_AND_LOOKUPS} windows and lookups, not {count}"
             )));
         }
-        let of_windows = self.windows.iter().filter_map(|window| window.table.as_ref());
-        let of_lookups = self.lookups.iter().map(|lookup| &lookup.table);
-        Ok(of_windows.chain(of_lookups).chain([&self.table]).map(String::as_str).collect())
+
+        let window_tables = self.windows.iter().filter_map(|window| window.table.as_ref());
+        let lookup_tables = self.lookups.iter().map(|lookup| &lookup.table);
+        Ok(window_tables.chain(lookup_tables).chain([&self.table]).map(String::as_str).collect())
     }
 }
 

@@ -85,14 +85,18 @@ impl<'a> WindowPass<'a> {
     /// without a row limit. Another follows only if a window has not found its rows in that range.
     pub fn next_fetch(&mut self) -> Option<Fetch> {
         let newest = self.unread?;
-        let open = || {
+        let open_frames = || {
             self.frames
                 .iter()
                 .filter(|frame| frame.start <= newest && frame.missing_rows != Some(0))
         };
-        let unlimited =
-            open().filter(|frame| frame.missing_rows.is_none()).map(|frame| frame.start).min();
-        let oldest = unlimited.or_else(|| open().map(|frame| frame.start).min())?;
+
+        let unlimited_start = open_frames()
+            .filter(|frame| frame.missing_rows.is_none())
+            .map(|frame| frame.start)
+            .min();
+        let oldest = unlimited_start.or_else(|| open_frames().map(|frame| frame.start).min())?;
+
         self.unread = oldest.checked_sub(1);
         Some(Fetch { newest, oldest })
     }
@@ -100,8 +104,8 @@ impl<'a> WindowPass<'a> {
     /// Returns how many more rows of this scan the windows may take.
     #[must_use]
     pub fn wanted_rows(&self, fetch: Fetch) -> usize {
-        let open = self.frames.iter().filter(|frame| frame.start <= fetch.newest);
-        open.map(|frame| frame.missing_rows.unwrap_or(usize::MAX)).max().unwrap_or(0)
+        let open_frames = self.frames.iter().filter(|frame| frame.start <= fetch.newest);
+        open_frames.map(|frame| frame.missing_rows.unwrap_or(usize::MAX)).max().unwrap_or(0)
     }
 
     /// Assigns the next rows of the scan to the windows, and returns the steps that add them. They must run in order.
@@ -111,13 +115,15 @@ impl<'a> WindowPass<'a> {
         let mut steps = Vec::new();
         for (number, frame) in self.frames.iter_mut().enumerate() {
             let first = rows.partition_point(|(time, _)| frame.window.is_too_new(*time, self.time));
-            let taken = frame.take(&rows[first..]);
+            let row_count = frame.take(&rows[first..]);
+
+            // Expensive queries and long rows get shorter steps, but every step has at least one row.
             let evaluations = frame.window.query.steps_per_row();
             let step_rows = (STEP_EVALUATIONS / evaluations)
                 .min(STEP_BYTES / (evaluations * longest_row).max(1))
                 .max(1);
-            for start in (first..first + taken).step_by(step_rows) {
-                let end = (start + step_rows).min(first + taken);
+            for start in (first..first + row_count).step_by(step_rows) {
+                let end = (start + step_rows).min(first + row_count);
                 steps.push(PassStep { frame: number, rows: start..end });
             }
         }
@@ -137,13 +143,13 @@ impl<'a> WindowPass<'a> {
     /// A row is malformed, or the aggregates exceed the memory limit.
     pub fn run(&mut self, step: PassStep, page: &[TimedRow<'_>]) -> Result<(), Refusal> {
         let aggregator = &mut self.frames[step.frame].aggregator;
-        let of_others = self.bytes - aggregator.bytes();
+        let other_frames_bytes = self.bytes - aggregator.bytes();
 
         aggregator.add(&page[step.rows]).map_err(|error| {
             invalid_parameter(format!("a row of the window is invalid: {error}"))
         })?;
 
-        self.bytes = of_others + aggregator.bytes();
+        self.bytes = other_frames_bytes + aggregator.bytes();
         check_memory(self.bytes)
     }
 
@@ -163,6 +169,7 @@ impl<'a> WindowPass<'a> {
             let mut result = QueryResult::new(&window.query, &self.source.table.columns);
             result.merge(aggregator.finish()?)?;
             result.complete(&QueryText::default(), None, None)?;
+
             for row in result.rows() {
                 fields.extend((window.first_field..).zip(row?.1));
             }
@@ -174,12 +181,14 @@ impl<'a> WindowPass<'a> {
 impl Frame<'_> {
     /// Returns how many of the next rows belong to the window, and counts them as found.
     fn take(&mut self, rows: &[TimedRow<'_>]) -> usize {
-        let inside = rows.partition_point(|(time, _)| *time >= self.start);
-        let taken = inside.min(self.missing_rows.unwrap_or(usize::MAX));
-        self.missing_rows = match inside < rows.len() {
+        let rows_in_range = rows.partition_point(|(time, _)| *time >= self.start);
+        let row_count = rows_in_range.min(self.missing_rows.unwrap_or(usize::MAX));
+
+        // A row before the range ends the window, because all further rows are older still.
+        self.missing_rows = match rows_in_range < rows.len() {
             true => Some(0),
-            false => self.missing_rows.map(|missing| missing - taken),
+            false => self.missing_rows.map(|missing| missing - row_count),
         };
-        taken
+        row_count
     }
 }

@@ -131,8 +131,10 @@ impl Source {
 
     /// Returns whether an event is stored under the key that it reads. The source must be the main table.
     pub(super) fn has_event_key(&self) -> bool {
-        let fields =
-            self.key.iter().map(|at| self.table.columns.get(*at).map(|column| &column.name));
+        let fields = self
+            .key
+            .iter()
+            .map(|position| self.table.columns.get(*position).map(|column| &column.name));
         self.definition_in(&self.table)
             .is_some_and(|index| fields.eq(index.columns.iter().map(Some)))
     }
@@ -171,10 +173,37 @@ impl FeaturePlan {
         definition: &FeatureDefinition,
         table: impl Fn(&str) -> Result<Arc<Table>, Refusal>,
     ) -> Result<Self, Refusal> {
-        let (main, without_indexes) = (
-            table(&definition.table)?,
-            Table { indexes: Vec::new(), ..Table::new(&definition.table, 1, 1) },
-        );
+        let main = table(&definition.table)?;
+        let mut plan = Self::without_steps(definition, &main)?;
+
+        let named = |kind: &str, name: &str, error: Refusal| {
+            Refusal::new(error.code, format!("{kind} '{name}': {}", error.text))
+        };
+        for window in &definition.windows {
+            let table = table(window.table.as_ref().unwrap_or(&definition.table))?;
+            plan.add_window(window, &table)
+                .map_err(|error| named("window", &window.name, error))?;
+        }
+        for lookup in &definition.lookups {
+            let table = table(&lookup.table)?;
+            plan.add_lookup(lookup, &table)
+                .map_err(|error| named("lookup", &lookup.name, error))?;
+        }
+
+        // The budget of a pass can be divided only once all of its windows are known.
+        for (_, step) in &mut plan.steps {
+            if let Step::Windows(windows) = step {
+                share_exact_values(windows);
+            }
+        }
+
+        plan.check_unique_outputs()?;
+        Ok(plan)
+    }
+
+    /// Creates a plan that has only the main table's columns and the entity's time as its input.
+    fn without_steps(definition: &FeatureDefinition, main: &Table) -> Result<Self, Refusal> {
+        let without_indexes = Table { indexes: Vec::new(), ..Table::new(&definition.table, 1, 1) };
         let mut plan = Self {
             input: Table {
                 columns: main.columns.iter().map(nullable).collect(),
@@ -190,45 +219,38 @@ impl FeaturePlan {
                 .filter_map(|(_, index)| main.column(index.ts.as_ref()?).zip(index.time_unit))
                 .collect(),
         };
-        plan.time = plan.add_time_field(&main, definition.time.as_deref())?;
+
+        plan.time = plan.add_time_field(main, definition.time.as_deref())?;
+
+        // If the entity's time is a separate field, the event's time is in the time column of the first index.
         plan.event_time =
-            Some(plan.time).filter(|(at, _)| *at < main.columns.len()).or_else(|| {
+            Some(plan.time).filter(|(position, _)| *position < main.columns.len()).or_else(|| {
                 let (_, index) = main.live_indexes().next()?;
                 Some((main.column(index.ts.as_ref()?)?, index.time_unit.unwrap_or_default()))
             });
-        let named = |kind: &str, name: &str, error: Refusal| {
-            Refusal::new(error.code, format!("{kind} '{name}': {}", error.text))
-        };
-        for window in &definition.windows {
-            let of = table(window.table.as_ref().unwrap_or(&definition.table))?;
-            plan.add_window(window, &of).map_err(|error| named("window", &window.name, error))?;
-        }
-        for lookup in &definition.lookups {
-            let of = table(&lookup.table)?;
-            plan.add_lookup(lookup, &of).map_err(|error| named("lookup", &lookup.name, error))?;
-        }
-        for (_, step) in &mut plan.steps {
-            if let Step::Windows(windows) = step {
-                share_exact_values(windows);
-            }
-        }
+        Ok(plan)
+    }
 
+    /// Rejects a result in which two fields have the same name.
+    fn check_unique_outputs(&self) -> Result<(), Refusal> {
         let mut names = BTreeSet::new();
         if let Some(Column { name, .. }) =
-            plan.output.columns.iter().find(|column| !names.insert(&column.name))
+            self.output.columns.iter().find(|column| !names.insert(&column.name))
         {
             return Err(invalid_parameter(format!(
                 "the result would have the field {name} twice: rename a window or a lookup"
             )));
         }
-        Ok(plan)
+        Ok(())
     }
 
     /// Sets the entity's time to `now` if it is null. If the time is a separate field, also copies it to the main table's
     /// time column, unless that has a value.
     pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
         self.set_time_if_null(&mut entity[self.time.0], self.time, now);
-        if let (Some(column), Ok(Some(time))) = (self.event_time, self.time_of(entity)) {
+        if let Some(column) = self.event_time
+            && let Ok(Some(time)) = self.time_of(entity)
+        {
             self.set_time_if_null(&mut entity[column.0], column, time);
         }
     }
@@ -237,12 +259,12 @@ impl FeaturePlan {
     pub(super) fn set_time_if_null(
         &self,
         value: &mut Value,
-        (at, unit): (usize, TimeUnit),
+        (position, unit): (usize, TimeUnit),
         time: Duration,
     ) {
         if *value == Value::Null {
             let time = Field::Whole(i64::try_from(unit.floor(time)).unwrap_or(i64::MAX));
-            *value = time.value(self.input.columns[at].kind).unwrap_or(Value::Null);
+            *value = time.value(self.input.columns[position].kind).unwrap_or(Value::Null);
         }
     }
 
@@ -255,11 +277,15 @@ impl FeaturePlan {
             let Step::Windows(windows) = step else { continue };
             for window in windows.iter().filter(|window| window.includes_event) {
                 let mask = window.query.column_mask();
-                let has_default = |at: usize| self.event_time.is_some_and(|(time, _)| time == at);
-                required.extend((0..mask.len()).filter(|at| mask[*at] && !has_default(*at)));
+                let has_default =
+                    |position: usize| self.event_time.is_some_and(|(time, _)| time == position);
+                required.extend(
+                    (0..mask.len()).filter(|position| mask[*position] && !has_default(*position)),
+                );
             }
         }
-        required.into_iter().map(|at| self.input.columns[at].name.as_str())
+
+        required.into_iter().map(|position| self.input.columns[position].name.as_str())
     }
 
     /// Returns the time of an entity since 1970, or `None` if it has none.
@@ -272,15 +298,20 @@ impl FeaturePlan {
 
     /// Like [`time_of`](Self::time_of), for the value of the time field.
     pub(super) fn time_from(&self, value: &Value) -> Result<Option<Duration>, Refusal> {
-        let (at, unit) = self.time;
+        let (position, unit) = self.time;
         let (Value::Timestamp(time) | Value::BigInt(time)) = *value else { return Ok(None) };
+
         let invalid = |reason: &str| {
-            invalid_parameter(format!("{} is {time}, which {reason}", self.input.columns[at].name))
+            invalid_parameter(format!(
+                "{} is {time}, which {reason}",
+                self.input.columns[position].name
+            ))
         };
         let time = u64::try_from(time).map_err(|_| invalid("is before 1970"))?;
         if let Some(other) = unit.mistaken_for(time) {
             return Err(invalid(&format!("seems to be in {other} instead of {unit}")));
         }
+
         Ok(Some(match unit {
             TimeUnit::Seconds => Duration::from_secs(time),
             TimeUnit::Milliseconds => Duration::from_millis(time),
@@ -301,19 +332,21 @@ impl FeaturePlan {
         main: &Table,
         name: Option<&str>,
     ) -> Result<(usize, TimeUnit), Refusal> {
-        let first = main.live_indexes().next().and_then(|(_, index)| index.ts.as_deref());
-        let name = name.or(first).unwrap_or("time");
-        let at = self.add_input(name, ColumnType::Timestamp);
-        if !matches!(self.input.columns[at].kind, ColumnType::Timestamp | ColumnType::BigInt) {
+        let first_index_time =
+            main.live_indexes().next().and_then(|(_, index)| index.ts.as_deref());
+        let name = name.or(first_index_time).unwrap_or("time");
+        let position = self.add_input(name, ColumnType::Timestamp);
+        if !matches!(self.input.columns[position].kind, ColumnType::Timestamp | ColumnType::BigInt)
+        {
             return Err(invalid_parameter(format!(
                 "column {name} cannot hold an entity's time: set 'time' to another name"
             )));
         }
-        let indexes = main.live_indexes().filter(|(_, index)| index.ts.as_deref() == Some(name));
-        Ok((
-            at,
-            indexes.map(|(_, index)| index.time_unit).find_map(|unit| unit).unwrap_or_default(),
-        ))
+
+        let mut indexes =
+            main.live_indexes().filter(|(_, index)| index.ts.as_deref() == Some(name));
+        let unit = indexes.find_map(|(_, index)| index.time_unit).unwrap_or_default();
+        Ok((position, unit))
     }
 
     /// Returns the position of an input field, which is added with this type if it is new.
@@ -332,6 +365,7 @@ impl FeaturePlan {
     ) -> Result<usize, Refusal> {
         stela_types::schema::check_name("feature", prefix)
             .map_err(|error| invalid_parameter(format!("'name': {error}")))?;
+
         let first = self.output.columns.len();
         self.output.columns.extend(columns.take(MAX_FIELDS + 1).map(|column| Column {
             name: format!("{prefix}_{}", column.name),
@@ -345,42 +379,47 @@ impl FeaturePlan {
         Ok(first)
     }
 
+    /// Resolves the index that a window or a lookup reads, and adds the fields of its key to the input.
     fn source(
         &mut self,
         table: &Arc<Table>,
-        index: Option<&str>,
+        index_name: Option<&str>,
         key: Option<&[String]>,
     ) -> Result<Source, Refusal> {
         if !table.has_schema() {
             return Err(invalid_parameter(format!("'table': table {} has no columns", table.name)));
         }
+
         let indexes = || table.live_indexes().map(|(_, index)| index);
-        let found = indexes()
-            .find(|found| index.is_none_or(|name| name == found.name))
+        let index = indexes()
+            .find(|index| index_name.is_none_or(|name| name == index.name))
             .ok_or_else(|| {
                 let names: Vec<&str> = indexes().map(|index| index.name.as_str()).collect();
                 invalid_parameter(format!(
                     "'index': table {} has no index '{}': it has {}",
                     table.name,
-                    index.unwrap_or_default(),
+                    index_name.unwrap_or_default(),
                     names.join(", ")
                 ))
             })?;
-        let fields = key.unwrap_or(&found.columns);
-        if fields.len() != found.columns.len() {
+
+        // By default, the entity's key fields are named like the columns of the index.
+        let fields = key.unwrap_or(&index.columns);
+        if fields.len() != index.columns.len() {
             return Err(invalid_parameter(format!(
                 "'key' must name one field for each of {}",
-                found.columns.join(", ")
+                index.columns.join(", ")
             )));
         }
         let add = |(field, column): (&String, &String)| {
             Ok(self.add_input(field, table.columns[column_number(column, &table.columns)?].kind))
         };
-        let key = fields.iter().zip(&found.columns).map(add).collect::<Result<_, Refusal>>()?;
+        let key = fields.iter().zip(&index.columns).map(add).collect::<Result<_, Refusal>>()?;
+
         Ok(Source {
             table: table.clone(),
-            index: found.name.clone(),
-            unit: found.time_unit.unwrap_or_default(),
+            index: index.name.clone(),
+            unit: index.time_unit.unwrap_or_default(),
             key,
         })
     }
@@ -396,7 +435,9 @@ impl FeaturePlan {
                 "'rows' must be from 1 to {MAX_WINDOW_ROWS}, not {rows}"
             )));
         }
+
         let source = self.source(table, window.index.as_deref(), window.key.as_deref())?;
+
         // One aggregate too many is enough for the query to be rejected.
         let aggregates = window.aggregates.iter().take(MAX_AGGREGATES + 1);
         let aggregates = aggregates
@@ -417,20 +458,21 @@ impl FeaturePlan {
         if includes_event {
             self.check_event_time(&source)?;
         }
+
+        let first_field = self.add_outputs(&window.name, query.result_columns.iter())?;
+        let range =
+            window.range.as_deref().map(parse_range).transpose().map_err(in_field("range"))?;
         let window = Window {
             name: window.name.clone(),
-            first_field: self.add_outputs(&window.name, query.result_columns.iter())?,
-            range: window
-                .range
-                .as_deref()
-                .map(parse_range)
-                .transpose()
-                .map_err(in_field("range"))?,
+            first_field,
+            range,
             rows: window.rows,
             includes_event,
             includes_current_time: window.include_current_time.unwrap_or(!includes_event),
             query,
         };
+
+        // Windows over the same key share one pass.
         let shared = self.steps.iter_mut().find(|(other, _)| *other == source);
         match shared {
             Some((_, Step::Windows(windows))) => windows.push(window),
@@ -441,10 +483,10 @@ impl FeaturePlan {
 
     /// Rejects an index in which the event would have another time. Once it is stored, it would count twice.
     fn check_event_time(&self, source: &Source) -> Result<(), Refusal> {
-        let of_event = self.event_time.map(|(at, _)| &self.input.columns[at].name);
+        let event_time = self.event_time.map(|(position, _)| &self.input.columns[position].name);
         match source.definition_in(&source.table).and_then(|index| index.ts.as_ref()) {
-            Some(of_index) if Some(of_index) != of_event => Err(invalid_parameter(format!(
-                "index {} is ordered by {of_index}, which is not the time of the current event: use a separate definition with \"time\": \"{of_index}\"",
+            Some(index_time) if Some(index_time) != event_time => Err(invalid_parameter(format!(
+                "index {} is ordered by {index_time}, which is not the time of the current event: use a separate definition with \"time\": \"{index_time}\"",
                 source.index
             ))),
             _ => Ok(()),
@@ -478,21 +520,21 @@ impl FeaturePlan {
         if columns.is_empty() {
             return Err(invalid_parameter("'columns' must name at least one column"));
         }
-        let first = self.add_outputs(&lookup.name, columns.iter().map(|at| &table.columns[*at]))?;
+
+        let first = self
+            .add_outputs(&lookup.name, columns.iter().map(|position| &table.columns[*position]))?;
         let range =
             lookup.range.as_deref().map(parse_range).transpose().map_err(in_field("range"))?;
-        self.steps.push((
-            source,
-            Step::Lookup(Lookup {
-                name: lookup.name.clone(),
-                range,
-                is_latest: lookup.latest,
-                filter: lookup.filter.clone(),
-                parsed_filter,
-                reads_events,
-                fields: (first..).zip(columns).collect(),
-            }),
-        ));
+        let lookup = Lookup {
+            name: lookup.name.clone(),
+            range,
+            is_latest: lookup.latest,
+            filter: lookup.filter.clone(),
+            parsed_filter,
+            reads_events,
+            fields: (first..).zip(columns).collect(),
+        };
+        self.steps.push((source, Step::Lookup(lookup)));
         Ok(())
     }
 }
@@ -538,6 +580,7 @@ fn parse_aggregate(text: &str) -> Result<(Function, Option<String>), Refusal> {
                 "'{text}' is not an aggregate such as sum(amount) or count(*)"
             ))
         })?;
+
     let function = Function::named(&name.trim().to_ascii_lowercase()).ok_or_else(|| {
         invalid_parameter(format!(
             "unknown aggregate function '{name}'; supported: {}",

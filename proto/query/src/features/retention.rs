@@ -21,6 +21,7 @@ impl Reach {
     fn of_step(step: &Step) -> Vec<Self> {
         let minutes =
             |range: Duration| u64::try_from(range.as_millis().div_ceil(60_000)).unwrap_or(u64::MAX);
+
         match step {
             Step::Windows(windows) => windows
                 .iter()
@@ -42,6 +43,7 @@ impl Reach {
     fn is_truncated_by(&self, ttl: Ttl) -> bool {
         let by_age = ttl.abs != 0 && self.minutes.is_none_or(|minutes| minutes > ttl.abs);
         let by_count = ttl.lat != 0 && self.rows.is_none_or(|rows| rows > ttl.lat);
+
         match ttl.kind {
             _ if self.rows == Some(0) => false,
             TtlKind::Absolute => by_age,
@@ -70,6 +72,7 @@ impl FeaturePlan {
             if ttl.abs == 0 && ttl.lat == 0 {
                 continue;
             }
+
             for reach in Reach::of_step(step).into_iter().filter(|reach| reach.is_truncated_by(ttl))
             {
                 let index = (&source.table.db, &source.table.name, &source.index);
@@ -106,6 +109,8 @@ fn sufficient_ttl(current: Ttl, truncated: &[Reach]) -> Ttl {
         abs: if current.abs == 0 { 0 } else { minutes },
         lat: if current.lat == 0 { 0 } else { rows },
     };
+
+    // If raising the existing limits is not enough, a row may expire only once it exceeds both.
     if truncated.iter().any(|reach| reach.is_truncated_by(raised)) {
         return Ttl { kind: TtlKind::AbsAndLat, abs: minutes, lat: rows };
     }

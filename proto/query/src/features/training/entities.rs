@@ -29,22 +29,29 @@ impl Entities {
     ///
     /// # Errors
     /// A field is unknown, has an invalid value, or is missing although the definition reads it.
-    pub fn new(plan: &FeaturePlan, given: BTreeMap<String, Vec<Value>>) -> Result<Self, Refusal> {
+    pub fn new(
+        plan: &FeaturePlan,
+        values_by_field: BTreeMap<String, Vec<Value>>,
+    ) -> Result<Self, Refusal> {
         let fields = &plan.input.columns;
-        if let Some(name) = plan.required_fields().find(|name| !given.contains_key(*name)) {
+        if let Some(name) = plan.required_fields().find(|name| !values_by_field.contains_key(*name))
+        {
             return Err(invalid_parameter(format!(
                 "the entities lack the column '{name}', which the definition reads"
             )));
         }
 
-        let count = given[&fields[plan.time.0].name].len();
+        let count = values_by_field[&fields[plan.time.0].name].len();
         let mut columns = vec![Vec::new(); fields.len()];
-        for (name, mut values) in given {
-            let at = column_number(&name, fields)?;
-            check_values(&fields[at], &values, count)?;
-            values.iter_mut().for_each(nan_to_null);
-            columns[at] = values;
+        for (name, mut values) in values_by_field {
+            let position = column_number(&name, fields)?;
+            check_values(&fields[position], &values, count)?;
+            for value in &mut values {
+                nan_to_null(value);
+            }
+            columns[position] = values;
         }
+
         let event_columns = &columns[..plan.event_columns.unwrap_or(0)];
         let event_mask = event_columns.iter().map(|values| !values.is_empty()).collect();
 
@@ -63,6 +70,7 @@ impl Entities {
                 plan.set_time_if_null(value, column, *time);
             }
         }
+
         Ok(Self { columns, times, event_mask, event_time: plan.event_time })
     }
 
@@ -106,6 +114,7 @@ fn check_values(column: &Column, values: &[Value], count: usize) -> Result<(), R
         Value::Date(_) => *kind == ColumnType::Date,
         Value::Timestamp(_) => *kind == ColumnType::Timestamp,
     };
+
     match values.iter().position(|value| !has_type(value)) {
         Some(entity) => Err(entity_error(
             entity,

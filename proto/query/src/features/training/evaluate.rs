@@ -44,7 +44,7 @@ impl<'a> Evaluation<'a> {
         let matching: Vec<usize> = match step {
             Step::Windows(_) => Vec::new(),
             Step::Lookup(lookup) => {
-                (0..self.rows.len()).filter(|at| lookup.matches(self.rows[*at].1)).collect()
+                (0..self.rows.len()).filter(|row| lookup.matches(self.rows[*row].1)).collect()
             }
         };
 
@@ -60,7 +60,9 @@ impl<'a> Evaluation<'a> {
 
         match step {
             Step::Windows(windows) => {
-                windows.iter().try_for_each(|window| self.slide(window, positions, results))?;
+                for window in windows {
+                    self.slide(window, positions, results)?;
+                }
                 Ok(Vec::new())
             }
             Step::Lookup(lookup) => self.look_up(lookup, &matching, positions, results),
@@ -117,12 +119,14 @@ impl<'a> Evaluation<'a> {
 
         let mut own_rows = OwnRows::new(self);
         let mut end = 0;
-        for tied in positions.chunk_by_mut(|one, other| one.time == other.time) {
+        for tied in positions.chunk_by_mut(|a, b| a.time == b.time) {
             let now = tied[0].time;
             let start = self.skip(end, |time| time < now);
             end = self.skip(start, |time| time == now);
 
-            tied.iter_mut().for_each(|position| position.visible_rows = end);
+            for position in tied.iter_mut() {
+                position.visible_rows = end;
+            }
             if may_see_own_row && start < end {
                 own_rows.hide(tied, start..end, results)?;
             }
@@ -146,8 +150,9 @@ impl<'a> Evaluation<'a> {
         let mut decoded_column = None;
         let mut first_field = window.first_field;
         for aggregate in &window.query.aggregates {
+            // Consecutive aggregates of one column share its decoded values.
             if decoded_column.replace(aggregate.column) != Some(aggregate.column) {
-                let locator = aggregate.column.map(|at| Locator::new(columns, at));
+                let locator = aggregate.column.map(|index| Locator::new(columns, index));
                 inputs.clear();
                 for (time, row) in rows.iter() {
                     let field = locator.as_ref().map_or(Ok(ANY_ROW), |locator| locator.field(row));
@@ -155,15 +160,15 @@ impl<'a> Evaluation<'a> {
                 }
             }
 
-            let column = aggregate.column.map(|at| &columns[at]);
+            let column = aggregate.column.map(|index| &columns[index]);
             let kind = column.map_or(ColumnType::Bool, |column| column.kind);
             let mut sliding = SlidingAggregate::new(aggregate.function, kind, &inputs);
             let mut field_count = 0;
             for (&Position { entity, time, .. }, frame) in positions.iter().zip(&frames) {
-                let of_event =
-                    || aggregate.column.map_or(ANY_ROW, |at| self.entities.field(entity, at));
+                let event_field =
+                    || aggregate.column.map_or(ANY_ROW, |index| self.entities.field(entity, index));
                 sliding.move_to(frame.rows.clone())?;
-                let partial = sliding.partial(frame.has_event.then(|| (time, of_event())))?;
+                let partial = sliding.partial(frame.has_event.then(|| (time, event_field())))?;
                 partial.finalize(*aggregate, column, self.source.unit, &mut values)?;
 
                 field_count = values.len();
@@ -182,6 +187,7 @@ impl<'a> Evaluation<'a> {
         let mut too_old = 0;
         let mut not_too_new = 0;
 
+        // The entities are ordered by time, so both bounds only move forward.
         let frame = |position: &Position| {
             let oldest = self.source.start(self.entities.times[position.entity], window.range);
             too_old = self.skip(too_old, |time| time < oldest);
@@ -205,6 +211,7 @@ impl<'a> Evaluation<'a> {
         let mask = window.query.column_mask();
         let mut fields = Fields::new();
 
+        // `matches_before` translates a position among all rows into one among the matching rows.
         let mut matching = Vec::with_capacity(self.rows.len());
         let mut matches_before = Vec::with_capacity(self.rows.len() + 1);
         for (time, bytes) in self.rows {
@@ -222,7 +229,9 @@ impl<'a> Evaluation<'a> {
             frame.rows = matches_before[frame.rows.start]..matches_before[frame.rows.end];
             if frame.has_event {
                 fields.clear();
-                fields.extend((0..mask.len()).map(|at| self.entities.field(position.entity, at)));
+                fields.extend(
+                    (0..mask.len()).map(|index| self.entities.field(position.entity, index)),
+                );
                 frame.has_event = condition.holds(&fields);
             }
         }
@@ -242,12 +251,13 @@ impl<'a> Evaluation<'a> {
         let mut values = Vec::new();
         for position in positions {
             let oldest = self.source.start(self.entities.times[position.entity], lookup.range);
-            let visible = &matching[..matching.partition_point(|at| *at < position.visible_rows)];
-            let Some(newest) = visible.last().filter(|at| self.rows[**at].0 >= oldest) else {
+            let visible = &matching[..matching.partition_point(|row| *row < position.visible_rows)];
+            let Some(newest) = visible.last().filter(|row| self.rows[**row].0 >= oldest) else {
                 misses.push(*position);
                 continue;
             };
 
+            // Consecutive entities that find the same row decode it only once.
             if decoded_row.replace(newest) != Some(newest) {
                 values = row::decode(&self.source.table.columns, self.rows[*newest].1)
                     .map_err(invalid_row)?;

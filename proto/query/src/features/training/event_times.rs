@@ -25,14 +25,18 @@ pub(super) struct EventTimes<'a> {
 impl<'a> EventTimes<'a> {
     /// Returns `None` unless the step reads events through such an index.
     pub(super) fn new(source: &'a Source, step: &Step, entities: &'a Entities) -> Option<Self> {
-        let (at, unit) = entities.event_time.filter(|_| step.reads_events())?;
+        let (column, unit) = entities.event_time.filter(|_| step.reads_events())?;
         let columns = &source.table.columns;
-        let of_index = source.definition_in(&source.table)?.ts.as_ref();
-        (of_index != Some(&columns[at].name)).then(|| Self {
-            column: Locator::new(columns, at),
+        let index_time = source.definition_in(&source.table)?.ts.as_ref();
+        if index_time == Some(&columns[column].name) {
+            return None;
+        }
+
+        Some(Self {
+            column: Locator::new(columns, column),
             unit,
             entities,
-            is_by_arrival: of_index.is_none(),
+            is_by_arrival: index_time.is_none(),
         })
     }
 
@@ -83,19 +87,20 @@ impl<'a> EventTimes<'a> {
 
         for position in positions {
             let now = self.of_entity(position);
-            while let Some(at) = unreached.next_if(|at| rows[**at].0 <= position.time) {
-                hidden.insert((self.of_row(rows[*at].1), *at));
+            while let Some(row) = unreached.next_if(|row| rows[**row].0 <= position.time) {
+                hidden.insert((self.of_row(rows[*row].1), *row));
             }
-            while let Some((_, at)) = hidden.first().filter(|(time, _)| *time < now) {
-                visible_rows = visible_rows.max(at + 1);
+            while let Some((_, row)) = hidden.first().filter(|(time, _)| *time < now) {
+                visible_rows = visible_rows.max(row + 1);
                 hidden.pop_first();
             }
             position.visible_rows = visible_rows;
 
+            // The index does not record whether another event with the same time was stored before this one.
             let mut tied = hidden.range((now, visible_rows)..=(now, usize::MAX));
-            if let Some((_, at)) = tied.next()
+            if let Some((_, row)) = tied.next()
                 && (tied.next().is_some()
-                    || !self.is_own_row(evaluation.source, rows[*at].1, position.entity)?)
+                    || !self.is_own_row(evaluation.source, rows[*row].1, position.entity)?)
             {
                 results.unordered.insert(position.entity);
             }
@@ -105,10 +110,13 @@ impl<'a> EventTimes<'a> {
 
     fn is_own_row(&self, source: &Source, row: &[u8], entity: usize) -> Result<bool, Refusal> {
         let mut values = row::decode(&source.table.columns, row).map_err(invalid_row)?;
-        values.iter_mut().for_each(nan_to_null);
+        for value in &mut values {
+            nan_to_null(value);
+        }
 
         let mut columns = values.iter().zip(&self.entities.event_mask).enumerate();
-        Ok(columns
-            .all(|(at, (value, is_given))| !is_given || value == self.entities.value(entity, at)))
+        Ok(columns.all(|(column, (value, is_given))| {
+            !is_given || value == self.entities.value(entity, column)
+        }))
     }
 }

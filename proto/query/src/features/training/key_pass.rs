@@ -112,7 +112,7 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
     /// Returns the number of rows to request in the first page of a scan.
     #[must_use]
     pub fn first_page_rows(&self) -> usize {
-        let of_one_entity = match self.step {
+        let rows_per_entity = match self.step {
             Step::Windows(windows) => windows
                 .iter()
                 .map(|window| window.stored_rows().unwrap_or(MAX_FIRST_PAGE_ROWS))
@@ -120,7 +120,7 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
             Step::Lookup(lookup) if lookup.is_latest => return 1,
             Step::Lookup(_) => 1,
         };
-        (of_one_entity + FIRST_PAGE_ROWS_PER_ENTITY * self.pending.len()).min(MAX_FIRST_PAGE_ROWS)
+        (rows_per_entity + FIRST_PAGE_ROWS_PER_ENTITY * self.pending.len()).min(MAX_FIRST_PAGE_ROWS)
     }
 
     /// Adds the next page of the scan, and evaluates entities whose rows are complete.
@@ -140,12 +140,14 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
             self.rows.extend(page);
         }
 
+        // Rows arrive newest first, so the entities that still wait for some are the oldest.
         let waiting =
             self.pending.partition_point(|position| !is_last && !self.has_rows_of(position));
         let unneeded_rows = match self.pending[..waiting].last() {
             Some(newest) => self.rows.partition_point(|(time, _)| *time > newest.time),
             None => self.rows.len(),
         };
+
         // An evaluation visits all rows, so the total cost is linear only if each one drops half of them.
         if waiting == self.pending.len() || 2 * unneeded_rows < self.rows.len() {
             return Ok(NextRead::Page);
@@ -185,14 +187,15 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
             return;
         };
 
-        let first = self.pending.partition_point(|position| {
+        let first_after_row = self.pending.partition_point(|position| {
             position.time <= *time
                 || event_times
                     .as_ref()
                     .is_some_and(|times| times.of_entity(position) <= times.of_row(row.as_ref()))
         });
-        let matched = self.pending.get(first).map(|position| self.entities.times[position.entity]);
-        self.oldest_matched = matched.into_iter().chain(self.oldest_matched).min();
+        let matched_time =
+            self.pending.get(first_after_row).map(|position| self.entities.times[position.entity]);
+        self.oldest_matched = matched_time.into_iter().chain(self.oldest_matched).min();
     }
 
     /// Returns whether the scan has passed all rows that an entity needs. That includes all rows with its own time.
@@ -214,10 +217,9 @@ impl<'a, R: AsRef<[u8]>> KeyPass<'a, R> {
                 })
             }
             Step::Lookup(lookup) => {
+                let entity_time = self.entities.times[position.entity];
                 has_passed(lookup.range)
-                    || self
-                        .oldest_matched
-                        .is_some_and(|time| time <= self.entities.times[position.entity])
+                    || self.oldest_matched.is_some_and(|time| time <= entity_time)
             }
         }
     }

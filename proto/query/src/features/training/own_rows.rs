@@ -35,41 +35,46 @@ impl<'a> OwnRows<'a> {
     ) -> Result<(), Refusal> {
         let Evaluation { source, entities, .. } = self.evaluation;
         self.decode(candidates.clone())?;
+
         let width = self.fields.len() / candidates.len();
-        let of_row = |row: usize| self.fields[row * width..][..width].iter().copied();
-        let of_event = |entity: usize| {
-            let given = entities.event_mask.iter().enumerate().filter(|(_, is_given)| **is_given);
-            given.map(move |(column, _)| Ordered(entities.field(entity, column)))
+        let row_fields = |row: usize| self.fields[row * width..][..width].iter().copied();
+        let event_fields = |entity: usize| {
+            let columns = entities.event_mask.iter().enumerate().filter(|(_, is_given)| **is_given);
+            columns.map(move |(column, _)| Ordered(entities.field(entity, column)))
         };
 
+        // The sorts are stable, so equal rows stay in the order of their arrival.
         self.order.clear();
         self.order.extend(0..candidates.len());
-        self.order.sort_by(|one, other| of_row(*one).cmp(of_row(*other)));
-        events.sort_by(|one, other| of_event(one.entity).cmp(of_event(other.entity)));
+        self.order.sort_by(|a, b| row_fields(*a).cmp(row_fields(*b)));
+        events.sort_by(|a, b| event_fields(a.entity).cmp(event_fields(b.entity)));
 
-        for equal in
-            events.chunk_by_mut(|one, other| of_event(one.entity).eq(of_event(other.entity)))
+        for equal_events in
+            events.chunk_by_mut(|a, b| event_fields(a.entity).eq(event_fields(b.entity)))
         {
-            let entity = equal[0].entity;
-            let rest =
-                &self.order[self.order.partition_point(|row| of_row(*row).lt(of_event(entity)))..];
-            let matches = &rest[..rest.partition_point(|row| of_row(*row).eq(of_event(entity)))];
+            let entity = equal_events[0].entity;
+            let rest = &self.order
+                [self.order.partition_point(|row| row_fields(*row).lt(event_fields(entity)))..];
+            let matches =
+                &rest[..rest.partition_point(|row| row_fields(*row).eq(event_fields(entity)))];
 
             let Some(last) = matches.last() else {
                 if source.has_event_key() {
-                    results.unmatched.extend(equal.iter().map(|event| event.entity));
+                    results.unmatched.extend(equal_events.iter().map(|event| event.entity));
                 }
                 continue;
             };
-            if matches.len() > equal.len() {
-                results.ambiguous.extend(equal.iter().map(|event| event.entity));
+            if matches.len() > equal_events.len() {
+                results.ambiguous.extend(equal_events.iter().map(|event| event.entity));
             }
+
             // An event may occur more often than it was stored, as in an oversampled training set.
-            for (number, event) in equal.iter_mut().enumerate() {
+            for (number, event) in equal_events.iter_mut().enumerate() {
                 event.visible_rows = candidates.start + matches.get(number).unwrap_or(last);
             }
         }
 
+        // The sliding frames need the events in the order of their times and rows.
         events.sort_unstable_by_key(|event| (entities.times[event.entity], event.visible_rows));
         Ok(())
     }

@@ -156,7 +156,7 @@ fn earlier_events_warning(plan: &FeaturePlan, entities: &Entities) -> Option<Str
         _ => false,
     };
 
-    let [own, separate] = [column, plan.time.0].map(|at| &plan.input.columns[at].name);
+    let [own, separate] = [column, plan.time.0].map(|field| &plan.input.columns[field].name);
     if !entities.event_mask[column] && plan.steps.iter().any(|(_, step)| step.reads_events()) {
         let problem = format!(
             "{own} is missing, so the event counts twice if it was stored with a time before {separate}: add the column '{own}'"
@@ -178,6 +178,7 @@ fn expired_by_age(step: &Step, entities: &Entities, ttl: Ttl, now: Duration) -> 
     {
         return Vec::new();
     }
+
     let range = match step {
         Step::Windows(windows) => windows.iter().filter_map(|window| window.range).max(),
         Step::Lookup(lookup) if lookup.is_latest => return Vec::new(),

@@ -139,6 +139,7 @@ impl<'a> SlidingAggregate<'a> {
             _ if matches!(field, Field::Null) => {}
             State::Count(count) => *count -= 1,
             State::Stacks { older, newer } => {
+                // Once the older stack is empty, it is rebuilt from the rest of the frame.
                 if older.pop().is_none() {
                     *newer = PartialAggregate::empty(self.function);
                     let mut suffix = newer.clone();
@@ -164,7 +165,8 @@ impl<'a> SlidingAggregate<'a> {
         &mut self,
         event: Option<Input<'a>>,
     ) -> Result<PartialAggregate, Malformed> {
-        let of_event = event.map(|(_, field)| field).filter(|field| !matches!(field, Field::Null));
+        let event_field =
+            event.map(|(_, field)| field).filter(|field| !matches!(field, Field::Null));
         let with_rows = |rows: &mut dyn Iterator<Item = usize>| {
             let mut partial = PartialAggregate::empty(self.function);
             for (time, field) in event.into_iter().chain(rows.map(|row| self.inputs[row])) {
@@ -174,11 +176,15 @@ impl<'a> SlidingAggregate<'a> {
         };
 
         Ok(match &mut self.state {
-            State::Count(count) => PartialAggregate::Count(*count + u64::from(of_event.is_some())),
+            State::Count(count) => {
+                PartialAggregate::Count(*count + u64::from(event_field.is_some()))
+            }
             State::Stacks { older, newer } => {
                 let mut partial = with_rows(&mut std::iter::empty());
                 partial.merge(newer)?;
-                older.last().map_or(Ok(()), |older| partial.merge(older))?;
+                if let Some(older) = older.last() {
+                    partial.merge(older)?;
+                }
                 partial
             }
             State::Candidates(_, rows) => with_rows(&mut rows.front().copied().into_iter()),
@@ -190,16 +196,22 @@ impl<'a> SlidingAggregate<'a> {
                 with_rows(&mut values.iter().take(*count).map(|(_, row)| *row))
             }
             State::Distinct(counts) => {
-                let is_new = of_event.is_some_and(|field| counts.get(&fingerprint(field)) == 0);
+                let is_new = event_field.is_some_and(|field| counts.get(&fingerprint(field)) == 0);
                 PartialAggregate::Count(counts.distinct() + u64::from(is_new))
             }
             State::Quantile(millionths, ranks) => {
-                let entry = of_event.map(|field| (Ordered(field), usize::MAX));
-                entry.into_iter().for_each(|entry| ranks.add(entry));
+                // The event is not part of the frame, so it is ranked only while the percentile is read.
+                let entry = event_field.map(|field| (Ordered(field), usize::MAX));
+                if let Some(entry) = entry {
+                    ranks.add(entry);
+                }
                 let number = interpolate_percentile(ranks.count(), *millionths, |rank| {
                     ranks.number_at(rank)
                 });
-                entry.iter().for_each(|entry| ranks.remove(entry));
+                if let Some(entry) = &entry {
+                    ranks.remove(entry);
+                }
+
                 PartialAggregate::Selected(
                     Selection::Newest,
                     number.map(|number| (0, Value::Double(number))),
@@ -207,7 +219,7 @@ impl<'a> SlidingAggregate<'a> {
             }
             State::Frequent(count, tally) => PartialAggregate::Frequencies(tally.leaders(
                 *count,
-                of_event.map(Ordered),
+                event_field.map(Ordered),
                 self.kind,
             )),
         })
