@@ -24,20 +24,24 @@ pub fn bind(filter: &str, values: &[&dyn Display]) -> Result<String, Refusal> {
             values.len()
         )));
     }
-    let (mut bound, mut copied) = (String::new(), 0);
-    for (at, value) in positions.into_iter().zip(values) {
-        bound.extend([&filter[copied..at], &literal(&value.to_string())]);
-        copied = at + 1;
+
+    let mut bound = String::new();
+    let mut copied = 0;
+    for (position, value) in positions.into_iter().zip(values) {
+        bound.extend([&filter[copied..position], &literal(&value.to_string())]);
+        copied = position + 1;
     }
     Ok(bound + &filter[copied..])
 }
 
 /// Replaces the first placeholder of these filters. Returns `false` if there is none.
 pub(crate) fn bind_next(filters: &mut [String], value: &str) -> bool {
-    filters.iter_mut().any(|filter| {
-        let first = placeholders(filter).next();
-        first.map(|at| filter.replace_range(at..=at, &literal(value))).is_some()
-    })
+    for filter in filters {
+        let Some(position) = placeholders(filter).next() else { continue };
+        filter.replace_range(position..=position, &literal(value));
+        return true;
+    }
+    false
 }
 
 /// Quotes a value. The spaces keep it from joining an adjacent literal.
@@ -48,13 +52,14 @@ fn literal(value: &str) -> String {
 /// Returns the position of each `?` that is outside of quotes, and is not part of a word.
 fn placeholders(filter: &str) -> impl Iterator<Item = usize> {
     let mut open_quote = None;
-    filter.char_indices().filter_map(move |(at, character)| {
+    filter.char_indices().filter_map(move |(position, character)| {
         match (open_quote, character) {
             (None, '\'' | '"') => open_quote = Some(character),
             (Some(quote), _) if quote == character => open_quote = None,
             (None, '?') => {
-                let neighbors = [filter[..at].chars().next_back(), filter[at + 1..].chars().next()];
-                return neighbors.into_iter().flatten().all(ends_word).then_some(at);
+                let neighbors =
+                    [filter[..position].chars().next_back(), filter[position + 1..].chars().next()];
+                return neighbors.into_iter().flatten().all(ends_word).then_some(position);
             }
             _ => {}
         }

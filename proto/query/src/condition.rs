@@ -65,8 +65,8 @@ pub enum Comparison {
 /// Compares two values of the same column, or returns `None` if either is null. NaN is equal to itself and greater than
 /// any other number.
 #[must_use]
-pub fn compare(left: Field<'_>, right: Field<'_>) -> Option<Ordering> {
-    match (left, right) {
+pub fn compare(a: Field<'_>, b: Field<'_>) -> Option<Ordering> {
+    match (a, b) {
         (Field::Bool(a), Field::Bool(b)) => Some(a.cmp(&b)),
         (Field::Whole(a), Field::Whole(b)) => Some(a.cmp(&b)),
         (Field::Text(a), Field::Text(b)) => Some(a.cmp(b)),
@@ -87,15 +87,15 @@ impl ColumnPredicate {
 
     fn is_satisfied_by(&self, field: Field<'_>) -> bool {
         match self {
-            Self::Null(is) => (field == Field::Null) == *is,
+            Self::Null(is_null) => (field == Field::Null) == *is_null,
             Self::Is(comparison, value) => {
                 compare(field, value.into()).is_some_and(|ordering| comparison.holds(ordering))
             }
-            Self::In(is, values) => {
-                let found = values.binary_search_by(|value| {
+            Self::In(is_in, values) => {
+                let position = values.binary_search_by(|value| {
                     compare(value.into(), field).unwrap_or(Ordering::Less)
                 });
-                field != Field::Null && found.is_ok() == *is
+                field != Field::Null && position.is_ok() == *is_in
             }
             Self::Begins(prefix) => matches!(field, Field::Text(text) if text.starts_with(prefix)),
         }
@@ -149,38 +149,40 @@ impl Condition {
     #[must_use]
     pub fn holds(&self, fields: &[Field<'_>]) -> bool {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.holds(fields)),
-            Self::Any(parts) => parts.iter().any(|part| part.holds(fields)),
-            Self::Column(at, test) => {
-                test.is_satisfied_by(fields.get(*at).copied().unwrap_or_default())
+            Self::All(operands) => operands.iter().all(|operand| operand.holds(fields)),
+            Self::Any(operands) => operands.iter().any(|operand| operand.holds(fields)),
+            Self::Column(column, predicate) => {
+                predicate.is_satisfied_by(fields.get(*column).copied().unwrap_or_default())
             }
         }
     }
 
     /// Returns SQL's `not` of the predicate: a comparison with null stays untrue.
     pub(crate) fn negated(self) -> Self {
-        let (at, predicate) = match self {
-            Self::All(parts) => return Self::Any(parts.into_iter().map(Self::negated).collect()),
-            Self::Any(parts) => return Self::All(parts.into_iter().map(Self::negated).collect()),
-            Self::Column(at, predicate) => (at, predicate),
-        };
-        let is = |comparison, value| Self::Column(at, ColumnPredicate::Is(comparison, value));
-        match predicate {
-            ColumnPredicate::Is(comparison, value) => is(comparison.negated(), value),
-            ColumnPredicate::In(is_in, values) => {
-                Self::Column(at, ColumnPredicate::In(!is_in, values))
+        let (column, predicate) = match self {
+            Self::All(operands) => {
+                return Self::Any(operands.into_iter().map(Self::negated).collect());
             }
-            ColumnPredicate::Null(is_null) => Self::Column(at, ColumnPredicate::Null(!is_null)),
+            Self::Any(operands) => {
+                return Self::All(operands.into_iter().map(Self::negated).collect());
+            }
+            Self::Column(column, predicate) => (column, predicate),
+        };
+
+        let compared_with =
+            |comparison, value| Self::Column(column, ColumnPredicate::Is(comparison, value));
+        match predicate {
+            ColumnPredicate::Is(comparison, value) => compared_with(comparison.negated(), value),
+            ColumnPredicate::In(is_in, values) => {
+                Self::Column(column, ColumnPredicate::In(!is_in, values))
+            }
+            ColumnPredicate::Null(is_null) => Self::Column(column, ColumnPredicate::Null(!is_null)),
             // The strings with a prefix form one range, so tablets of every version can test the rest.
             ColumnPredicate::Begins(prefix) => {
                 let after = after_prefix(prefix.clone())
-                    .map(|next| is(Comparison::GreaterOrEqual, Value::Varchar(next)));
-                Self::Any(
-                    [is(Comparison::Less, Value::Varchar(prefix))]
-                        .into_iter()
-                        .chain(after)
-                        .collect(),
-                )
+                    .map(|next| compared_with(Comparison::GreaterOrEqual, Value::Varchar(next)));
+                let before = compared_with(Comparison::Less, Value::Varchar(prefix));
+                Self::Any(std::iter::once(before).chain(after).collect())
             }
         }
     }
@@ -188,10 +190,12 @@ impl Condition {
     /// Counts the comparisons and the values in lists.
     pub(crate) fn size(&self) -> FilterSize {
         match self {
-            Self::All(parts) | Self::Any(parts) => {
-                parts.iter().map(Self::size).fold(FilterSize::default(), |sum, part| FilterSize {
-                    comparisons: sum.comparisons + part.comparisons,
-                    list_values: sum.list_values + part.list_values,
+            Self::All(operands) | Self::Any(operands) => {
+                operands.iter().map(Self::size).fold(FilterSize::default(), |sum, operand| {
+                    FilterSize {
+                        comparisons: sum.comparisons + operand.comparisons,
+                        list_values: sum.list_values + operand.list_values,
+                    }
                 })
             }
             Self::Column(_, ColumnPredicate::In(_, values)) => {
@@ -222,8 +226,10 @@ impl Condition {
 
     fn columns(&self) -> Vec<usize> {
         match self {
-            Self::All(parts) | Self::Any(parts) => parts.iter().flat_map(Self::columns).collect(),
-            Self::Column(at, _) => vec![*at],
+            Self::All(operands) | Self::Any(operands) => {
+                operands.iter().flat_map(Self::columns).collect()
+            }
+            Self::Column(column, _) => vec![*column],
         }
     }
 }

@@ -18,9 +18,12 @@ pub(crate) fn column_mask(indexes: &[usize], columns: &[Column]) -> Result<Vec<b
     if *last >= columns.len() {
         return Err(invalid_parameter(format!("there is no column {last}")));
     }
-    let mut wanted = vec![false; last + 1];
-    indexes.iter().for_each(|at| wanted[*at] = true);
-    Ok(wanted)
+
+    let mut mask = vec![false; last + 1];
+    for index in indexes {
+        mask[*index] = true;
+    }
+    Ok(mask)
 }
 
 /// Selects rows of a table by their values.
@@ -37,16 +40,16 @@ impl RowFilter {
     /// # Errors
     /// The predicate refers to an unknown column, or is too large.
     pub fn new(condition: Condition, table: Arc<Table>) -> Result<Self, Refusal> {
-        let wanted = column_mask(&condition.checked_columns()?, &table.columns)?;
-        Ok(Self { condition, table, column_mask: wanted })
+        let column_mask = column_mask(&condition.checked_columns()?, &table.columns)?;
+        Ok(Self { condition, table, column_mask })
     }
 
     /// Returns whether a row matches. A malformed row matches, so that its reader reports the error.
     #[must_use]
     pub fn passes(&self, row: &[u8]) -> bool {
         let mut fields = Fields::new();
-        let read =
+        let decoding =
             row::first(&self.table.columns, &self.column_mask, row, |field| fields.push(field));
-        read.is_err() || self.condition.holds(&fields)
+        decoding.is_err() || self.condition.holds(&fields)
     }
 }

@@ -296,6 +296,8 @@ impl Function {
         {
             return Some(*function);
         }
+
+        // Comparing with the formatted name rejects other spellings of the number, such as `top03`.
         let digits = name.trim_start_matches(|c: char| c.is_ascii_lowercase());
         if let Some(n) = digits.parse().ok().filter(|_| !digits.starts_with('+'))
             && let Some(function) =
@@ -303,6 +305,8 @@ impl Function {
         {
             return Some(function);
         }
+
+        // Only a percentile remains. Result columns write its decimal point as an underscore.
         let percent = name.strip_prefix('p')?.replace('_', ".");
         let is_decimal = percent.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
         percent.parse().ok().filter(|_| is_decimal).map(Self::percentile)
@@ -399,10 +403,10 @@ impl Aggregate {
                 (function.to_string(), function.definition().result.of(ColumnType::BigInt))
             }
             None => return Err(invalid_parameter(format!("{function} needs a column"))),
-            Some(at) => {
+            Some(index) => {
                 let column = columns
-                    .get(at)
-                    .ok_or_else(|| invalid_parameter(format!("there is no column {at}")))?;
+                    .get(index)
+                    .ok_or_else(|| invalid_parameter(format!("there is no column {index}")))?;
                 (format!("{function}_{}", column.name), self.result_type(column)?)
             }
         };
@@ -413,17 +417,14 @@ impl Aggregate {
     pub(crate) fn result_columns(self, columns: &[Column]) -> Result<Vec<Column>, Refusal> {
         let column = self.result_column(columns)?;
         let suffix = &column.name[self.function.to_string().len()..];
-        Ok(self
-            .function
-            .field_names()
-            .into_iter()
-            .map(|name| Column { name: name + suffix, ..column.clone() })
-            .collect())
+        let names = self.function.field_names().into_iter();
+        Ok(names.map(|name| Column { name: name + suffix, ..column.clone() }).collect())
     }
 
     fn result_type(self, column: &Column) -> Result<ColumnType, Refusal> {
         use ColumnType::{BigInt, Double, Float, Int, SmallInt};
-        let (function, kind) = (self.function, column.kind);
+
+        let function = self.function;
         if function.millionths() > MILLION {
             return Err(invalid_parameter(
                 "a percentile must be from 0 to 100, such as p95 or p99.9",
@@ -434,6 +435,8 @@ impl Aggregate {
                 "the number in {function} must be from 1 to {MAX_N}"
             )));
         }
+
+        let kind = column.kind;
         let definition = function.definition();
         let is_accepted = match definition.argument {
             Argument::Optional | Argument::AnyType => true,
@@ -445,6 +448,7 @@ impl Aggregate {
                 "{function} needs a column of numbers, and {name} is a {kind}"
             )));
         }
+
         Ok(definition.result.of(kind))
     }
 }

@@ -35,7 +35,8 @@ pub(crate) fn ends_word(character: char) -> bool {
 }
 
 fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         if tokens.len() == MAX_TOKENS {
             return Err(size_error());
@@ -64,16 +65,18 @@ fn tokenize(text: &str) -> Result<Vec<Token>, Refusal> {
 /// Splits `text` at the closing quote into the unescaped contents and the remainder. A doubled quote is an escaped
 /// quote.
 fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut found, mut rest) = (String::new(), text);
+    let mut contents = String::new();
+    let mut rest = text;
     loop {
         let (before, after) = rest.split_once(quote)?;
-        found.push_str(before);
+        contents.push_str(before);
+
         match after.strip_prefix(quote) {
-            Some(more) => {
-                found.push(quote);
-                rest = more;
+            Some(after_escape) => {
+                contents.push(quote);
+                rest = after_escape;
             }
-            None => return Some((found, after)),
+            None => return Some((contents, after)),
         }
     }
 }
@@ -93,6 +96,7 @@ impl Condition {
         let tokens = tokenize(text)?.into_iter().peekable();
         let mut parser = Parser { columns, tokens, depth: 0 };
         let condition = parser.parse_or()?;
+
         match parser.tokens.next() {
             None => Ok(condition),
             Some(token) => Err(invalid_parameter(format!(
@@ -107,9 +111,9 @@ impl Condition {
     /// # Errors
     /// See [`parse`](Self::parse).
     pub fn parse_all(texts: &[String], columns: &[Column]) -> Result<Option<Self>, Refusal> {
-        let all = texts.iter().map(|text| Self::parse(text, columns));
-        let mut all = all.collect::<Result<Vec<_>, _>>()?;
-        Ok(if all.len() > 1 { Some(Self::All(all)) } else { all.pop() })
+        let conditions = texts.iter().map(|text| Self::parse(text, columns));
+        let mut conditions = conditions.collect::<Result<Vec<_>, _>>()?;
+        Ok(if conditions.len() > 1 { Some(Self::All(conditions)) } else { conditions.pop() })
     }
 }
 
@@ -125,8 +129,8 @@ fn describe_token(token: &Token) -> String {
 impl Parser<'_> {
     /// Consumes the next token if it is this keyword.
     fn accept_keyword(&mut self, keyword: &str) -> bool {
-        let is = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword));
-        self.tokens.next_if(is).is_some()
+        let is_keyword = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword));
+        self.tokens.next_if(is_keyword).is_some()
     }
 
     fn accept_symbol(&mut self, sign: &'static str) -> bool {
@@ -134,48 +138,43 @@ impl Parser<'_> {
     }
 
     fn parse_or(&mut self) -> Result<Condition, Refusal> {
-        let mut parts = vec![self.parse_and()?];
+        let mut operands = vec![self.parse_and()?];
         while self.accept_keyword("or") {
-            parts.push(self.parse_and()?);
+            operands.push(self.parse_and()?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::Any(parts) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Condition::Any(operands) })
     }
 
     fn parse_and(&mut self) -> Result<Condition, Refusal> {
-        let mut parts = vec![self.parse_not()?];
+        let mut operands = vec![self.parse_not()?];
         while self.accept_keyword("and") {
-            parts.push(self.parse_not()?);
+            operands.push(self.parse_not()?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::All(parts) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Condition::All(operands) })
     }
 
     fn parse_not(&mut self) -> Result<Condition, Refusal> {
         // A column that is named `not` takes precedence.
-        let is_keyword = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case("not") && self.columns.iter().all(|c| c.name != *word));
+        let is_keyword = |token: &Token| {
+            let Token::Word(word) = token else { return false };
+            word.eq_ignore_ascii_case("not")
+                && self.columns.iter().all(|column| column.name != *word)
+        };
+
         let mut is_negated = false;
         while self.tokens.next_if(is_keyword).is_some() {
             is_negated = !is_negated;
         }
+
         let operand = self.parse_primary()?;
         Ok(if is_negated { operand.negated() } else { operand })
     }
 
     fn parse_primary(&mut self) -> Result<Condition, Refusal> {
         if self.accept_symbol("(") {
-            self.depth += 1;
-            if self.depth > MAX_DEPTH {
-                return Err(invalid_parameter(format!(
-                    "more than {MAX_DEPTH} parentheses are nested"
-                )));
-            }
-            let inner = self.parse_or()?;
-            self.depth -= 1;
-            return if self.accept_symbol(")") {
-                Ok(inner)
-            } else {
-                Err(invalid_parameter("a ')' is missing"))
-            };
+            return self.parse_parenthesized();
         }
+
         let name = match self.tokens.next() {
             Some(Token::Word(name) | Token::Name(name)) => name,
             Some(token) => {
@@ -188,25 +187,43 @@ impl Parser<'_> {
                 return Err(invalid_parameter("a column is missing at the end of the condition"));
             }
         };
-        let at = column_number(&name, self.columns)?;
-        let (column, is_negated) = (&self.columns[at], self.accept_keyword("not"));
+        let index = column_number(&name, self.columns)?;
+        let column = &self.columns[index];
+
+        let is_negated = self.accept_keyword("not");
         let condition = if self.accept_keyword("between") {
-            self.parse_range(at)?
+            self.parse_range(index)?
         } else if self.accept_keyword("in") {
-            Condition::Column(at, self.parse_list(column)?)
+            Condition::Column(index, self.parse_list(column)?)
         } else if self.accept_keyword("like") {
-            Condition::Column(at, self.parse_like_pattern(column)?)
+            Condition::Column(index, self.parse_like_pattern(column)?)
         } else if is_negated {
             return Err(missing_operator(column));
         } else {
-            Condition::Column(at, self.parse_comparison(column)?)
+            Condition::Column(index, self.parse_comparison(column)?)
         };
         Ok(if is_negated { condition.negated() } else { condition })
     }
 
+    /// Parses a predicate after its opening parenthesis.
+    fn parse_parenthesized(&mut self) -> Result<Condition, Refusal> {
+        // The parser is recursive, so the limit protects the stack.
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(invalid_parameter(format!("more than {MAX_DEPTH} parentheses are nested")));
+        }
+        let condition = self.parse_or()?;
+        self.depth -= 1;
+
+        if !self.accept_symbol(")") {
+            return Err(invalid_parameter("a ')' is missing"));
+        }
+        Ok(condition)
+    }
+
     /// Parses the bounds after `between`, which are both inclusive.
-    fn parse_range(&mut self, at: usize) -> Result<Condition, Refusal> {
-        let column = &self.columns[at];
+    fn parse_range(&mut self, index: usize) -> Result<Condition, Refusal> {
+        let column = &self.columns[index];
         let low = ColumnPredicate::Is(Comparison::GreaterOrEqual, self.parse_value(column)?);
         if !self.accept_keyword("and") {
             return Err(invalid_parameter(format!(
@@ -214,8 +231,9 @@ impl Parser<'_> {
                 column.name
             )));
         }
+
         let high = ColumnPredicate::Is(Comparison::LessOrEqual, self.parse_value(column)?);
-        Ok(Condition::All(vec![Condition::Column(at, low), Condition::Column(at, high)]))
+        Ok(Condition::All(vec![Condition::Column(index, low), Condition::Column(index, high)]))
     }
 
     fn parse_comparison(&mut self, column: &Column) -> Result<ColumnPredicate, Refusal> {
@@ -227,6 +245,7 @@ impl Parser<'_> {
                 Err(invalid_parameter(format!("'null' must follow '{} is'", column.name)))
             };
         }
+
         let comparison = match self.tokens.next() {
             Some(Token::Symbol("=" | "==")) => Comparison::Equal,
             Some(Token::Symbol("!=" | "<>")) => Comparison::Unequal,
@@ -247,6 +266,7 @@ impl Parser<'_> {
                 column.name
             )));
         }
+
         loop {
             values.push(self.parse_value(column)?);
             if self.accept_symbol(")") {
@@ -268,6 +288,7 @@ impl Parser<'_> {
                 )));
             }
         };
+
         like_prefix(&text).map(ColumnPredicate::Begins).ok_or_else(|| {
             invalid_parameter(format!(
                 r"'{text}': a pattern must have a single %, at its end; write \_, \% and \\ for these characters"
@@ -302,6 +323,7 @@ impl Parser<'_> {
                 )));
             }
         };
+
         parse_literal(text, column)
     }
 }
@@ -319,7 +341,9 @@ pub(crate) fn parse_literal(text: String, column: &Column) -> Result<Value, Refu
     match column.kind {
         ColumnType::Varchar => Ok(Value::Varchar(text)),
         ColumnType::Timestamp => parse_timestamp(&text).map(Value::Timestamp),
-        _ => match Value::parse(&text, column).map_err(|e| invalid_parameter(e.to_string()))? {
+        _ => match Value::parse(&text, column)
+            .map_err(|error| invalid_parameter(error.to_string()))?
+        {
             Value::Null => Err(invalid_parameter("nothing compares with null")),
             value => Ok(value),
         },
@@ -333,6 +357,7 @@ fn parse_timestamp(text: &str) -> Result<i64, Refusal> {
             "'{text}' {reason}: write '2026-12-24T18:00:00Z', or ms since 1970"
         ))
     };
+
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         let is_whole_ms = time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
         return if is_whole_ms {
@@ -341,14 +366,18 @@ fn parse_timestamp(text: &str) -> Result<i64, Refusal> {
             Err(reject("has a fraction of a ms"))
         };
     }
+
     let ms: i64 = text.parse().map_err(|_| reject("is not a valid time"))?;
-    let unit = u64::try_from(ms).ok().and_then(time_unit::of_bound);
-    unit.map_or(Ok(ms), |unit| Err(reject(&format!("seems to be in {unit}"))))
+    if let Some(unit) = u64::try_from(ms).ok().and_then(time_unit::of_bound) {
+        return Err(reject(&format!("seems to be in {unit}")));
+    }
+    Ok(ms)
 }
 
 /// Returns the literal prefix of a `like` pattern, or `None` if the pattern is not a simple prefix match.
 fn like_prefix(pattern: &str) -> Option<String> {
-    let (mut prefix, mut rest) = (String::new(), pattern.strip_suffix('%')?.chars());
+    let mut prefix = String::new();
+    let mut rest = pattern.strip_suffix('%')?.chars();
     while let Some(next) = rest.next() {
         prefix.push(match next {
             '%' | '_' => return None,

@@ -55,22 +55,28 @@ impl Query {
                 "'by' takes at most {MAX_GROUP_COLUMNS} columns"
             )));
         }
-        let mut used = condition.as_ref().map_or(Ok(Vec::new()), Condition::checked_columns)?;
-        used.extend(aggregates.iter().filter_map(|aggregate| aggregate.column));
-        used.extend(&by);
-        let wanted = column_mask(&used, columns)?;
-        let mut answer: Vec<Column> = by.iter().map(|at| columns[*at].clone()).collect();
+
+        // Building the mask also checks that every column exists.
+        let mut read_columns =
+            condition.as_ref().map_or(Ok(Vec::new()), Condition::checked_columns)?;
+        read_columns.extend(aggregates.iter().filter_map(|aggregate| aggregate.column));
+        read_columns.extend(&by);
+        let column_mask = column_mask(&read_columns, columns)?;
+
+        let mut result_columns: Vec<Column> =
+            by.iter().map(|column| columns[*column].clone()).collect();
         for aggregate in &aggregates {
-            answer.extend(aggregate.result_columns(columns)?);
+            result_columns.extend(aggregate.result_columns(columns)?);
         }
+
         Ok(Self {
             aggregates,
             group_by: by,
             every,
             unit: TimeUnit::default(),
             condition,
-            column_mask: wanted,
-            result_columns: answer,
+            column_mask,
+            result_columns,
             max_exact_values: MAX_EXACT_VALUES,
         })
     }
@@ -120,11 +126,8 @@ impl Query {
     #[must_use]
     pub fn level(&self) -> Level {
         let is_later = |aggregate: &Aggregate| aggregate.function.needs_level_4();
-        Level(if self.every.wall_clock.is_some() || self.aggregates.iter().any(is_later) {
-            4
-        } else {
-            3
-        })
+        let needs_level_4 = self.every.wall_clock.is_some() || self.aggregates.iter().any(is_later);
+        Level(if needs_level_4 { 4 } else { 3 })
     }
 
     /// Returns whether the query needs only the times of rows, so that no values have to be read.
@@ -157,12 +160,12 @@ impl Query {
             .collect()
     }
 
-    /// Merges `more` into the partial aggregates of a bucket.
+    /// Merges `other` into the partial aggregates of a bucket.
     pub(crate) fn merge(
         &self,
         parts: &mut [PartialAggregate],
-        more: &[PartialAggregate],
+        other: &[PartialAggregate],
     ) -> Result<(), Malformed> {
-        parts.iter_mut().zip(more).try_for_each(|(part, more)| part.merge(more))
+        parts.iter_mut().zip(other).try_for_each(|(part, other)| part.merge(other))
     }
 }

@@ -87,22 +87,23 @@ impl QueryText {
     /// # Errors
     /// The parameter is unknown, has an invalid value, or may be given only once.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), Refusal> {
-        let once = |option: &mut Option<String>| match option.replace(value.into()) {
+        let set_once = |option: &mut Option<String>| match option.replace(value.into()) {
             Some(_) => Err(invalid_parameter(format!("{name} is given twice"))),
             None => Ok(()),
         };
+
         match (name, value) {
-            ("every", _) => once(&mut self.every)?,
-            ("window", _) => once(&mut self.window)?,
-            ("zone", _) => once(&mut self.zone)?,
+            ("every", _) => set_once(&mut self.every)?,
+            ("window", _) => set_once(&mut self.window)?,
+            ("zone", _) => set_once(&mut self.zone)?,
             ("by", _) => self.by.push(value.into()),
             ("where", _) => self.conditions.push(value.into()),
             ("fill", "true" | "false") => self.fill = value == "true",
             ("fill", "null") => self.fill = true,
-            ("fill", _) => once(&mut self.fill_with).map(|()| self.fill = true)?,
-            ("lookback", _) => once(&mut self.lookback)?,
-            ("origin", _) => once(&mut self.origin)?,
-            ("offset", _) => once(&mut self.offset)?,
+            ("fill", _) => set_once(&mut self.fill_with).map(|()| self.fill = true)?,
+            ("lookback", _) => set_once(&mut self.lookback)?,
+            ("origin", _) => set_once(&mut self.origin)?,
+            ("offset", _) => set_once(&mut self.offset)?,
             ("wall_clock", "true" | "false") => self.wall_clock = value == "true",
             ("wall_clock", _) => {
                 return Err(invalid_parameter(format!(
@@ -140,18 +141,15 @@ impl QueryText {
         });
         let aggregates = aggregates.collect::<Result<_, Refusal>>()?;
         let by = self.by.iter().map(number).collect::<Result<_, _>>()?;
-        let mut every =
-            self.every.as_deref().map(TimeBuckets::parse).transpose()?.unwrap_or_default();
-        if let Some(zone) = &self.zone {
-            every = every.zone(zone)?;
-        }
-        if self.wall_clock || self.origin.is_some() || self.offset.is_some() {
-            every = every.on_wall_clock(self.origin.as_deref(), self.offset.as_deref())?;
-        }
+
+        let every = self.time_buckets()?;
         self.window(&every)?;
+
         let condition =
             Condition::both(extra_condition, Condition::parse_all(&self.conditions, columns)?);
         let query = Query::new(columns, aggregates, by, every, condition)?;
+
+        // Result fields need unique names, and `time` is taken by the start of the bucket.
         let mut fields = std::collections::BTreeSet::from(["time"]);
         for Column { name, .. } in &query.result_columns {
             if !fields.insert(name) {
@@ -160,8 +158,24 @@ impl QueryText {
                 )));
             }
         }
+
+        // These options apply only to the result, but an invalid one must fail before any row is read.
         self.lookback(&query)?;
-        self.gap_fill(&query).map(|_| query)
+        self.gap_fill(&query)?;
+        Ok(query)
+    }
+
+    /// Parses the options that divide time into buckets.
+    fn time_buckets(&self) -> Result<TimeBuckets, Refusal> {
+        let mut every =
+            self.every.as_deref().map(TimeBuckets::parse).transpose()?.unwrap_or_default();
+        if let Some(zone) = &self.zone {
+            every = every.zone(zone)?;
+        }
+        if self.wall_clock || self.origin.is_some() || self.offset.is_some() {
+            every = every.on_wall_clock(self.origin.as_deref(), self.offset.as_deref())?;
+        }
+        Ok(every)
     }
 
     /// Returns the search for the values before the range of `query`, if it is requested.

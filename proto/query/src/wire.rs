@@ -79,17 +79,18 @@ fn binary_comparison(comparison: pb::Comparison) -> Option<Comparison> {
 impl From<&Condition> for pb::Condition {
     fn from(condition: &Condition) -> Self {
         let parts = |parts: &[Condition]| parts.iter().map(Into::into).collect();
-        let (column, test) = match condition {
+        let (column, predicate) = match condition {
             Condition::All(all) => return Self { all: parts(all), ..Self::default() },
             Condition::Any(any) => return Self { any: parts(any), ..Self::default() },
-            Condition::Column(column, test) => (to_u32(*column), test),
+            Condition::Column(column, predicate) => (to_u32(*column), predicate),
         };
-        let (comparison, values) = match test {
+
+        let (comparison, values) = match predicate {
             ColumnPredicate::Is(comparison, value) => {
                 (pb::Comparison::from(*comparison), vec![encode_scalar(value)])
             }
-            ColumnPredicate::In(is, values) => {
-                let comparison = if *is { pb::Comparison::In } else { pb::Comparison::NotIn };
+            ColumnPredicate::In(is_in, values) => {
+                let comparison = if *is_in { pb::Comparison::In } else { pb::Comparison::NotIn };
                 (comparison, values.iter().map(encode_scalar).collect())
             }
             ColumnPredicate::Null(true) => (pb::Comparison::Null, Vec::new()),
@@ -113,16 +114,21 @@ fn decode_condition(message: &pb::Condition, columns: &[Column]) -> Result<Condi
     if !message.any.is_empty() {
         return Ok(Condition::Any(parts(&message.any)?));
     }
-    let at = message.column as usize;
-    let kind = columns.get(at).ok_or(Malformed("column"))?.kind;
-    let values =
-        message.values.iter().map(|v| decode_scalar(v, kind)).collect::<Result<Vec<_>, _>>()?;
+
+    let column = message.column as usize;
+    let kind = columns.get(column).ok_or(Malformed("column"))?.kind;
+    let values = message
+        .values
+        .iter()
+        .map(|value| decode_scalar(value, kind))
+        .collect::<Result<Vec<_>, _>>()?;
     if values.contains(&Value::Null) {
         return Err(Malformed("values"));
     }
+
     let comparison =
         pb::Comparison::try_from(message.comparison).map_err(|_| Malformed("comparison"))?;
-    let test = match (comparison, &values[..]) {
+    let predicate = match (comparison, &values[..]) {
         (pb::Comparison::In, _) => ColumnPredicate::one_of(true, values),
         (pb::Comparison::NotIn, _) => ColumnPredicate::one_of(false, values),
         (pb::Comparison::Null, []) => ColumnPredicate::Null(true),
@@ -134,7 +140,7 @@ fn decode_condition(message: &pb::Condition, columns: &[Column]) -> Result<Condi
         ),
         _ => return Err(Malformed("values")),
     };
-    Ok(Condition::Column(at, test))
+    Ok(Condition::Column(column, predicate))
 }
 
 impl RowFilter {
@@ -143,15 +149,15 @@ impl RowFilter {
     /// # Errors
     /// The filter does not match the table, or the message is malformed.
     pub fn from_wire(message: &pb::RowFilter, table: Arc<Table>) -> Result<Self, Refusal> {
-        let sent = message.condition.as_ref().ok_or(Malformed("condition"))?;
-        Self::new(decode_condition(sent, &table.columns)?, table)
+        let condition = message.condition.as_ref().ok_or(Malformed("condition"))?;
+        Self::new(decode_condition(condition, &table.columns)?, table)
     }
 
     /// Encodes the filter as a field of a request.
     #[must_use]
     pub fn to_wire(&self) -> Box<pb::RowFilter> {
-        let (condition, columns) =
-            (Some((&self.condition).into()), to_u32(self.table.columns.len()));
+        let condition = Some((&self.condition).into());
+        let columns = to_u32(self.table.columns.len());
         Box::new(pb::RowFilter { condition, columns })
     }
 }
@@ -179,6 +185,7 @@ impl From<&Query> for pb::Question {
             zone_rules: zone.map(ZoneRules::to_wire),
             ..Self::default()
         };
+
         match query.every.length {
             BucketLength::Unbounded => {}
             BucketLength::Millis(length) => message.every_ms = length,
@@ -186,6 +193,32 @@ impl From<&Query> for pb::Question {
             BucketLength::Months(length) => message.every_months = length,
         }
         message
+    }
+}
+
+/// Decodes the length, the alignment and the time zone of a query's buckets.
+fn decode_time_buckets(message: &pb::Question) -> Result<TimeBuckets, Refusal> {
+    let length = match (message.every_ms, message.every_days, message.every_months) {
+        (0, 0, 0) => BucketLength::Unbounded,
+        (length, 0, 0) => BucketLength::Millis(length),
+        (0, length, 0) => BucketLength::Days(length),
+        (0, 0, length) => BucketLength::Months(length),
+        _ => return Err(Malformed("every_ms").into()),
+    };
+
+    let wall_clock = message.wall_clock.filter(|_| length != BucketLength::Unbounded);
+    let wall_clock = wall_clock
+        .map(|pb::WallClock { shift_ms, shift_months }| WallClock { shift_ms, shift_months });
+    let every = TimeBuckets { length, wall_clock, zone: None };
+
+    // The sender's rules take precedence over the local database, so that all tablets use the same boundaries.
+    match &message.zone_rules {
+        Some(rules) => {
+            let rules = ZoneRules::from_wire(&message.zone, rules)?;
+            Ok(TimeBuckets { zone: Some(Arc::new(rules)), ..every })
+        }
+        None if message.zone.is_empty() => Ok(every),
+        None => every.zone(&message.zone),
     }
 }
 
@@ -197,30 +230,16 @@ impl Query {
     pub fn from_wire(message: &pb::Question, columns: &[Column]) -> Result<Self, Refusal> {
         let aggregates = message.aggregates.iter().map(|aggregate| {
             let function = Function::from_wire(aggregate).ok_or(Malformed("function"))?;
-            Ok(Aggregate { function, column: aggregate.column.map(|at| at as usize) })
+            Ok(Aggregate { function, column: aggregate.column.map(|index| index as usize) })
         });
-        let length = match (message.every_ms, message.every_days, message.every_months) {
-            (0, 0, 0) => BucketLength::Unbounded,
-            (length, 0, 0) => BucketLength::Millis(length),
-            (0, length, 0) => BucketLength::Days(length),
-            (0, 0, length) => BucketLength::Months(length),
-            _ => return Err(Malformed("every_ms").into()),
-        };
-        let wall_clock = message.wall_clock.filter(|_| length != BucketLength::Unbounded);
-        let wall_clock = wall_clock
-            .map(|pb::WallClock { shift_ms, shift_months }| WallClock { shift_ms, shift_months });
-        let every = TimeBuckets { length, wall_clock, zone: None };
-        let every = match &message.zone_rules {
-            Some(rules) => TimeBuckets {
-                zone: Some(Arc::new(ZoneRules::from_wire(&message.zone, rules)?)),
-                ..every
-            },
-            None if message.zone.is_empty() => every,
-            None => every.zone(&message.zone)?,
-        };
-        let condition =
-            message.condition.as_ref().map(|c| decode_condition(c, columns)).transpose()?;
-        let by = message.by.iter().map(|at| *at as usize).collect();
+        let every = decode_time_buckets(message)?;
+
+        let condition = message
+            .condition
+            .as_ref()
+            .map(|filter| decode_condition(filter, columns))
+            .transpose()?;
+        let by = message.by.iter().map(|index| *index as usize).collect();
         Self::new(columns, aggregates.collect::<Result<_, Malformed>>()?, by, every, condition)
     }
 
@@ -247,17 +266,19 @@ impl Query {
     ) -> Result<PartialResult, Malformed> {
         let mut decoded = Vec::with_capacity(buckets.len());
         for bucket in buckets {
-            if (bucket.parts.len(), bucket.group.len())
-                != (self.aggregates.len(), self.group_by.len())
+            if bucket.parts.len() != self.aggregates.len()
+                || bucket.group.len() != self.group_by.len()
             {
                 return Err(Malformed("parts"));
             }
+
             let group = bucket
                 .group
                 .iter()
                 .zip(&self.result_columns)
-                .map(|(one, of)| decode_scalar(one, of.kind));
+                .map(|(scalar, column)| decode_scalar(scalar, column.kind));
             let id = (GroupKey(group.collect::<Result<_, _>>()?), bucket.start);
+
             let parts = self.aggregates.iter().zip(&bucket.parts);
             let parts = parts.map(|(aggregate, part)| decode_partial(*aggregate, part, columns));
             decoded.push((id, parts.collect::<Result<_, _>>()?));
@@ -267,20 +288,20 @@ impl Query {
 }
 
 fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
-    let none = pb::Part::default();
+    let empty = pb::Part::default();
     Ok(match part {
-        PartialAggregate::Count(count) => pb::Part { count, ..none },
+        PartialAggregate::Count(count) => pb::Part { count, ..empty },
         PartialAggregate::Sum(Sum { count, integer: whole, float: real, compensation: lost }) => {
-            pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..none }
+            pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..empty }
         }
-        PartialAggregate::Selected(_, None) | PartialAggregate::Series(None) => none,
+        PartialAggregate::Selected(_, None) | PartialAggregate::Series(None) => empty,
         PartialAggregate::Selected(_, Some((time, value))) => {
-            pb::Part { value: Some(encode_scalar(&value)), time, ..none }
+            pb::Part { value: Some(encode_scalar(&value)), time, ..empty }
         }
         PartialAggregate::Distinct(distinct) => distinct.to_wire(),
         PartialAggregate::Distribution(numbers) => numbers.into_wire()?,
         PartialAggregate::Moments(Moments { count, mean, squared_deviations }) => {
-            pb::Part { count, numbers: vec![mean, squared_deviations], ..none }
+            pb::Part { count, numbers: vec![mean, squared_deviations], ..empty }
         }
         PartialAggregate::Series(Some(Series { count, oldest, newest, increase, area })) => {
             let numbers = vec![
@@ -291,17 +312,17 @@ fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
                 increase,
                 area,
             ];
-            pb::Part { count, times: vec![oldest.time, newest.time], numbers, ..none }
+            pb::Part { count, times: vec![oldest.time, newest.time], numbers, ..empty }
         }
         PartialAggregate::Ranking(ranking) => {
             let (times, values) =
                 ranking.entries.iter().map(|(time, value)| (*time, encode_scalar(value))).unzip();
-            pb::Part { values, times, ..none }
+            pb::Part { values, times, ..empty }
         }
         PartialAggregate::Frequencies(frequencies) => {
             let (counts, values) =
                 frequencies.iter().map(|(count, value)| (count, encode_scalar(value))).unzip();
-            pb::Part { values, counts, ..none }
+            pb::Part { values, counts, ..empty }
         }
     })
 }
@@ -312,11 +333,8 @@ fn decode_partial(
     columns: &[Column],
 ) -> Result<PartialAggregate, Malformed> {
     let kind = || {
-        aggregate
-            .column
-            .and_then(|at| columns.get(at))
-            .map(|column| column.kind)
-            .ok_or(Malformed("column"))
+        let column = aggregate.column.and_then(|index| columns.get(index));
+        column.map(|column| column.kind).ok_or(Malformed("column"))
     };
     let paired_with = |numbers: &[u64]| {
         if numbers.len() != part.values.len() {
@@ -328,6 +346,7 @@ fn decode_partial(
             .map(|(number, value)| Ok((*number, decode_scalar(value, kind()?)?)));
         pairs.collect::<Result<Vec<_>, _>>()
     };
+
     Ok(match PartialAggregate::empty(aggregate.function) {
         PartialAggregate::Moments(_) => {
             let [mean, squared_deviations] = part.numbers[..] else {
@@ -335,30 +354,15 @@ fn decode_partial(
             };
             PartialAggregate::Moments(Moments { count: part.count, mean, squared_deviations })
         }
-        PartialAggregate::Series(_) => {
-            PartialAggregate::Series(match (&part.times[..], &part.numbers[..]) {
-                ([], []) => None,
-                (
-                    &[start, end],
-                    &[first, first_remainder, last, last_remainder, increase, area],
-                ) => Some(Series {
-                    count: part.count,
-                    oldest: Sample { time: start, value: first, remainder: first_remainder },
-                    newest: Sample { time: end, value: last, remainder: last_remainder },
-                    increase,
-                    area,
-                }),
-                _ => return Err(Malformed("numbers")),
-            })
-        }
+        PartialAggregate::Series(_) => PartialAggregate::Series(decode_series(part)?),
         PartialAggregate::Ranking(mut ranking) => {
             ranking.merge(&paired_with(&part.times)?);
             PartialAggregate::Ranking(ranking)
         }
         PartialAggregate::Frequencies(mut frequencies) => {
-            paired_with(&part.counts)?
-                .into_iter()
-                .for_each(|(count, value)| frequencies.add(value, count));
+            for (count, value) in paired_with(&part.counts)? {
+                frequencies.add(value, count);
+            }
             PartialAggregate::Frequencies(frequencies)
         }
         PartialAggregate::Count(_) => PartialAggregate::Count(part.count),
@@ -373,8 +377,22 @@ fn decode_partial(
             PartialAggregate::Distribution(Distribution::from_wire(part)?)
         }
         PartialAggregate::Selected(selection, _) => {
-            let one = part.value.as_ref().map(|v| Ok((part.time, decode_scalar(v, kind()?)?)));
-            PartialAggregate::Selected(selection, one.transpose()?)
+            let selected =
+                part.value.as_ref().map(|value| Ok((part.time, decode_scalar(value, kind()?)?)));
+            PartialAggregate::Selected(selection, selected.transpose()?)
         }
     })
+}
+
+/// Decodes the summary of a series, which is `None` if it has no samples.
+fn decode_series(part: &pb::Part) -> Result<Option<Series>, Malformed> {
+    match (&part.times[..], &part.numbers[..]) {
+        ([], []) => Ok(None),
+        (&[start, end], &[first, first_remainder, last, last_remainder, increase, area]) => {
+            let oldest = Sample { time: start, value: first, remainder: first_remainder };
+            let newest = Sample { time: end, value: last, remainder: last_remainder };
+            Ok(Some(Series { count: part.count, oldest, newest, increase, area }))
+        }
+        _ => Err(Malformed("numbers")),
+    }
 }
