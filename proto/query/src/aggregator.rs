@@ -21,15 +21,15 @@ use super::{Aggregate, Query};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GroupKey(pub(crate) Vec<Value>);
 
-pub(crate) fn compare_nulls_last(one: Field<'_>, other: Field<'_>) -> Ordering {
-    compare(one, other).unwrap_or_else(|| (one == Field::Null).cmp(&(other == Field::Null)))
+pub(crate) fn compare_nulls_last(a: Field<'_>, b: Field<'_>) -> Ordering {
+    compare(a, b).unwrap_or_else(|| (a == Field::Null).cmp(&(b == Field::Null)))
 }
 
 impl Ord for GroupKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let mut each =
+        let mut orderings =
             self.0.iter().zip(&other.0).map(|(a, b)| compare_nulls_last(a.into(), b.into()));
-        each.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
+        orderings.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
     }
 }
 
@@ -50,8 +50,9 @@ impl Eq for GroupKey {}
 /// Returns the approximate memory usage of these values in bytes.
 #[must_use]
 pub fn values_bytes(values: &[Value]) -> usize {
-    let text = |value: &Value| if let Value::Varchar(text) = value { text.len() } else { 0 };
-    values.iter().map(|value| size_of::<Value>() + text(value)).sum()
+    let string_bytes =
+        |value: &Value| if let Value::Varchar(text) = value { text.len() } else { 0 };
+    values.iter().map(|value| size_of::<Value>() + string_bytes(value)).sum()
 }
 
 /// A group and the start time of one of its buckets.
@@ -92,7 +93,8 @@ impl<'a> Aggregator<'a> {
     /// Creates an aggregator for rows with these columns.
     #[must_use]
     pub fn new(query: &'a Query, columns: &'a [Column]) -> Self {
-        let locator = |aggregate: &Aggregate| aggregate.column.map(|at| Locator::new(columns, at));
+        let locator =
+            |aggregate: &Aggregate| aggregate.column.map(|column| Locator::new(columns, column));
         let locators = query.aggregates.iter().map(locator).collect();
         let buckets = BucketTable::new(query, columns);
         let growth = Growth::of(query, columns);
@@ -132,15 +134,17 @@ impl<'a> Aggregator<'a> {
         if query.condition.is_some() || !query.group_by.is_empty() {
             return rows.iter().try_for_each(|(time, bytes)| self.add_row(*time, bytes));
         }
+
         // Without a filter or grouping, the time alone determines a row's bucket, so each bucket's rows are added
         // column by column.
         while let Some((time, _)) = rows.first() {
             let bucket = self.buckets.find(*time, &[]);
             let times = self.buckets.current_times();
-            let more = rows[1..].iter().take_while(|(time, _)| times.contains(time)).count();
-            let (inside, rest) = rows.split_at(1 + more);
+            let following = rows[1..].iter().take_while(|(time, _)| times.contains(time)).count();
+            let (bucket_rows, rest) = rows.split_at(1 + following);
+
             for (part, column) in self.buckets.partials(bucket).iter_mut().zip(&self.locators) {
-                part.add_column(column.as_ref(), inside)?;
+                part.add_column(column.as_ref(), bucket_rows)?;
             }
             rows = rest;
         }
@@ -164,13 +168,18 @@ impl<'a> Aggregator<'a> {
     #[cold]
     pub(crate) fn add_near_limit(&mut self, time: u64, fields: &[Field<'_>]) {
         let query = self.query;
-        if self.is_over_limit || query.condition.as_ref().is_some_and(|it| !it.holds(fields)) {
+        if self.is_over_limit
+            || query.condition.as_ref().is_some_and(|filter| !filter.holds(fields))
+        {
             return;
         }
+
         let string_bytes =
             |field: Field<'_>| if let Field::Text(text) = field { text.len() } else { 0 };
 
-        let group_bytes: usize = query.group_by.iter().map(|at| string_bytes(fields[*at])).sum();
+        // A group that alone exceeds the limit is rejected before its strings are copied.
+        let group_bytes: usize =
+            query.group_by.iter().map(|column| string_bytes(fields[*column])).sum();
         if group_bytes * GROUP_COPIES > MAX_QUERY_BYTES {
             self.is_over_limit = true;
             return;
@@ -239,7 +248,7 @@ fn input_of<'r>(
     fields: &[Field<'r>],
 ) -> (Field<'r>, ColumnType) {
     match aggregate.column {
-        Some(at) => (fields[at], columns[at].kind),
+        Some(column) => (fields[column], columns[column].kind),
         None => (Field::Bool(true), ColumnType::Bool),
     }
 }

@@ -22,8 +22,10 @@ pub(crate) struct BucketTable<'a> {
     /// The start of the current time bucket in ms, and its time range in the unit of the index.
     start: u64,
     times: RangeInclusive<u64>,
-    /// The encoding of the bucket that was found last, and its number. The next row often belongs to it too.
-    last: (Vec<u8>, usize),
+    /// The encoding of the bucket that was found last. The next row often belongs to it too.
+    last_encoded: Vec<u8>,
+    /// The number of that bucket.
+    last_number: usize,
     /// The buffer in which the next bucket is encoded.
     encoded: Vec<u8>,
     bytes: usize,
@@ -43,7 +45,8 @@ impl<'a> BucketTable<'a> {
             partials: Vec::new(),
             start: 0,
             times: RangeInclusive::new(1, 0),
-            last: (Vec::new(), 0),
+            last_encoded: Vec::new(),
+            last_number: 0,
             encoded: Vec::new(),
             bytes: 0,
             may_grow: query.empty_partials().iter().any(PartialAggregate::may_grow),
@@ -57,7 +60,8 @@ impl<'a> BucketTable<'a> {
         if !self.times.contains(&time) {
             let Query { every, unit, .. } = self.query;
             let millis = every.bucket_containing(unit.to_millis(time));
-            (self.start, self.times) = (*millis.start(), unit.range_of(&millis));
+            self.start = *millis.start();
+            self.times = unit.range_of(&millis);
         }
         self.start
     }
@@ -71,7 +75,7 @@ impl<'a> BucketTable<'a> {
     #[inline]
     pub(crate) fn find(&mut self, time: u64, fields: &[Field<'_>]) -> usize {
         if self.query.group_by.is_empty() && !self.ids.is_empty() && self.times.contains(&time) {
-            let (_, number) = self.last;
+            let number = self.last_number;
             if self.ids[number].1 == self.start {
                 return number;
             }
@@ -83,19 +87,27 @@ impl<'a> BucketTable<'a> {
         let start = self.enter(time);
         self.encoded.clear();
         self.encoded.extend_from_slice(&start.to_le_bytes());
-        self.query.group_by.iter().for_each(|at| encode(fields[*at], &mut self.encoded));
-        if self.encoded != self.last.0 {
-            let known = self.numbers.get(&self.encoded[..]).copied();
-            self.last.1 = known.unwrap_or_else(|| self.create(fields));
-            std::mem::swap(&mut self.last.0, &mut self.encoded);
+        for column in &self.query.group_by {
+            encode(fields[*column], &mut self.encoded);
         }
-        self.last.1
+
+        // Consecutive rows of one bucket skip the hash table.
+        if self.encoded != self.last_encoded {
+            let number = self.numbers.get(&self.encoded[..]).copied();
+            self.last_number = number.unwrap_or_else(|| self.create(fields));
+            std::mem::swap(&mut self.last_encoded, &mut self.encoded);
+        }
+        self.last_number
     }
 
     fn create(&mut self, fields: &[Field<'_>]) -> usize {
-        let value = |at: &usize| fields[*at].value(self.columns[*at].kind).unwrap_or(Value::Null);
+        let value = |column: &usize| {
+            fields[*column].value(self.columns[*column].kind).unwrap_or(Value::Null)
+        };
         let group = GroupKey(self.query.group_by.iter().map(value).collect());
-        let (number, partials) = (self.ids.len(), self.query.empty_partials());
+        let number = self.ids.len();
+        let partials = self.query.empty_partials();
+
         self.bytes += values_bytes(&group.0) + partial::total_bytes(&partials);
         self.numbers.insert(self.encoded[..].into(), number);
         self.ids.push((group, self.start));
@@ -115,7 +127,8 @@ impl<'a> BucketTable<'a> {
 
     /// Adds each of `floats`, the bits of an `f64`, to its element of `buckets`. The aggregate must be a sum or a mean.
     pub(crate) fn add_to_sums(&mut self, aggregate: usize, buckets: &[usize], floats: &[u64]) {
-        let (width, partials) = (self.query.aggregates.len(), &mut self.partials[..]);
+        let width = self.query.aggregates.len();
+        let partials = &mut self.partials[..];
         for (bucket, bits) in buckets.iter().zip(floats) {
             if let PartialAggregate::Sum(sum) = &mut partials[bucket * width + aggregate] {
                 sum.add_float(f64::from_bits(*bits));
@@ -143,7 +156,8 @@ impl<'a> BucketTable<'a> {
 
     /// Sorts the buckets by group and time.
     pub(crate) fn into_result(self) -> PartialResult {
-        let (width, mut partials) = (self.query.aggregates.len(), self.partials.into_iter());
+        let width = self.query.aggregates.len();
+        let mut partials = self.partials.into_iter();
         let buckets = self.ids.into_iter().map(|id| (id, partials.by_ref().take(width).collect()));
         // Time buckets were created in descending order, from which `collect` builds the map in linear time.
         PartialResult::new(buckets.collect())
@@ -152,8 +166,9 @@ impl<'a> BucketTable<'a> {
 
 /// Appends an encoding of a field that is equal exactly for the fields that compare as equal.
 #[inline]
-fn encode(field: Field<'_>, to: &mut Vec<u8>) {
-    to.push(u8::from(field != Field::Null));
+fn encode(field: Field<'_>, buffer: &mut Vec<u8>) {
+    buffer.push(u8::from(field != Field::Null));
+
     let number = match field {
         Field::Null => return,
         Field::Bool(value) => value.into(),
@@ -163,8 +178,9 @@ fn encode(field: Field<'_>, to: &mut Vec<u8>) {
         Field::Real(number) => (number + 0.0).to_bits(),
         Field::Text(text) => text.len() as u64,
     };
-    to.extend_from_slice(&number.to_le_bytes());
+    buffer.extend_from_slice(&number.to_le_bytes());
+
     if let Field::Text(text) = field {
-        to.extend_from_slice(text.as_bytes());
+        buffer.extend_from_slice(text.as_bytes());
     }
 }

@@ -59,6 +59,7 @@ impl BatchColumn {
     fn field(&self, row: usize, kind: ColumnType) -> Field<'_> {
         let value = self.values.get(row).filter(|_| self.nulls.get(row) != Some(&true));
         let Some(&value) = value else { return Field::Null };
+
         match kind {
             ColumnType::Bool => Field::Bool(value != 0),
             ColumnType::Float | ColumnType::Double => Field::Real(f64::from_bits(value)),
@@ -153,39 +154,48 @@ impl Aggregator<'_> {
     fn add_by_time(&mut self, batch: &ColumnBatch, mut rows: Range<usize>) {
         while !rows.is_empty() {
             let bucket = self.buckets.find(batch.times[rows.start], &[]);
-            let inside = self.rows_in_time_bucket(batch, &rows);
-            rows.start = inside.end;
-            self.add_to_bucket(batch, bucket, inside);
+            let bucket_rows = self.rows_in_time_bucket(batch, &rows);
+            rows.start = bucket_rows.end;
+            self.add_to_bucket(batch, bucket, bucket_rows);
         }
     }
 
     /// Groups by one string column. Each string's bucket is looked up only once per time bucket.
     fn add_by_string(&mut self, batch: &mut ColumnBatch, group: usize, mut rows: Range<usize>) {
-        let mut known = std::mem::take(&mut batch.columns[group].string_buckets);
+        // The buffers are taken out of the batch, so that they can change while its columns are borrowed.
+        let mut string_buckets = std::mem::take(&mut batch.columns[group].string_buckets);
         let mut row_buckets = std::mem::take(&mut batch.row_buckets);
-        known.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
+        string_buckets.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
+
         let strings = &batch.columns[group].values;
         while !rows.is_empty() {
             let start = self.buckets.enter(batch.times[rows.start]);
-            let inside = self.rows_in_time_bucket(batch, &rows);
-            rows.start = inside.end;
+            let bucket_rows = self.rows_in_time_bucket(batch, &rows);
+            rows.start = bucket_rows.end;
+
             let mut bucket_of = |this: &mut Self, row: usize| {
-                let known = &mut known[strings[row] as usize];
-                if known.0 != start || known.1 == UNKNOWN_BUCKET {
-                    *known = (start, this.bucket_of_string(batch, group, row));
+                let (cached_start, bucket) = &mut string_buckets[strings[row] as usize];
+                if *cached_start != start || *bucket == UNKNOWN_BUCKET {
+                    *bucket = this.bucket_of_string(batch, group, row);
+                    *cached_start = start;
                 }
-                known.1
+                *bucket
             };
-            if is_uniform(&strings[inside.clone()]) {
-                let bucket = bucket_of(self, inside.start);
-                self.add_to_bucket(batch, bucket, inside);
+
+            // Rows with the same string share a bucket, and are added together.
+            if is_uniform(&strings[bucket_rows.clone()]) {
+                let bucket = bucket_of(self, bucket_rows.start);
+                self.add_to_bucket(batch, bucket, bucket_rows);
                 continue;
             }
+
             row_buckets.clear();
-            row_buckets.extend(inside.clone().map(|row| bucket_of(self, row)));
-            self.add_to_buckets(batch, &row_buckets, inside);
+            row_buckets.extend(bucket_rows.clone().map(|row| bucket_of(self, row)));
+            self.add_to_buckets(batch, &row_buckets, bucket_rows);
         }
-        (batch.columns[group].string_buckets, batch.row_buckets) = (known, row_buckets);
+
+        batch.columns[group].string_buckets = string_buckets;
+        batch.row_buckets = row_buckets;
     }
 
     #[inline(never)]
@@ -198,14 +208,18 @@ impl Aggregator<'_> {
     /// Adds each row to its element of `buckets`, one aggregate at a time.
     fn add_to_buckets(&mut self, batch: &ColumnBatch, buckets: &[usize], rows: Range<usize>) {
         for (number, aggregate) in self.query.aggregates.iter().enumerate() {
-            let column = aggregate.column.map(|at| (&batch.columns[at], self.columns[at].kind));
+            let column =
+                aggregate.column.map(|index| (&batch.columns[index], self.columns[index].kind));
             let floats = column
                 .filter(|(_, kind)| matches!(kind, ColumnType::Float | ColumnType::Double))
                 .and_then(|(column, _)| column.without_nulls(&rows));
-            if let (true, Some(floats)) = (is_sum(aggregate), floats) {
+            if is_sum(aggregate)
+                && let Some(floats) = floats
+            {
                 self.buckets.add_to_sums(number, buckets, floats);
                 continue;
             }
+
             for (bucket, row) in buckets.iter().zip(rows.clone()) {
                 let (field, kind) = field_of(column, row);
                 self.buckets.partials(*bucket)[number].add(batch.times[row], field, kind);
@@ -217,9 +231,11 @@ impl Aggregator<'_> {
         for (part, aggregate) in
             self.buckets.partials(bucket).iter_mut().zip(&self.query.aggregates)
         {
-            let column = aggregate.column.map(|at| (&batch.columns[at], self.columns[at].kind));
+            let column =
+                aggregate.column.map(|index| (&batch.columns[index], self.columns[index].kind));
             let dense =
                 column.and_then(|(column, kind)| Some((column.without_nulls(&rows)?, kind)));
+
             match (part, dense) {
                 (PartialAggregate::Count(count), _) if column.is_none() || dense.is_some() => {
                     *count += rows.len() as u64;

@@ -50,8 +50,8 @@ impl Distinct {
     fn insert(&mut self, fingerprint: u64) {
         match self {
             Self::Sketch(sketch) => sketch.update_value(fingerprint),
-            Self::Exact(all, max_values) => {
-                if all.insert(fingerprint) && all.len() > *max_values {
+            Self::Exact(fingerprints, max_values) => {
+                if fingerprints.insert(fingerprint) && fingerprints.len() > *max_values {
                     self.convert_to_sketch(empty_sketch());
                 }
             }
@@ -65,17 +65,21 @@ impl Distinct {
 
     pub(crate) fn merge(&mut self, other: &Self) {
         match (&mut *self, other) {
-            (_, Self::Exact(more, _)) => more.iter().for_each(|one| self.insert(*one)),
-            (Self::Exact(..), Self::Sketch(more)) => self.convert_to_sketch(more.clone()),
-            (Self::Sketch(sketch), Self::Sketch(more)) => {
-                sketch.update(&more.to_sketch(HllType::Hll8));
+            (_, Self::Exact(fingerprints, _)) => {
+                for fingerprint in fingerprints {
+                    self.insert(*fingerprint);
+                }
+            }
+            (Self::Exact(..), Self::Sketch(other)) => self.convert_to_sketch(other.clone()),
+            (Self::Sketch(sketch), Self::Sketch(other)) => {
+                sketch.update(&other.to_sketch(HllType::Hll8));
             }
         }
     }
 
     pub(crate) fn count(&self) -> u64 {
         match self {
-            Self::Exact(all, _) => all.len() as u64,
+            Self::Exact(fingerprints, _) => fingerprints.len() as u64,
             // This estimator does not depend on the order of the values. The lower bound keeps an estimate from being
             // mistaken for an exact count.
             Self::Sketch(sketch) => {
@@ -86,7 +90,7 @@ impl Distinct {
 
     pub(crate) fn heap_bytes(&self) -> usize {
         match self {
-            Self::Exact(all, _) => all.len() * 2 * size_of::<u64>(),
+            Self::Exact(fingerprints, _) => fingerprints.len() * 2 * size_of::<u64>(),
             Self::Sketch(sketch) => sketch.estimated_size(),
         }
     }
@@ -94,7 +98,9 @@ impl Distinct {
     pub(crate) fn to_wire(&self) -> pb::Part {
         let mut part = pb::Part::default();
         match self {
-            Self::Exact(all, _) => part.fingerprints = all.iter().copied().collect(),
+            Self::Exact(fingerprints, _) => {
+                part.fingerprints = fingerprints.iter().copied().collect()
+            }
             Self::Sketch(sketch) => part.sketch = sketch.serialize(HllType::Hll8).into(),
         }
         part
@@ -104,6 +110,7 @@ impl Distinct {
         if part.sketch.is_empty() {
             return Ok(Self::Exact(part.fingerprints.iter().copied().collect(), MAX_EXACT_VALUES));
         }
+
         let mut sketch = empty_sketch();
         sketch.update(&HllSketch::deserialize(&part.sketch).map_err(|_| Malformed("sketch"))?);
         Ok(Self::Sketch(sketch))

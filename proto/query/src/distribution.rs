@@ -52,18 +52,23 @@ impl Distribution {
             // The other kinds of stores lose accuracy or grow if a few values are far from the rest.
             let sketch = DdSketchBuilder::new(RELATIVE_ERROR).store(StoreKind::Sparse).build();
             let mut sketch = sketch.expect("the accuracy is valid");
-            std::mem::take(&mut self.exact).into_iter().for_each(|number| sketch.update(number));
+            for number in std::mem::take(&mut self.exact) {
+                sketch.update(number);
+            }
             Box::new(sketch)
         })
     }
 
     pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Malformed> {
-        other.exact.iter().for_each(|number| self.add(*number));
+        for number in &other.exact {
+            self.add(*number);
+        }
         self.minus_infinities += other.minus_infinities;
         self.infinities += other.infinities;
         self.nans += other.nans;
+
         match &other.sketch {
-            Some(more) => self.sketch_mut().merge(more).map_err(|_| Malformed("sketch")),
+            Some(sketch) => self.sketch_mut().merge(sketch).map_err(|_| Malformed("sketch")),
             None => Ok(()),
         }
     }
@@ -84,19 +89,22 @@ impl Distribution {
 
     /// Returns the value with this 0-based rank.
     fn value_at_rank(&mut self, rank: u64) -> Option<f64> {
+        // The infinities and NaNs are only counted, and rank on either side of the finite numbers.
         let Some(rank) = rank.checked_sub(self.minus_infinities) else {
             return Some(f64::NEG_INFINITY);
         };
         if let Some(above) = rank.checked_sub(self.finite_count()) {
             return Some(if above < self.infinities { f64::INFINITY } else { f64::NAN });
         }
+
         match &self.sketch {
             None => Some(*self.exact.select_nth_unstable_by(rank as usize, f64::total_cmp).1),
             Some(sketch) if rank == 0 => sketch.min_value(),
             // The sketch rounds a rank down.
-            Some(sketch) => sketch
-                .quantile(((rank as f64 + 0.5) / (self.finite_count() - 1) as f64).min(1.0))
-                .ok()?,
+            Some(sketch) => {
+                let quantile = (rank as f64 + 0.5) / (self.finite_count() - 1) as f64;
+                sketch.quantile(quantile.min(1.0)).ok()?
+            }
         }
     }
 
@@ -116,11 +124,14 @@ impl Distribution {
         let pb::Part { minus_infinities, infinities, nans, .. } = *part;
         let mut decoded =
             Self { minus_infinities, infinities, nans, ..Self::new(MAX_EXACT_VALUES) };
+
         if !part.sketch.is_empty() {
             let sketch = DdSketch::deserialize_compat(&part.sketch, StoreKind::Sparse);
             decoded.sketch = Some(Box::new(sketch.map_err(|_| Malformed("sketch"))?));
         }
-        part.numbers.iter().for_each(|number| decoded.add(*number));
+        for number in &part.numbers {
+            decoded.add(*number);
+        }
         Ok(decoded)
     }
 }

@@ -39,6 +39,67 @@ enum Method {
     Constant(Value),
 }
 
+impl Method {
+    /// Parses the method for one result column of a function.
+    fn parse(text: &str, function: Function, column: &Column) -> Result<Self, Refusal> {
+        // A count is never null, so the constant need not be an integer.
+        if matches!(function, Function::Count | Function::Distinct) && text.parse::<f64>().is_ok() {
+            return Ok(Self::Previous);
+        }
+
+        match text {
+            "previous" => Ok(Self::Previous),
+            "linear" => Ok(Self::Linear),
+            _ => parse_constant(text, column).map(Self::Constant).map_err(|error| {
+                invalid_parameter(format!(
+                    "fill must be true, false, previous, linear or a constant: {}",
+                    error.text
+                ))
+            }),
+        }
+    }
+}
+
+impl FieldRule {
+    /// Fills one field in the rows of one group, and counts the new values in `added_bytes`. `earlier` has the
+    /// group's results before the range.
+    fn fill(
+        &self,
+        field: usize,
+        rows: &mut [Row],
+        earlier: &[Row],
+        added_bytes: &mut usize,
+    ) -> Result<(), Refusal> {
+        // The samples are chosen first, so that a filled gap never becomes the source for another.
+        let is_sample = |(_, values): &Row| values[field - self.rank] != Value::Null;
+        let sample_rows: Vec<usize> = (0..rows.len()).filter(|i| is_sample(&rows[*i])).collect();
+        let before_range = earlier
+            .iter()
+            .rfind(|row| is_sample(row))
+            .map(|(time, values)| (*time, &values[field]));
+
+        for i in 0..rows.len() {
+            let Err(next) = sample_rows.binary_search(&i) else { continue };
+            let sample = |row: &usize| (rows[*row].0, &rows[*row].1[field]);
+            let before = sample_rows[..next].last().map(sample).or(before_range);
+            let after = sample_rows.get(next).map(sample);
+
+            let value = match &self.method {
+                Method::Previous => before.map(|(_, value)| value.clone()),
+                Method::Linear => before
+                    .zip(after)
+                    .and_then(|ends| interpolate(ends.into(), rows[i].0, self.kind)),
+                Method::Constant(value) => Some(value.clone()),
+            };
+            rows[i].1[field] = value.unwrap_or(Value::Null);
+
+            *added_bytes += values_bytes(&rows[i].1[field..=field]) - size_of::<Value>();
+            check_memory(*added_bytes)?;
+        }
+        Ok(())
+    }
+}
+
 impl GapFill {
     /// Parses `previous`, `linear`, or a constant that every aggregate field of the query can hold.
     pub(crate) fn parse(text: &str, query: &Query) -> Result<Self, Refusal> {
@@ -46,32 +107,15 @@ impl GapFill {
         let functions = query.aggregates.iter().flat_map(|aggregate| {
             (0..aggregate.function.field_names().len()).map(|rank| (aggregate.function, rank))
         });
-        let fields = query.result_columns[group_columns..].iter().zip(functions).map(
-            |(column, (function, rank))| {
-                let method = match text {
-                    // A count is never null, so the constant need not be an integer.
-                    _ if matches!(function, Function::Count | Function::Distinct)
-                        && text.parse::<f64>().is_ok() =>
-                    {
-                        Method::Previous
-                    }
-                    "previous" => Method::Previous,
-                    "linear" => Method::Linear,
-                    _ => Method::Constant(parse_constant(text, column).map_err(|error| {
-                        invalid_parameter(format!(
-                            "fill must be true, false, previous, linear or a constant: {}",
-                            error.text
-                        ))
-                    })?),
-                };
-                Ok(FieldRule { kind: column.kind, method, rank })
-            },
-        );
-        Ok(Self {
-            group_columns,
-            fields: fields.collect::<Result<_, Refusal>>()?,
-            earlier: Vec::new(),
-        })
+
+        let mut fields = Vec::new();
+        for (column, (function, rank)) in
+            query.result_columns[group_columns..].iter().zip(functions)
+        {
+            let method = Method::parse(text, function, column)?;
+            fields.push(FieldRule { kind: column.kind, method, rank });
+        }
+        Ok(Self { group_columns, fields, earlier: Vec::new() })
     }
 
     /// Also fills the first gaps of each group, from these results before the range.
@@ -96,6 +140,7 @@ impl GapFill {
             }
             Method::Previous | Method::Linear => 0,
         };
+
         let per_row: usize = self.fields.iter().enumerate().map(longest).sum();
         per_row.saturating_mul(rows.len()).min(MAX_QUERY_BYTES)
     }
@@ -107,38 +152,15 @@ impl GapFill {
     pub fn apply(&self, rows: &mut [Row]) -> Result<usize, Refusal> {
         let group = |(_, values): &Row| GroupKey(values[..self.group_columns].to_vec());
         let mut added_bytes = 0;
-        for rows in rows.chunk_by_mut(|one, other| group(one) == group(other)) {
+        for rows in rows.chunk_by_mut(|a, b| group(a) == group(b)) {
             let own_group = group(&rows[0]);
             let earlier =
                 &self.earlier[self.earlier.partition_point(|row| group(row) < own_group)..];
             let earlier = &earlier[..earlier.partition_point(|row| group(row) == own_group)];
 
             // The first field of an aggregate is filled last, because it marks the gaps.
-            for (number, FieldRule { kind, method, rank }) in self.fields.iter().enumerate().rev() {
-                let field = self.group_columns + number;
-                let known: Vec<usize> =
-                    (0..rows.len()).filter(|at| rows[*at].1[field - rank] != Value::Null).collect();
-                let before_range = earlier
-                    .iter()
-                    .rfind(|(_, values)| values[field - rank] != Value::Null)
-                    .map(|(time, values)| (*time, &values[field]));
-
-                for at in 0..rows.len() {
-                    let Err(next) = known.binary_search(&at) else { continue };
-                    let sample = |at: &usize| (rows[*at].0, &rows[*at].1[field]);
-                    let before = known[..next].last().map(sample).or(before_range);
-                    let after = known.get(next).map(sample);
-                    let value = match method {
-                        Method::Previous => before.map(|(_, value)| value.clone()),
-                        Method::Linear => before
-                            .zip(after)
-                            .and_then(|ends| interpolate(ends.into(), rows[at].0, *kind)),
-                        Method::Constant(value) => Some(value.clone()),
-                    };
-                    rows[at].1[field] = value.unwrap_or(Value::Null);
-                    added_bytes += values_bytes(&rows[at].1[field..=field]) - size_of::<Value>();
-                    check_memory(added_bytes)?;
-                }
+            for (number, rule) in self.fields.iter().enumerate().rev() {
+                rule.fill(self.group_columns + number, rows, earlier, &mut added_bytes)?;
             }
         }
         Ok(added_bytes)

@@ -112,6 +112,7 @@ impl<'a> Lookback<'a> {
             }
             Some(length) => Some(Duration::from_millis(length.nominal_ms())),
         };
+
         let needs_results = matches!(fill, Some("previous" | "linear"));
         Ok(Self {
             query,
@@ -146,22 +147,23 @@ impl<'a> Lookback<'a> {
         }
     }
 
-    /// Merges some rows of a range into `found`, as far as they can affect `result`.
+    /// Merges some rows of a range into `range_result`, as far as they can affect `result`.
     ///
     /// # Errors
     /// The range exceeds the bucket or memory limit.
     pub fn add_rows(
         &self,
-        found: &mut QueryResult<'_>,
+        range_result: &mut QueryResult<'_>,
         mut parts: PartialResult,
         result: &QueryResult<'_>,
     ) -> Result<(), Refusal> {
         if !self.adds_groups && !self.has_one_group {
             parts.buckets.retain(|(group, _), _| result.buckets_of(group).next().is_some());
         }
+
         self.prune(&mut parts, false);
-        found.merge(parts)?;
-        self.prune(&mut found.partials, false);
+        range_result.merge(parts)?;
+        self.prune(&mut range_result.partials, false);
         Ok(())
     }
 
@@ -172,10 +174,10 @@ impl<'a> Lookback<'a> {
     pub fn add_range(
         &self,
         earlier: &mut QueryResult<'_>,
-        mut found: PartialResult,
+        mut range_result: PartialResult,
     ) -> Result<(), Refusal> {
-        self.prune(&mut found, true);
-        earlier.merge(found)?;
+        self.prune(&mut range_result, true);
+        earlier.merge(range_result)?;
         self.prune(&mut earlier.partials, true);
         Ok(())
     }
@@ -183,7 +185,7 @@ impl<'a> Lookback<'a> {
     /// Removes the buckets that no aggregate needs, except for the newest of each group. Unless the buckets are final,
     /// further rows can still give them a result.
     fn prune(&self, earlier: &mut PartialResult, is_final: bool) {
-        let mut kept = BTreeMap::new();
+        let mut kept_buckets = BTreeMap::new();
         let mut current_group = None;
         let mut missing = Vec::new();
 
@@ -193,11 +195,13 @@ impl<'a> Lookback<'a> {
                 current_group = Some(id.0.clone());
                 missing = self.needed_buckets();
             }
+
             if self.take_bucket(&parts, &mut missing, is_final) || is_newest {
-                kept.insert(id, parts);
+                kept_buckets.insert(id, parts);
             }
         }
-        *earlier = PartialResult::new(kept);
+
+        *earlier = PartialResult::new(kept_buckets);
     }
 
     /// Returns whether rows that are older than those of `earlier` cannot change `result`.
@@ -260,10 +264,10 @@ impl<'a> Lookback<'a> {
                 aggregate.function.definition().accumulator,
                 Accumulator::Rank(Order::Newest, _)
             );
-            let counts =
+            let is_counted =
                 spans_buckets(aggregate) || ((is_final || !is_lag) && has_result(aggregate, part));
-            is_needed |= counts || !is_final;
-            *missing -= u8::from(counts);
+            is_needed |= is_counted || !is_final;
+            *missing -= u8::from(is_counted);
         }
         is_needed
     }

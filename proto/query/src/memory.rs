@@ -43,7 +43,7 @@ pub(crate) struct Growth {
 
 impl Growth {
     pub(crate) fn of(query: &Query, columns: &[Column]) -> Self {
-        let is_string = |at: usize| columns[at].kind == ColumnType::Varchar;
+        let is_string = |column: usize| columns[column].kind == ColumnType::Varchar;
         let bucket_bytes = query.aggregates.len() * size_of::<PartialAggregate>()
             + (query.group_by.len() + 1) * VALUE_OVERHEAD_BYTES;
         let mut growth = Self { bucket_bytes, row_bytes: 0, string_copies: 0 };
@@ -53,7 +53,7 @@ impl Growth {
             growth.row_bytes += bucket_bytes;
         }
         growth.string_copies +=
-            query.group_by.iter().filter(|at| is_string(**at)).count() * GROUP_COPIES;
+            query.group_by.iter().filter(|column| is_string(**column)).count() * GROUP_COPIES;
 
         for aggregate in &query.aggregates {
             let keeps_values = matches!(

@@ -22,9 +22,10 @@ impl Moments {
         if self.count == 0 {
             *self = *other;
         } else if other.count > 0 {
-            let (count, distance) =
-                (self.count.saturating_add(other.count), other.mean - self.mean);
+            let count = self.count.saturating_add(other.count);
+            let distance = other.mean - self.mean;
             let share = other.count as f64 / count as f64;
+
             self.squared_deviations +=
                 other.squared_deviations + distance * distance * self.count as f64 * share;
             self.mean += distance * share;

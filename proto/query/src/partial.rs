@@ -70,8 +70,13 @@ impl Sum {
     pub(crate) fn add_floats(&mut self, numbers: impl IntoIterator<Item = f64>) {
         // A local copy can stay in registers.
         let mut sum = *self;
-        numbers.into_iter().for_each(|number| sum.add_float(number));
-        (self.count, self.float, self.compensation) = (sum.count, sum.float, sum.compensation);
+        for number in numbers {
+            sum.add_float(number);
+        }
+
+        self.count = sum.count;
+        self.float = sum.float;
+        self.compensation = sum.compensation;
     }
 
     /// The fast path for a numeric column. Adds rows up to the first that needs full decoding, and returns how many it
@@ -79,19 +84,19 @@ impl Sum {
     fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {
         let add_float = |sum: &mut Self, number| sum.add(number);
         let add_integer = |sum: &mut Self, number: i64| sum.integer += i128::from(number);
+
         match column.kind() {
             ColumnType::Double => {
-                self.add_each(column, rows, |s, n| add_float(s, f64::from_le_bytes(n)))
+                self.add_each(column, rows, |sum, bytes| add_float(sum, f64::from_le_bytes(bytes)))
             }
-            ColumnType::Float => {
-                self.add_each(column, rows, |s, n| add_float(s, f32::from_le_bytes(n).into()))
-            }
-            ColumnType::BigInt => {
-                self.add_each(column, rows, |s, n| add_integer(s, i64::from_le_bytes(n)))
-            }
-            ColumnType::Int => {
-                self.add_each(column, rows, |s, n| add_integer(s, i32::from_le_bytes(n).into()))
-            }
+            ColumnType::Float => self.add_each(column, rows, |sum, bytes| {
+                add_float(sum, f32::from_le_bytes(bytes).into())
+            }),
+            ColumnType::BigInt => self
+                .add_each(column, rows, |sum, bytes| add_integer(sum, i64::from_le_bytes(bytes))),
+            ColumnType::Int => self.add_each(column, rows, |sum, bytes| {
+                add_integer(sum, i32::from_le_bytes(bytes).into())
+            }),
             _ => 0,
         }
     }
@@ -104,12 +109,14 @@ impl Sum {
         rows: &[TimedRow<'_>],
         add: impl Fn(&mut Self, [u8; BYTES]),
     ) -> usize {
-        let (mut sum, mut added) = (*self, 0);
+        let mut sum = *self;
+        let mut added = 0;
         for (_, row) in rows {
             let Some(number) = column.bytes(row).and_then(<[u8]>::first_chunk) else { break };
             add(&mut sum, *number);
             added += 1;
         }
+
         *self = Self { count: sum.count + added as u64, ..sum };
         added
     }
@@ -219,9 +226,13 @@ impl PartialAggregate {
         mut rows: &[TimedRow<'_>],
     ) -> Result<(), RowError> {
         loop {
-            if let (Self::Sum(sum), Some(column)) = (&mut *self, column) {
+            if let Self::Sum(sum) = self
+                && let Some(column) = column
+            {
                 rows = &rows[sum.add_column(column, rows)..];
             }
+
+            // The general path takes one row, after which a sum returns to its fast path.
             let Some(((time, row), rest)) = rows.split_first() else { return Ok(()) };
             match column {
                 Some(column) => self.add(*time, column.field(row)?, column.kind()),
@@ -234,12 +245,12 @@ impl PartialAggregate {
     /// Merges the state of other rows. Among rows with the same time, those in `self` count as newer inserts.
     pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Malformed> {
         match (self, other) {
-            (Self::Count(count), Self::Count(more)) => *count += more,
-            (Self::Sum(sum), Self::Sum(more)) => {
-                sum.count += more.count;
-                sum.integer += more.integer;
-                sum.add(more.float);
-                sum.compensation += more.compensation;
+            (Self::Count(count), Self::Count(other)) => *count += other,
+            (Self::Sum(sum), Self::Sum(other)) => {
+                sum.count += other.count;
+                sum.integer += other.integer;
+                sum.add(other.float);
+                sum.compensation += other.compensation;
             }
             (Self::Selected(selection, selected), Self::Selected(_, Some((time, value))))
                 if selected
@@ -248,13 +259,15 @@ impl PartialAggregate {
             {
                 *selected = Some((*time, value.clone()));
             }
-            (Self::Distinct(distinct), Self::Distinct(more)) => distinct.merge(more),
-            (Self::Distribution(numbers), Self::Distribution(more)) => numbers.merge(more)?,
-            (Self::Moments(moments), Self::Moments(more)) => moments.merge(more),
-            (Self::Series(series), Self::Series(Some(more))) => join(series, *more),
-            (Self::Ranking(ranking), Self::Ranking(more)) => ranking.merge(&more.entries),
-            (Self::Frequencies(frequencies), Self::Frequencies(more)) => {
-                more.iter().for_each(|(count, value)| frequencies.add(value.clone(), count));
+            (Self::Distinct(distinct), Self::Distinct(other)) => distinct.merge(other),
+            (Self::Distribution(numbers), Self::Distribution(other)) => numbers.merge(other)?,
+            (Self::Moments(moments), Self::Moments(other)) => moments.merge(other),
+            (Self::Series(series), Self::Series(Some(other))) => join(series, *other),
+            (Self::Ranking(ranking), Self::Ranking(other)) => ranking.merge(&other.entries),
+            (Self::Frequencies(frequencies), Self::Frequencies(other)) => {
+                for (count, value) in other.iter() {
+                    frequencies.add(value.clone(), count);
+                }
             }
             // The variants are listed so that a new one fails to compile until it is handled above.
             (
@@ -286,13 +299,11 @@ impl PartialAggregate {
     ) -> Result<(), Refusal> {
         let accumulator = aggregate.function.definition().accumulator;
         let double = |number: Option<f64>| number.map_or(Value::Null, Value::Double);
+
         match (self, accumulator) {
             (Self::Moments(moments), Accumulator::Variance { is_sample, is_root }) => {
-                values.push(double(
-                    moments
-                        .variance(is_sample)
-                        .map(|variance| if is_root { variance.sqrt() } else { variance }),
-                ));
+                let variance = moments.variance(is_sample);
+                values.push(double(if is_root { variance.map(f64::sqrt) } else { variance }));
             }
             (Self::Series(series), Accumulator::Series(change)) => {
                 values.push(double(series.and_then(|series| series.finalize(change, unit))));
@@ -312,6 +323,7 @@ impl PartialAggregate {
     /// Computes the final value of a count, a sum, a selection or a percentile.
     fn into_value(self, aggregate: Aggregate, column: Option<&Column>) -> Result<Value, Refusal> {
         let is_float = column.is_some_and(|column| is_floating_point(column.kind));
+
         Ok(match self {
             Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
             Self::Sum(sum) if sum.count == 0 => Value::Null,
@@ -342,8 +354,8 @@ impl PartialAggregate {
     }
 }
 
-fn join(series: &mut Option<Series>, more: Series) {
-    *series = Some(series.map_or(more, |series| series.join(more)));
+fn join(series: &mut Option<Series>, other: Series) {
+    *series = Some(series.map_or(other, |series| series.join(other)));
 }
 
 /// Returns whether `new` replaces the currently selected value.

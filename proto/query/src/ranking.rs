@@ -33,41 +33,46 @@ impl Ranking {
 
     /// Adds a value after those that rank the same.
     pub(crate) fn add(&mut self, time: u64, field: Field<'_>, kind: ColumnType) {
-        if let Some(at) = self.position(time, field) {
-            self.insert(at, (time, field.value(kind).unwrap_or(Value::Null)));
+        if let Some(position) = self.position(time, field) {
+            self.insert(position, (time, field.value(kind).unwrap_or(Value::Null)));
         }
     }
 
     /// Adds entries after those that rank the same.
     pub(crate) fn merge(&mut self, entries: &[(u64, Value)]) {
         for (time, value) in entries {
-            if let Some(at) = self.position(*time, value.into()) {
-                self.insert(at, (*time, value.clone()));
+            if let Some(position) = self.position(*time, value.into()) {
+                self.insert(position, (*time, value.clone()));
             }
         }
     }
 
     /// Returns the position of a new value, or `None` if it is not among the first.
     fn position(&self, time: u64, field: Field<'_>) -> Option<usize> {
-        let stays_ahead = |(kept_time, kept): &(u64, Value)| match self.order {
-            Order::Greatest => compare(field, kept.into()) != Some(Ordering::Greater),
-            Order::Smallest => compare(field, kept.into()) != Some(Ordering::Less),
-            Order::Newest => time <= *kept_time,
+        let stays_ahead = |(entry_time, entry_value): &(u64, Value)| match self.order {
+            Order::Greatest => compare(field, entry_value.into()) != Some(Ordering::Greater),
+            Order::Smallest => compare(field, entry_value.into()) != Some(Ordering::Less),
+            Order::Newest => time <= *entry_time,
         };
+
         let is_ignored = field == Field::Null && self.order != Order::Newest;
         let is_outranked =
             self.entries.len() >= self.capacity && self.entries.last().is_none_or(stays_ahead);
-        (!is_ignored && !is_outranked).then(|| self.entries.partition_point(stays_ahead))
+        if is_ignored || is_outranked {
+            return None;
+        }
+        Some(self.entries.partition_point(stays_ahead))
     }
 
-    fn insert(&mut self, at: usize, entry: (u64, Value)) {
+    fn insert(&mut self, position: usize, entry: (u64, Value)) {
         if self.entries.len() >= self.capacity
             && let Some(last) = self.entries.pop()
         {
             self.heap_bytes -= entry_bytes(&last);
         }
+
         self.heap_bytes += entry_bytes(&entry);
-        self.entries.insert(at, entry);
+        self.entries.insert(position, entry);
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {

@@ -51,18 +51,19 @@ impl<'a> QueryResult<'a> {
             self.partials = parts;
             return self.check_limits();
         }
-        for (id, more) in parts.buckets {
+
+        for (id, new_parts) in parts.buckets {
             let PartialResult { buckets, bytes } = &mut self.partials;
             match buckets.entry(id) {
                 Entry::Vacant(entry) => {
-                    *bytes += bucket_bytes(entry.key(), &more);
-                    entry.insert(more);
+                    *bytes += bucket_bytes(entry.key(), &new_parts);
+                    entry.insert(new_parts);
                 }
                 Entry::Occupied(entry) => {
                     let parts = entry.into_mut();
-                    let before = partial::total_bytes(parts);
-                    self.query.merge(parts, &more)?;
-                    *bytes = *bytes + partial::total_bytes(parts) - before;
+                    let bytes_before = partial::total_bytes(parts);
+                    self.query.merge(parts, &new_parts)?;
+                    *bytes = *bytes + partial::total_bytes(parts) - bytes_before;
                 }
             }
             self.check_limits()?;
@@ -130,6 +131,7 @@ impl<'a> QueryResult<'a> {
                 let millis = |time| self.query.unit.to_millis(time);
                 let first = start.map(millis).or_else(|| starts().min()).unwrap_or(0);
                 let last = end.map(millis).or_else(|| starts().max()).unwrap_or(first);
+
                 // Months and clock changes make some buckets shorter than their nominal length.
                 let shortest = (self.query.every.length.nominal_ms() / 2).max(1);
                 usize::try_from(last.saturating_sub(first) / shortest)
@@ -160,6 +162,7 @@ impl<'a> QueryResult<'a> {
         end: Option<u64>,
     ) -> Result<(), Refusal> {
         if text.every.is_none() {
+            // A query without time buckets has its single bucket at time 0, even if no row matches.
             self.fill(Some(0), Some(1))?;
         } else if text.fill {
             let millis = |time| self.query.unit.to_millis(time);
@@ -167,6 +170,7 @@ impl<'a> QueryResult<'a> {
                 end.map(|end| end.checked_sub(1).map_or(0, |last| millis(last).saturating_add(1)));
             self.fill(start.map(millis), end)?;
         }
+
         self.window = text.window(&self.query.every)?;
         Ok(())
     }
@@ -180,11 +184,15 @@ impl<'a> QueryResult<'a> {
             Some(end) => end.checked_sub(1),
             None => starts().max().max(first.filter(|_| !self.earlier_groups.is_empty())),
         };
-        let (Some(first), Some(last)) = (first, last) else { return Ok(()) };
+        let Some(first) = first else { return Ok(()) };
+        let Some(last) = last else { return Ok(()) };
+
+        // A query without grouping has one group, even if it has no rows.
         let mut groups: Vec<GroupKey> = self.groups().into_iter().cloned().collect();
         if self.query.group_by.is_empty() {
             groups = vec![GroupKey::default()];
         }
+
         for group in groups {
             let mut next = Some(first);
             while let Some(time) = next.filter(|time| *time <= last) {
@@ -227,22 +235,27 @@ impl<'a> QueryResult<'a> {
     /// Yields the start time and values of each bucket, ordered by group and then by time. Yields an error if a sum
     /// overflows or the result exceeds the memory limit.
     pub fn rows(self) -> impl Iterator<Item = Result<(u64, Vec<Value>), Refusal>> + 'a {
-        let Self { query, columns, partials: parts, window, .. } = self;
-        let names: usize =
+        let Self { query, columns, partials, window, .. } = self;
+        let row_overhead_bytes: usize =
             query.result_columns.iter().map(|column| FIELD_BYTES + column.name.len()).sum();
-        let (mut bytes, mut moving) = (names * parts.buckets.len(), None);
-        parts.buckets.into_iter().map(move |((group, start), mut parts)| {
+        let mut bytes = row_overhead_bytes * partials.buckets.len();
+        let mut group_window = None;
+
+        partials.buckets.into_iter().map(move |((group, start), mut parts)| {
             if let Some(window) = window {
-                moving.take_if(|(of, _)| *of != group);
-                let (_, sliding) = moving
+                // Each group starts with an empty window.
+                group_window.take_if(|(window_group, _)| *window_group != group);
+                let (_, sliding) = group_window
                     .get_or_insert_with(|| (group.clone(), SlidingWindow::new(query, window)));
                 parts = sliding.advance(start, parts)?;
             }
+
             let GroupKey(mut values) = group;
             for (part, aggregate) in parts.into_iter().zip(&query.aggregates) {
-                let column = aggregate.column.and_then(|at| columns.get(at));
+                let column = aggregate.column.and_then(|index| columns.get(index));
                 part.finalize(*aggregate, column, query.unit, &mut values)?;
             }
+
             bytes += aggregator::values_bytes(&values);
             check_memory(bytes).map(|()| (start, values))
         })

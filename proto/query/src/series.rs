@@ -55,16 +55,19 @@ impl Series {
     pub(crate) fn join(self, other: Self) -> Self {
         let (older, newer) =
             if other.newest.time > self.oldest.time { (self, other) } else { (other, self) };
-        let (from, to) = (older.newest, newer.oldest);
+
+        // The step between the two series is in neither summary. If the value falls, the counter has restarted.
+        let from = older.newest;
+        let to = newer.oldest;
         let step = if to.minus(from) < 0.0 { to.value } else { to.minus(from) };
+        let step_area = from.value.midpoint(to.value) * to.time.saturating_sub(from.time) as f64;
+
         Self {
             count: older.count.saturating_add(newer.count),
             oldest: older.oldest,
             newest: newer.newest,
             increase: older.increase + newer.increase + step,
-            area: older.area
-                + newer.area
-                + from.value.midpoint(to.value) * to.time.saturating_sub(from.time) as f64,
+            area: older.area + newer.area + step_area,
         }
     }
 

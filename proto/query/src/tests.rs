@@ -70,7 +70,8 @@ fn later_aggregates() -> String {
 fn percentile(mut numbers: Vec<f64>, part: f64) -> f64 {
     numbers.sort_by(f64::total_cmp);
     let rank = part * (numbers.len() - 1) as f64;
-    let (low, high) = (numbers[rank as usize], numbers[rank.ceil() as usize]);
+    let low = numbers[rank as usize];
+    let high = numbers[rank.ceil() as usize];
     low + (high - low) * rank.fract()
 }
 
@@ -81,7 +82,8 @@ fn run_query(
     rows: &[Row],
     batch_size: usize,
 ) -> Result<Vec<(u64, Vec<Value>)>, String> {
-    let (columns, text) = (columns(), text(words));
+    let columns = columns();
+    let text = text(words);
     let run = || {
         let query = text.to_query(&columns, None)?;
         let sent = Query::from_wire(&pb::Question::from(&query), &columns).unwrap();
@@ -325,7 +327,8 @@ fn variance_is_accurate_for_large_values_with_a_small_spread() {
 fn gaps_are_filled_within_each_group() {
     let rows = [(4000, 5, "b"), (3000, 10, "a"), (0, 0, "a")]
         .map(|(time, n, room)| (time, Some(n), None, Some(room.into())));
-    let (n, none) = (Some, None);
+    let n = Some;
+    let none = None;
     for (method, expected) in [
         ("previous", [n(0), n(0), n(0), n(10), n(10), none, none, none, none, n(5)]),
         ("linear", [n(0), n(3), n(7), n(10), none, none, none, none, none, n(5)]),

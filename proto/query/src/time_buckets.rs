@@ -95,6 +95,7 @@ impl TimeBuckets {
                 "origin, offset and wall_clock need 'every', such as every=1h",
             ));
         }
+
         let wall_clock = Some(WallClock::parse(self.length, self.zone.as_deref(), origin, offset)?);
         Ok(Self { wall_clock, ..self })
     }
@@ -105,6 +106,7 @@ impl TimeBuckets {
         if let Some(wall_clock) = self.wall_clock {
             return wall_clock.bucket_containing(self.length, self.zone.as_deref(), time);
         }
+
         let fixed = |length: u64| {
             let start = time - time % length;
             start..=start.saturating_add(length - 1)
@@ -119,14 +121,17 @@ impl TimeBuckets {
             _ if time >= CALENDAR_END_MS => CALENDAR_END_MS..=u64::MAX,
             BucketLength::Millis(length) => {
                 let date = self.local_date(time);
-                let (midnight, next) =
-                    (self.start_of_day(date), self.start_of_day(add_days(date, 1)));
+                let midnight = self.start_of_day(date);
+                let next_midnight = self.start_of_day(add_days(date, 1));
+
+                // The last bucket ends with the day, whose length a clock change may have altered.
                 let start = midnight + time.saturating_sub(midnight) / length * length;
-                start..=(start + length).min(next.max(start + 1)) - 1
+                start..=(start + length).min(next_midnight.max(start + 1)) - 1
             }
             BucketLength::Days(days) => {
-                let (days, day) =
-                    (i64::from(days), i64::from(self.local_date(time).num_days_from_ce()));
+                let days = i64::from(days);
+                let day = i64::from(self.local_date(time).num_days_from_ce());
+
                 // Weeks start on Monday, like day 1 of the calendar. Other lengths are aligned to 1970-01-01.
                 let origin = if days % 7 == 0 { 1 } else { 719_163 };
                 let first = origin + (day - origin).div_euclid(days) * days;
@@ -145,26 +150,27 @@ impl TimeBuckets {
 
     /// Returns the start of the bucket that is `buckets` before the one at `start`, or 0 if that is before 1970.
     pub(crate) fn earlier_bucket_start(&self, start: u64, buckets: u64) -> u64 {
-        let times =
+        let distance =
             |length: u32| i64::try_from(buckets.saturating_mul(length.into())).unwrap_or(i64::MAX);
+
         match self.length {
             BucketLength::Unbounded => 0,
-            BucketLength::Days(days) if self.wall_clock.is_none() => self.start_of_day(from_ce(
-                i64::from(self.local_date(start).num_days_from_ce()) - times(days),
-            )),
-            BucketLength::Months(months) if self.wall_clock.is_none() => self.start_of_day(
-                first_day_of_month((month_number(self.local_date(start)) - times(months)).max(0)),
-            ),
+            BucketLength::Days(days) if self.wall_clock.is_none() => {
+                let day = i64::from(self.local_date(start).num_days_from_ce()) - distance(days);
+                self.start_of_day(from_ce(day))
+            }
+            BucketLength::Months(months) if self.wall_clock.is_none() => {
+                let month = month_number(self.local_date(start)) - distance(months);
+                self.start_of_day(first_day_of_month(month.max(0)))
+            }
             // Buckets differ in length around a clock change, so use the boundary that is nearest to the nominal length.
             length => {
                 let end = self.bucket_containing(start).end().saturating_add(1);
                 let exact = end.saturating_sub((buckets + 1).saturating_mul(length.nominal_ms()));
                 let (first, last) = self.bucket_containing(exact).into_inner();
-                start.min(if exact - first <= last - exact {
-                    first
-                } else {
-                    last.saturating_add(1)
-                })
+                let boundary =
+                    if exact - first <= last - exact { first } else { last.saturating_add(1) };
+                start.min(boundary)
             }
         }
     }
@@ -180,7 +186,9 @@ impl TimeBuckets {
         let seconds = (time.min(CALENDAR_END_MS) / 1000).cast_signed();
         let local = seconds + self.zone.as_ref().map_or(0, |zone| zone.offset(seconds));
         let date = DateTime::from_timestamp(local, 0).unwrap_or_default().date_naive();
-        Some(add_days(date, 1)).filter(|next| self.start_of_day(*next) <= time).unwrap_or(date)
+
+        let next_date = add_days(date, 1);
+        if self.start_of_day(next_date) <= time { next_date } else { date }
     }
 
     /// Returns the start of a day, or 0 if that is before 1970. It is later than midnight if clocks skip midnight.
@@ -196,6 +204,7 @@ impl TimeBuckets {
 pub(crate) fn parse_length(text: &str) -> Option<BucketLength> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let number: u32 = number.parse().ok().filter(|number| *number > 0)?;
+
     let millis = |unit: u64| BucketLength::Millis(u64::from(number) * unit);
     Some(match unit {
         "ms" => millis(1),

@@ -43,18 +43,22 @@ impl Zone<'_> {
         let [by_earlier, by_later] = [-DAY, DAY].map(|shift| local - self.offset(local + shift));
         let is_valid = |time: &i64| time + self.offset(*time) == local;
         let valid = || [by_earlier, by_later].into_iter().filter(is_valid);
-        valid()
-            .min()
-            .zip(valid().max())
-            .map_or_else(|| [self.clock_change(by_later, by_earlier); 2], Into::into)
+
+        match valid().min().zip(valid().max()) {
+            Some(times) => times.into(),
+            None => [self.clock_change(by_later, by_earlier); 2],
+        }
     }
 
     /// Returns the first time after `before` that has the same offset as `after`.
     fn clock_change(self, mut before: i64, mut after: i64) -> i64 {
         while before + 1 < after {
             let middle = before.midpoint(after);
-            *if self.offset(middle) == self.offset(after) { &mut after } else { &mut before } =
-                middle;
+            if self.offset(middle) == self.offset(after) {
+                after = middle;
+            } else {
+                before = middle;
+            }
         }
         after
     }
@@ -76,6 +80,8 @@ impl WallClock {
                 ))
             })?;
             position.shift_ms = local - Self::default().boundary(length, 0);
+
+            // Months differ in length, so their origin is a month and a shift that fits into every month.
             if let BucketLength::Months(_) = length {
                 let date = date_of(local);
                 if date.day() > 28 {
@@ -87,6 +93,7 @@ impl WallClock {
                 position.shift_ms = local - start_of_month(month_number(date));
             }
         }
+
         if let Some(text) = offset {
             position.shift_ms += parse_offset(text).ok_or_else(|| {
                 invalid_parameter(format!(
@@ -130,14 +137,20 @@ impl WallClock {
         if time >= CALENDAR_END_MS {
             return CALENDAR_END_MS..=u64::MAX;
         }
-        let (zone, time) = (Zone(zone), time.cast_signed());
+
+        let zone = Zone(zone);
+        let time = time.cast_signed();
         let occurrences = if matches!(length, BucketLength::Millis(..=HOUR_MS)) { 2 } else { 1 };
-        let (mut start, mut end, mut tried) = (0, CALENDAR_END_MS.cast_signed(), None);
+        let mut start = 0;
+        let mut end = CALENDAR_END_MS.cast_signed();
+        let mut previous_offset = None;
+
         // Near a clock change, the neighboring boundaries may have the offset from before or after it.
         for offset in [-DAY, 0, DAY].map(|shift| zone.offset(time + shift)) {
-            if tried.replace(offset) == Some(offset) {
+            if previous_offset.replace(offset) == Some(offset) {
                 continue;
             }
+
             let last = self.last_boundary(length, time + offset);
             let boundaries =
                 (last - 1..=last + 2).map(|number| zone.times_of(self.boundary(length, number)));
@@ -145,6 +158,7 @@ impl WallClock {
                 if boundary <= time { start = start.max(boundary) } else { end = end.min(boundary) }
             }
         }
+
         start.cast_unsigned()..=end.cast_unsigned() - 1
     }
 }
@@ -171,9 +185,13 @@ fn start_of_month(month: i64) -> i64 {
 fn parse_origin(text: &str, zone: Zone<'_>) -> Option<i64> {
     let with_plus = || text.rsplit_once(' ').map(|(time, offset)| format!("{time}+{offset}"));
     let parse = |text: &str| DateTime::parse_from_rfc3339(text).ok();
-    let time = parse(text).or_else(|| parse(&with_plus()?)).map(|time| time.timestamp_millis());
-    let date = || text.parse::<NaiveDate>().ok().filter(|date| (0..10_000).contains(&date.year()));
-    time.map(|time| time + zone.offset(time)).or_else(|| date().map(midnight))
+    if let Some(time) = parse(text).or_else(|| parse(&with_plus()?)) {
+        let time = time.timestamp_millis();
+        return Some(time + zone.offset(time));
+    }
+
+    let date = text.parse::<NaiveDate>().ok().filter(|date| (0..10_000).contains(&date.year()));
+    date.map(midnight)
 }
 
 fn parse_offset(text: &str) -> Option<i64> {

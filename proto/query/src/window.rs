@@ -30,6 +30,7 @@ impl WindowLength {
             }
             (window, bucket) => millis(window).zip(millis(bucket)),
         };
+
         match lengths {
             Some((window, bucket)) if window.is_multiple_of(bucket) => Ok(Self(window / bucket)),
             _ => Err(invalid_parameter(format!(
@@ -79,22 +80,25 @@ impl<'a> SlidingWindow<'a> {
         start: u64,
         parts: Vec<PartialAggregate>,
     ) -> Result<Vec<PartialAggregate>, Refusal> {
-        let first = self.query.every.earlier_bucket_start(start, self.window.0 - 1);
-        if self.newer.first().is_some_and(|(start, _)| *start < first) {
-            self.move_newer_to_blocks(first)?;
+        // Drop the buckets that have left the window.
+        let window_start = self.query.every.earlier_bucket_start(start, self.window.0 - 1);
+        if self.newer.first().is_some_and(|(start, _)| *start < window_start) {
+            self.move_newer_to_blocks(window_start)?;
         }
         loop {
-            while self.older.pop_if(|(start, _)| *start < first).is_some() {}
+            while self.older.pop_if(|(start, _)| *start < window_start).is_some() {}
             let Some(block) = self.blocks.pop_if(|_| self.older.is_empty()) else { break };
             self.expand(block)?;
         }
+
         self.query.merge(&mut self.all_newer, &parts)?;
         self.newer.push((start, parts));
-        let mut all = self.all_newer.clone();
+
+        let mut merged = self.all_newer.clone();
         if let Some((_, older)) = self.older.last() {
-            self.query.merge(&mut all, older)?;
+            self.query.merge(&mut merged, older)?;
         }
-        Ok(all)
+        Ok(merged)
     }
 
     /// Makes the oldest block the stack of older buckets.
@@ -109,25 +113,32 @@ impl<'a> SlidingWindow<'a> {
         Ok(())
     }
 
-    /// Divides the newer buckets that start at or after `first` into blocks. All other buckets have left the window.
-    fn move_newer_to_blocks(&mut self, first: u64) -> Result<(), Refusal> {
+    /// Divides the newer buckets that start at or after `window_start` into blocks. All others have left the window.
+    fn move_newer_to_blocks(&mut self, window_start: u64) -> Result<(), Refusal> {
         self.older.clear();
         self.blocks.clear();
-        let (block_len, mut bytes, mut later) =
-            (self.newer.len().isqrt().max(1), 0, self.query.empty_partials());
+
+        let block_len = self.newer.len().isqrt().max(1);
+        let mut bytes = 0;
+        let mut later = self.query.empty_partials();
         let mut remaining = std::mem::take(&mut self.newer)
             .into_iter()
             .rev()
-            .take_while(|(start, _)| *start >= first)
+            .take_while(|(start, _)| *start >= window_start)
             .peekable();
+
         while remaining.peek().is_some() {
             let buckets: Vec<_> = remaining.by_ref().take(block_len).collect();
             bytes += partial::total_bytes(&later);
             check_memory(bytes)?;
+
             let block = Block { buckets, later: later.clone() };
-            block.buckets.iter().try_for_each(|(_, parts)| self.query.merge(&mut later, parts))?;
+            for (_, parts) in &block.buckets {
+                self.query.merge(&mut later, parts)?;
+            }
             self.blocks.push(block);
         }
+
         self.all_newer = self.query.empty_partials();
         Ok(())
     }
