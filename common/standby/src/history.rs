@@ -39,7 +39,10 @@ impl History {
     /// Creates the history of the first `last` entries of a log that has these markers, in log order.
     #[must_use]
     pub fn new(markers: impl IntoIterator<Item = (Offset, Marker)>, last: Offset) -> Self {
-        Self { markers: markers.into_iter().take_while(|(at, _)| *at <= last).collect(), last }
+        Self {
+            markers: markers.into_iter().take_while(|(position, _)| *position <= last).collect(),
+            last,
+        }
     }
 
     /// Returns the markers with their offsets, in log order.
@@ -51,7 +54,8 @@ impl History {
     /// Returns the history without the markers before the one that covers `offset`.
     #[must_use]
     pub fn since(&self, offset: Offset) -> Self {
-        let first = self.markers.partition_point(|(at, _)| *at <= offset).saturating_sub(1);
+        let first =
+            self.markers.partition_point(|(position, _)| *position <= offset).saturating_sub(1);
         Self { markers: self.markers[first..].to_vec(), last: self.last }
     }
 
@@ -88,8 +92,9 @@ impl History {
     /// Returns the last marker at or before an entry, or `None` if the log lacks the entry or such a marker.
     #[must_use]
     pub fn marker_at(&self, offset: Offset) -> Option<Marker> {
-        let found = self.markers.iter().rfind(|(at, _)| *at <= offset && offset <= self.last);
-        found.map(|(_, marker)| *marker)
+        let covering_marker =
+            self.markers.iter().rfind(|(position, _)| *position <= offset && offset <= self.last);
+        covering_marker.map(|(_, marker)| *marker)
     }
 
     /// Returns the lineage that wrote an entry.
@@ -107,7 +112,7 @@ impl History {
     /// Returns whether any entry after `offset` is not a marker.
     #[must_use]
     pub fn has_data_after(&self, offset: Offset) -> bool {
-        let markers = self.markers.iter().filter(|(at, _)| *at > offset).count();
+        let markers = self.markers.iter().filter(|(position, _)| *position > offset).count();
         self.last.0.saturating_sub(offset.0) > markers as u64
     }
 
@@ -127,9 +132,12 @@ impl History {
     pub fn common_offset(&self, other: &Self) -> Offset {
         // A marker is written once, so two logs that have it are identical up to it, whatever markers are omitted.
         let start = self.first_marker_offset().max(other.first_marker_offset());
-        let [own, others] = [self, other]
-            .map(|log| &log.markers[log.markers.partition_point(|(at, _)| *at < start)..]);
+        let [own, others] = [self, other].map(|log| {
+            &log.markers[log.markers.partition_point(|(position, _)| *position < start)..]
+        });
         let shared = own.iter().zip(others).take_while(|(a, b)| a == b).count();
+
+        // In each log, the last shared marker covers the entries up to the next marker or the end.
         let end = |markers: &[(Offset, Marker)], last| match markers.get(shared) {
             Some((first_unshared, _)) => Offset(first_unshared.0 - 1),
             None => last,
@@ -175,9 +183,13 @@ pub(crate) mod tests {
         fn common_offset_is_the_length_of_the_common_prefix(
             shared in "[.]{0,2}0[.0-2]{0,8}", one in "[.r0-2]{0,5}", other in "[.0-2]{0,5}",
         ) {
-            let (one, other) = (format!("{shared}{one}"), format!("{shared}{other}"));
+            let one = format!("{shared}{one}");
+            let other = format!("{shared}{other}");
             let expected = one.chars().zip(other.chars()).take_while(|(a, b)| a == b).count();
-            let (one, other, expected) = (history(&one), history(&other), Offset(expected as u64));
+
+            let one = history(&one);
+            let other = history(&other);
+            let expected = Offset(expected as u64);
             prop_assert_eq!(one.common_offset(&other), expected);
             prop_assert_eq!(one.common_offset(&other.since(expected)), expected);
         }
@@ -191,8 +203,9 @@ pub(crate) mod tests {
     #[test]
     fn marker_covers_the_entries_up_to_the_next_one() {
         let log = history(".0.1");
-        let found = [1, 2, 3, 4, 5].map(|at| log.marker_at(Offset(at)).map(|m| m.epoch.0));
-        assert_eq!(found, [None, Some(0), Some(0), Some(1), None]);
+        let epochs = [1, 2, 3, 4, 5]
+            .map(|offset| log.marker_at(Offset(offset)).map(|marker| marker.epoch.0));
+        assert_eq!(epochs, [None, Some(0), Some(0), Some(1), None]);
         assert!(history("0.s").seal().is_some() && history("0.s1").seal().is_none());
     }
 }

@@ -83,6 +83,7 @@ impl LeaderView {
             Mode::Draining { .. } => true,
             Mode::Standby => return None,
         };
+
         Some(Marker {
             generation: self.role.generation(),
             epoch: self.epoch,
@@ -95,6 +96,7 @@ impl LeaderView {
     #[must_use]
     pub fn marker_to_append(&self, last: Option<Marker>) -> Option<Marker> {
         let own = self.own_marker()?;
+
         // After a repair or a recovery of the metadata, the log may end with a higher marker that no cluster remembers.
         let is_inherited = |last: Marker| {
             own.nonce.is_some() && (last.epoch, last.nonce) != (own.epoch, own.nonce)
@@ -119,7 +121,12 @@ impl LeaderView {
         last_trimmed: Offset,
         request: &FetchRequest,
     ) -> Option<Offer> {
-        self.own_marker().filter(|marker| committed.last_marker() == Some(*marker))?;
+        let own_marker = self.own_marker()?;
+        if committed.last_marker() != Some(own_marker) {
+            return None;
+        }
+
+        // Entries suffice only if the standby can continue from the common offset, and the log still has them.
         let common = committed.common_offset(&request.history);
         let cannot_rewind = common < request.history.last() && common < request.rewind_limit;
         let needs_first_copy = common == Offset(0) && !can_start_empty(&request.history, committed);
@@ -183,6 +190,7 @@ impl LeaderView {
             history.last_marker().is_some_and(|marker| marker.generation == self.role.generation())
         };
         let is_delayed = common == source.last() && common < log.last() && is_followed(log);
+
         if is_delayed || !is_followed(source) {
             Comparison::Stale
         } else if self.consent == Consent::ForcedRepair {
@@ -195,28 +203,30 @@ impl LeaderView {
     }
 
     fn compare_with_standby(&self, log: &History, standby: &History) -> Comparison {
-        let kept = match self.consent {
+        let last_kept = match self.consent {
             Consent::None | Consent::Implied => return Comparison::Stale,
             Consent::Repair => standby.verified_offset(log),
             // Either side may have expired rows of the shared entries, so all of them are saved.
             Consent::ForcedRepair => Offset(0),
         };
-        if standby.has_data_after(kept) {
-            self.replace_after(kept, log, standby)
+
+        if standby.has_data_after(last_kept) {
+            self.replace_after(last_kept, log, standby)
         } else {
             Comparison::Stale
         }
     }
 
-    /// Decides whether the entries after `kept` may be replaced (X15).
-    fn replace_after(&self, kept: Offset, log: &History, source: &History) -> Comparison {
+    /// Decides whether the entries after `last_kept` may be replaced (X15).
+    fn replace_after(&self, last_kept: Offset, log: &History, source: &History) -> Comparison {
         let has_consent = match self.consent {
             Consent::None => false,
             Consent::Implied => source.last_marker() > log.last_marker(),
             Consent::Repair | Consent::ForcedRepair => true,
         };
+
         match Surplus::of_log(log, source).disposal(has_consent) {
-            Disposal::Discard | Disposal::Save => Comparison::ReplaceAfter(kept),
+            Disposal::Discard | Disposal::Save => Comparison::ReplaceAfter(last_kept),
             Disposal::Keep => Comparison::Diverged,
         }
     }

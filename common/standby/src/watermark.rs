@@ -47,8 +47,10 @@ impl Completeness {
     pub fn receive(&mut self, watermark: Watermark, committed: &History) {
         if let Some(pending) = self.pending.take_if(|pending| pending.is_reached_by(committed)) {
             let reached = self.reached.filter(|reached| reached.is_reached_by(committed));
-            self.reached = reached.into_iter().chain([pending]).max_by_key(|w| w.offset);
+            self.reached =
+                reached.into_iter().chain([pending]).max_by_key(|watermark| watermark.offset);
         }
+
         // The entries of another marker may never arrive.
         if self.pending.is_none_or(|pending| pending.marker != watermark.marker) {
             self.pending = Some(watermark);
@@ -62,7 +64,11 @@ impl Completeness {
             watermark.marker.generation.lineage == generation.lineage
                 && watermark.is_reached_by(committed)
         };
-        self.reached.into_iter().chain(self.pending).filter(is_valid).max_by_key(|w| w.offset)
+        self.reached
+            .into_iter()
+            .chain(self.pending)
+            .filter(is_valid)
+            .max_by_key(|watermark| watermark.offset)
     }
 }
 
