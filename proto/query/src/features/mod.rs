@@ -8,6 +8,7 @@
 mod definition;
 mod pass;
 mod plan;
+mod planner;
 mod retention;
 #[cfg(test)]
 mod tests;
