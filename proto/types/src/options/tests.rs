@@ -2,31 +2,20 @@ use super::*;
 
 /// Options in which no field has its default.
 fn non_default() -> Options {
-    Options {
-        ack: Ack::Leader,
-        sync: Sync::Interval(50),
-        min_insync: 2,
-        read: Read::Confirm,
-        replace: Replace::Time,
-        min_insync_zones: 2,
-        leader_zone: "eu-1a".parse().unwrap(),
-    }
+    let assignments: Vec<_> = TableOption::ALL.iter().map(assignment).collect();
+    Options::parse(&assignments).unwrap()
 }
 
 fn assignment(option: &TableOption) -> String {
-    format!("{}={}", option.name, option.value(&non_default()))
+    format!("{}={}", option.name, option.example)
 }
 
 #[test]
-fn every_field_has_a_text_form() {
-    let fields = serde_json::to_value(non_default()).unwrap();
-    for name in fields.as_object().unwrap().keys() {
-        let option = TableOption::named(name);
-        let option = option.unwrap_or_else(|| panic!("add {name} to TableOption::ALL"));
-        assert_ne!(option.value(&non_default()), option.value(&Options::default()), "{name}");
+fn every_example_is_formatted_as_given_and_differs_from_the_default() {
+    for option in TableOption::ALL {
+        assert_eq!(option.value(&non_default()), option.example);
+        assert_ne!(option.value(&Options::default()), option.example);
     }
-    let assignments: Vec<_> = TableOption::ALL.iter().map(assignment).collect();
-    assert_eq!(Options::parse(&assignments), Ok(non_default()));
 }
 
 #[test]
@@ -45,4 +34,34 @@ fn every_option_survives_the_wire() {
         let changes = OptionChanges::parse(&[assignment(option)]).unwrap();
         assert_eq!(OptionChanges::try_from(&SetTableRequest::from(&changes)), Ok(changes));
     }
+}
+
+#[test]
+fn every_option_requires_its_level() {
+    assert_eq!(Options::default().level(), Level::FIRST);
+    assert_eq!(OptionChanges::default().level(), Level::FIRST);
+
+    for option in TableOption::ALL {
+        assert!(option.level <= Level::KNOWN, "{}", option.name);
+        assert_eq!(Options::parse(&[assignment(option)]).unwrap().level(), option.level);
+
+        // An older nameserver would also ignore a change to the default.
+        if option.is_mutable() {
+            let reset = format!("{}={}", option.name, option.value(&Options::default()));
+            assert_eq!(OptionChanges::parse(&[reset]).unwrap().level(), option.level);
+        }
+    }
+}
+
+#[test]
+fn unused_options_are_stored_and_sent_as_in_the_first_release() {
+    let options = r#"{"ack":"All","sync":"Commit","min_insync":1,"read":"Permit"}"#;
+    assert_eq!(serde_json::to_string(&Options::default()).unwrap(), options);
+    assert_eq!(serde_json::from_str::<Options>(options).unwrap(), Options::default());
+
+    let changes = r#"{"ack":null,"sync":null,"min_insync":null,"read":null}"#;
+    assert_eq!(serde_json::to_string(&OptionChanges::default()).unwrap(), changes);
+
+    assert_eq!(Options::default().to_wire(), pb::Table { min_insync: 1, ..pb::Table::default() });
+    assert_eq!(Options::from_wire(&pb::Table::default()), Ok(Options::default()));
 }

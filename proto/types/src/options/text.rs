@@ -1,9 +1,10 @@
 //! Parses and formats table options by name, in the form `name=value`.
 
-use super::{OptionChanges, Options};
+use super::{OptionChanges, Options, Scope};
+use crate::level::Level;
 
 /// A description of the valid values of an option, such as `ack=all or ack=leader`.
-type Expected = &'static str;
+pub(super) type Expected = &'static str;
 
 /// The function that parses a value and stores it in the option's field.
 #[derive(Clone, Copy, Debug)]
@@ -14,7 +15,7 @@ pub(super) enum Parser {
     Fixed(fn(&mut Options, &str) -> Result<(), Expected>),
 }
 
-/// The text form of one field of [`Options`].
+/// The declaration of one field of [`Options`].
 #[derive(Clone, Copy, Debug)]
 pub struct TableOption {
     /// The name, which is the same in all interfaces.
@@ -26,6 +27,20 @@ pub struct TableOption {
     /// Whether `stela table show` lists the option at its default. This is false for new options, because released output
     /// must not change.
     pub is_displayed_at_default: bool,
+    /// The format level that a change or a non-default value requires.
+    #[doc(hidden)]
+    pub level: Level,
+    /// The clusters to which a value applies.
+    #[doc(hidden)]
+    pub scope: Scope,
+    /// A value other than the default that is valid for a table with three replicas. Tests pass it through each layer.
+    #[doc(hidden)]
+    pub example: &'static str,
+    /// Whether SQL must preserve the case of a value.
+    #[doc(hidden)]
+    pub is_case_sensitive: bool,
+    pub(super) is_default: fn(&Options) -> bool,
+    pub(super) copy: fn(&Options, &mut Options),
     pub(super) format: fn(&Options) -> String,
     pub(super) parser: Parser,
 }
@@ -79,6 +94,13 @@ impl TableOption {
         matches!(self.parser, Parser::Mutable(_))
     }
 
+    /// Returns whether the values are numbers. The name of a zone is a string even if it consists of digits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_numeric(&self) -> bool {
+        self.syntax == "N"
+    }
+
     /// Formats the value that this option has in `options`.
     #[must_use]
     pub fn value(&self, options: &Options) -> String {
@@ -130,7 +152,8 @@ fn parse_all<T: Default>(
     assignments: &[impl AsRef<str>],
     apply: impl Fn(&Assignment<'_>, &mut T) -> Result<(), OptionError>,
 ) -> Result<T, OptionError> {
-    let (mut parsed, mut assigned) = (T::default(), Vec::new());
+    let mut parsed = T::default();
+    let mut assigned = Vec::new();
     for text in assignments {
         let assignment = Assignment::parse(text.as_ref())?;
         apply(&assignment, &mut parsed)?;
