@@ -66,8 +66,7 @@ pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)>
 pub(crate) fn options_table(options: &Options) -> Table {
     let mut table = Table::new(&["option", "value"]);
     for (name, value) in name_value_pairs(options) {
-        // The name of a zone may consist of digits, but it is not a number.
-        let takes_number = TableOption::named(name).is_some_and(|option| option.syntax == "N");
+        let takes_number = TableOption::named(name).is_some_and(TableOption::is_numeric);
         let number = value.parse::<u64>().ok().filter(|_| takes_number);
         table.push(vec![Cell::text(name), number.map_or_else(|| Cell::text(value), Cell::number)]);
     }

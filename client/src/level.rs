@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use stela_proto::nameserver::ShowLevelReply;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
+use stela_types::options::TableOption;
 
 use super::Admin;
 use super::attempts::backoff;
@@ -41,9 +42,7 @@ impl Admin {
                     self.show_level().await.into_iter().map(|(_, reply)| reply).collect();
                 let (timeout, reason) = level_wait(&replies, needed);
                 if started.elapsed() >= timeout.min(self.0.timeout) {
-                    let text = format!(
-                        "min_insync_zones and leader_zone need format level {needed}, but {reason}: {REMEDY}"
-                    );
+                    let text = format!("{}, but {reason}: {REMEDY}", describe_requirement(needed));
                     return Err(Refusal::new(Code::LevelTooLow, text));
                 }
                 self.0.driver.sleep(backoff(tries)).await;
@@ -52,6 +51,14 @@ impl Admin {
             Ok(())
         })
     }
+}
+
+/// Names the table options that need `level`, for an error message.
+fn describe_requirement(level: Level) -> String {
+    let options = TableOption::ALL.iter().filter(|option| option.level == level);
+    let names: Vec<_> = options.map(|option| option.name).collect();
+    let verb = if names.len() == 1 { "needs" } else { "need" };
+    format!("{} {verb} format level {level}", names.join(" and "))
 }
 
 /// Returns how long it is worth waiting for the level `needed`, and the reason to report after that.
@@ -131,5 +138,13 @@ mod tests {
         let error = unsupported_method_error("show_replication", &Status::unimplemented(""));
         assert_eq!(error.map(|error| error.code), Some(Code::LevelTooLow));
         assert_eq!(unsupported_method_error("show_level", &Status::unimplemented("")), None);
+    }
+
+    #[test]
+    fn the_error_names_the_options_of_the_missing_level() {
+        assert_eq!(
+            describe_requirement(ZONE_LEVEL),
+            "min_insync_zones and leader_zone need format level 4"
+        );
     }
 }

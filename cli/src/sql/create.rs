@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use stela_types::defaults::{PARTITIONS, REPLICAS, TTL, Unspecified};
+use stela_types::options::TableOption;
 use stela_types::schema::{Column, ColumnType, Index, Options, Table, Ttl, TtlKind};
 
 use super::tokens::{Cursor, Token, quote_name};
@@ -150,8 +151,9 @@ impl NewTable {
             return self.distribution(cursor).map(|()| None);
         }
         let value = cursor.text(&format!("the value of {name}"))?;
-        // Zone names are case-sensitive.
-        let value = if name == "leader_zone" { value } else { value.to_lowercase() };
+        let option = TableOption::named(&name);
+        let is_case_sensitive = option.is_some_and(|option| option.is_case_sensitive);
+        let value = if is_case_sensitive { value } else { value.to_lowercase() };
         let count = || {
             value
                 .parse()
@@ -174,7 +176,7 @@ impl NewTable {
                     "{name}='{value}' is ignored: Stela stores all tables in the same way, on disk"
                 ));
             }
-            _ if options::is_option(&format!("{name}=")) => {
+            _ if option.is_some() => {
                 return Ok(Some(format!("{name}={value}")));
             }
             _ => {
@@ -318,4 +320,28 @@ fn format_index(position: usize, index: &Index) -> String {
         TtlKind::AbsAndLat | TtlKind::AbsOrLat => format!("({abs}m, {lat})"),
     };
     format!("INDEX {name}(KEY={key}{ts}{unit}, TTL_TYPE={ttl_type}, TTL={limits})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::tokens::tokenize;
+
+    fn parse_statement(statement: &str) -> Table {
+        let definition = &statement[statement.find('(').unwrap()..];
+        let Ok(tokens) = tokenize(definition) else { panic!("unterminated: {statement}") };
+        parse(&mut Cursor(&tokens), "t").unwrap().table
+    }
+
+    #[test]
+    fn every_option_survives_create_and_show_create() {
+        for option in TableOption::ALL {
+            let assignment = format!("{}='{}'", option.name, option.example);
+            let table = parse_statement(&format!(
+                "CREATE TABLE t (a string) OPTIONS (REPLICANUM=3, {assignment})"
+            ));
+            assert_eq!(option.value(&table.options), option.example);
+            assert_eq!(parse_statement(&format(&table)).options, table.options);
+        }
+    }
 }

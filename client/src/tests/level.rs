@@ -35,3 +35,14 @@ async fn zone_options_are_not_sent_to_a_nameserver_that_would_ignore_them() {
     assert_eq!(alter("min_insync", "1").await, Code::Malformed);
     assert_eq!(alter("replace", "time").await, Code::InvalidParameter);
 }
+
+#[tokio::test]
+async fn every_option_above_the_level_of_the_cluster_is_rejected_by_name() {
+    let (client, _table, _nameserver) = client(table_row(&[""], &[]), TEST_TIMEOUT).await;
+    for option in crate::TableOption::ALL.iter().filter(|option| option.level.0 > 3) {
+        let table = NewTable::new("u").replicas(3).option(option.name, option.example);
+        let error = client.create_table(table).await.unwrap_err();
+        assert_eq!(error.code, Code::LevelTooLow, "{error}");
+        assert!(error.text.contains(option.name), "{error}");
+    }
+}

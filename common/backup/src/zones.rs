@@ -25,7 +25,7 @@ pub(crate) async fn lower_options(
     client: &Client,
     tables: &mut [TableBackup],
 ) -> Result<Vec<String>, Error> {
-    let zoned = tables.iter().map(|it| &it.table).filter(|t| t.options.level() >= ZONE_LEVEL);
+    let zoned = tables.iter().map(|it| &it.table).filter(|t| uses_zones(t));
     let Some(wanted) = zoned.map(|t| t.options.min_insync_zones.min(t.replica_num)).max() else {
         return Ok(Vec::new());
     };
@@ -36,6 +36,10 @@ pub(crate) async fn lower_options(
         zones = available_zones(client).await?;
     }
     Ok(tables.iter_mut().flat_map(|it| lower(&mut it.table, zones)).collect())
+}
+
+fn uses_zones(table: &Table) -> bool {
+    table.options.min_insync_zones != 1 || !table.options.leader_zone.is_none()
 }
 
 /// Returns the number of zones that can take new replicas, or `None` if the cluster's level has no zones.
@@ -86,9 +90,11 @@ fn lower(table: &mut Table, zones: Option<u32>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use stela_proto::common::Locality;
-    use stela_types::schema::Options;
+    use stela_types::options::{Options, TableOption};
 
     use super::*;
+    use crate::location::BackupLocation;
+    use crate::manifest::{self, Backup};
 
     #[test]
     fn options_are_lowered_only_as_far_as_necessary_and_each_change_is_reported() {
@@ -119,5 +125,21 @@ mod tests {
         let unusable = [tablet("c", false, false), tablet("d", true, true)];
         assert_eq!(count_zones(&[&usable[..], &unusable[..]].concat()), 2);
         assert_eq!(count_zones(&unusable), 1);
+    }
+
+    #[tokio::test]
+    async fn every_option_survives_the_manifest_and_is_kept_for_an_equal_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+        for option in TableOption::ALL {
+            let mut backup = manifest::tests::backup("b", &[]);
+            backup.tables[0].table.options.set(option.name, option.example).unwrap();
+            backup.write(&location).await.unwrap();
+
+            let mut table = Backup::read(&location, "b").await.unwrap().tables.remove(0).table;
+            assert!(lower(&mut table, Some(3)).is_empty(), "{}", option.name);
+            assert_eq!(option.value(&table.options), option.example);
+        }
     }
 }

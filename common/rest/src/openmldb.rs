@@ -152,8 +152,7 @@ fn describe_table(table: &Table) -> Value {
     // OpenMLDB's API server has no such fields, and its clients ignore them.
     for option in TableOption::ALL {
         let value = option.value(&table.options);
-        // The name of a zone is a string even if it consists of digits.
-        let number = value.parse::<u64>().ok().filter(|_| option.syntax == "N");
+        let number = value.parse::<u64>().ok().filter(|_| option.is_numeric());
         description[option.name] = number.map_or_else(|| json!(value), Value::from);
     }
     description

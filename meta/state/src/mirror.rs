@@ -10,7 +10,7 @@ use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
 use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
 use stela_types::ids::{StreamId, TableId, TabletId};
-use stela_types::locality::Zone;
+use stela_types::options::Scope;
 use stela_types::schema::{Hidden, Index, Options, Table};
 
 use crate::divergence::{CatalogRecord, Divergence, Durability};
@@ -323,7 +323,7 @@ pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
     let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
     let replica_num = source.replica_num.min(tablets);
 
-    let options = Options { min_insync_zones: 1, leader_zone: Zone::NONE, ..source.options };
+    let options = Options::default();
     let empty = Table { replica_num, options, indexes: Vec::new(), ..source.clone() };
     mirrored(source, &empty, filled_version)
 }
@@ -379,10 +379,11 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         index.added.filling |=
             needs_backfill && !was_filled && index.added.version > filled_version;
     }
-    let Options { min_insync_zones, leader_zone, .. } = local.options;
-    let mut options = Options { min_insync_zones, leader_zone, ..source.options };
+
+    let mut options =
+        local.options.with_values_of(&source.options, |option| option.scope == Scope::Replicated);
     options.min_insync = options.min_insync.min(local.replica_num);
-    if min_insync_zones > 1 {
+    if options.min_insync_zones > 1 {
         options.ack = local.options.ack;
         options.sync = local.options.sync;
     }
@@ -396,5 +397,33 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         indexes,
         options,
         ..local.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::options::{OptionChanges, TableOption};
+
+    use super::*;
+
+    #[test]
+    fn every_option_is_mirrored_or_kept_according_to_its_scope() {
+        let plain = Table::new("t", 1, 3);
+        for option in TableOption::ALL {
+            let assignments = [format!("{}={}", option.name, option.example)];
+            let custom = Table { options: Options::parse(&assignments).unwrap(), ..plain.clone() };
+            let is_replicated = option.scope == Scope::Replicated;
+
+            for (primary, standby) in [(&custom, &plain), (&plain, &custom)] {
+                let expected = if is_replicated { primary } else { standby };
+                assert_eq!(mirrored(primary, standby, 0).options, expected.options);
+            }
+            if option.is_mutable() {
+                assert_eq!(
+                    OptionChanges::parse(&assignments).unwrap().is_replicated(),
+                    is_replicated
+                );
+            }
+        }
     }
 }

@@ -11,6 +11,7 @@ use stela_proto::nameserver as pb;
 
 use crate::code::{Code, Refusal};
 use crate::level::Level;
+use crate::options::TableOption;
 use crate::schema::{Table, Ttl, limits};
 
 /// The format level from which databases have defaults.
@@ -29,11 +30,19 @@ pub const REPLICAS: &str = "replicas";
 /// The name of the default for the minimum number of in-sync replicas.
 pub const MIN_INSYNC: &str = "min_insync";
 const MIN_INSYNC_ZONES: &str = "min_insync_zones";
-const LEADER_ZONE: &str = "leader_zone";
 
-/// The table options that can have a default. All nameservers must agree on this list, so it can grow only with the
-/// format level. It omits `replace`, which decides what an application's writes mean.
-const OPTIONS: [&str; 6] = ["ack", "sync", MIN_INSYNC, "read", MIN_INSYNC_ZONES, LEADER_ZONE];
+/// Returns the names of the table options that can have a default. All nameservers must agree on this list, so it omits
+/// options of later format levels. It also omits fixed options such as `replace`, which decide what writes mean.
+fn option_names() -> impl Iterator<Item = &'static str> {
+    TableOption::ALL
+        .iter()
+        .filter(|option| option.is_mutable() && option.level <= DEFAULTS_LEVEL)
+        .map(|option| option.name)
+}
+
+fn is_option(name: &str) -> bool {
+    option_names().any(|option| option == name)
+}
 
 /// The names of the settings that the creator of a table has left to the defaults of its database.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,7 +52,13 @@ impl Unspecified {
     /// Returns all settings that can have a default.
     #[must_use]
     pub fn all() -> Self {
-        Self([TTL, PARTITIONS, REPLICAS].into_iter().chain(OPTIONS).map(str::to_owned).collect())
+        Self(
+            [TTL, PARTITIONS, REPLICAS]
+                .into_iter()
+                .chain(option_names())
+                .map(str::to_owned)
+                .collect(),
+        )
     }
 
     /// Returns the known settings among the names in a request.
@@ -99,7 +114,8 @@ impl TableDefaults {
     /// Returns a default if it is set and numeric. The name of a zone is a string even if it consists of digits.
     #[must_use]
     pub fn number(&self, name: &str) -> Option<u32> {
-        self.0.get(name).filter(|_| name != LEADER_ZONE)?.parse().ok()
+        let is_numeric = TableOption::named(name).is_none_or(TableOption::is_numeric);
+        self.0.get(name).filter(|_| is_numeric)?.parse().ok()
     }
 
     /// Returns these defaults with `changes` applied. An empty value removes a default.
@@ -118,7 +134,7 @@ impl TableDefaults {
         }
 
         let mut sample = Table::new("sample", 1, changed.number(REPLICAS).unwrap_or(u32::MAX));
-        for (name, value) in changed.iter().filter(|(name, _)| OPTIONS.contains(name)) {
+        for (name, value) in changed.iter().filter(|(name, _)| is_option(name)) {
             sample.options.set(name, value).map_err(|error| invalid(error.to_string()))?;
         }
         sample.validate()?;
@@ -149,7 +165,7 @@ impl TableDefaults {
             table.partition_num = partitions;
         }
 
-        for name in OPTIONS.into_iter().filter(|name| unspecified.contains(name)) {
+        for name in option_names().filter(|name| unspecified.contains(name)) {
             self.apply_option(table, name, cluster);
         }
     }
@@ -186,9 +202,9 @@ fn check_change(name: &str, value: &str) -> Result<(), Refusal> {
         TTL_ROWS => 0..=u64::from(u32::MAX),
         PARTITIONS => 1..=u64::from(limits::PARTITIONS),
         REPLICAS => 1..=u64::from(u32::MAX),
-        _ if OPTIONS.contains(&name) => return Ok(()),
+        _ if is_option(name) => return Ok(()),
         _ => {
-            let options = OPTIONS.join(", ");
+            let options = option_names().collect::<Vec<_>>().join(", ");
             return Err(invalid(format!(
                 "'{name}' cannot have a default: use one of {TTL_MINUTES}, {TTL_ROWS}, {PARTITIONS}, {REPLICAS}, {options}"
             )));

@@ -13,6 +13,7 @@ use std::path::Path;
 use anyhow::{Result, anyhow, bail};
 use stela_common::fs;
 use stela_types::defaults::{self, Unspecified};
+use stela_types::options::TableOption;
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
 
 use crate::ns::text::{self, Message, Value};
@@ -89,9 +90,7 @@ fn build(message: &Message) -> Result<Table> {
                 table.options.replace = Replace::parse(word).ok_or_else(malformed)?;
             }
             // These fields are Stela extensions too.
-            ("min_insync_zones" | "leader_zone", Value::Word(word)) => {
-                table.options.set(name, word)?
-            }
+            (_, Value::Word(word)) if is_file_option(name) => table.options.set(name, word)?,
             // These fields are ignored. The database comes from the session.
             ("seg_cnt" | "compress_type" | "storage_mode" | "format_version" | "db", _) => {}
             _ => return Err(malformed()),
@@ -112,6 +111,11 @@ fn build(message: &Message) -> Result<Table> {
         table.indexes.iter_mut().zip(own).filter(|(_, own)| !own).for_each(|(i, _)| i.ttl = ttl);
     }
     Ok(table)
+}
+
+/// Returns whether a file can set the table option `name`. The options of the first release have no field in files.
+fn is_file_option(name: &str) -> bool {
+    TableOption::named(name).is_some_and(|option| !option.level.is_first())
 }
 
 fn number<N: std::str::FromStr>(word: &str) -> Result<N> {
@@ -284,5 +288,14 @@ mod tests {
             "can not open file /no/such/file"
         );
         assert_eq!(read_text("name").unwrap_err(), "table meta file format error");
+    }
+
+    #[test]
+    fn parses_every_option_added_after_the_first_release() {
+        for option in TableOption::ALL.iter().filter(|option| !option.level.is_first()) {
+            let table =
+                read_text(&format!("name: 't' {}: '{}'", option.name, option.example)).unwrap();
+            assert_eq!(option.value(&table.options), option.example);
+        }
     }
 }

@@ -10,7 +10,7 @@ use stela_standby::role::{Mode, Role, RoleError};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{StreamId, TableId};
 use stela_types::route::murmur64;
-use stela_types::schema::{OptionChanges, check_name};
+use stela_types::schema::check_name;
 
 use super::{Outcome, Step};
 use crate::command::{AccessChange, Command, Reply};
@@ -76,12 +76,8 @@ impl State {
             // A test restore creates a table that never becomes visible.
             Command::CreateTable { table, .. } if table.hidden.is_none() => vec![&table.db],
             Command::CreateDegradedTable { table, .. } => vec![&table.db],
-            // Each cluster has its own zones.
-            Command::SetTable { db, changes, .. } => {
-                let others =
-                    OptionChanges { min_insync_zones: None, leader_zone: None, ..*changes };
-                if others == OptionChanges::default() { vec![] } else { vec![db] }
-            }
+            // Each cluster has its own values for some options, such as those about zones.
+            Command::SetTable { db, changes, .. } if changes.is_replicated() => vec![db],
             Command::Order(Order::Alter { table, .. } | Order::Undrop { table, .. }) => match table
             {
                 TableRef::Name { db, .. } => vec![db],
