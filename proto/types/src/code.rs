@@ -2,7 +2,7 @@
 //! at 170.
 //!
 //! A [`Refusal`] is the error that is sent to the caller. Inside the servers, errors have their own types, which the
-//! services convert.
+//! services convert. [`Malformed`] is the error of every conversion from a message.
 
 use std::fmt;
 
@@ -209,5 +209,23 @@ impl From<Code> for Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
+    }
+}
+
+/// A field of a message is missing or out of range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("malformed message: field {0} is missing or out of range")]
+pub struct Malformed(pub &'static str);
+
+impl From<Malformed> for Refusal {
+    fn from(e: Malformed) -> Self {
+        Self::new(Code::Malformed, e.to_string())
+    }
+}
+
+#[cfg(feature = "transport")]
+impl From<Malformed> for tonic::Status {
+    fn from(e: Malformed) -> Self {
+        Self::invalid_argument(e.to_string())
     }
 }

@@ -3,9 +3,8 @@
 //! Invariant: columns and indexes are only appended, and a deleted index keeps its position. Each definition is
 //! therefore a prefix of all later ones, apart from the TTLs and flags of its indexes.
 
-use serde::{Deserialize, Serialize};
-
-use crate::schema::{Hidden, Table, Ttl};
+pub use crate::schema::{Before, IndexBefore};
+use crate::schema::{Hidden, Index, Table};
 
 /// The tolerated clock skew between servers. A column that was added this soon after the requested time is kept,
 /// because a row with more columns than its table cannot be read.
@@ -13,36 +12,9 @@ const MAX_CLOCK_SKEW_MS: u64 = 1000;
 /// The maximum total number of indexes in the earlier definitions of a table. The oldest definitions are dropped first.
 const MAX_HISTORY_INDEXES: usize = 1000;
 
-/// An earlier definition of a table.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Before {
-    /// The wall-clock time at which this definition was replaced, in ms.
-    pub until: u64,
-    /// The name of the table.
-    pub name: String,
-    /// The time at which the table was dropped, in ms, if it was later undropped. The value is 0 if the table was not
-    /// dropped.
-    pub dropped: u64,
-    /// The number of columns.
-    pub columns: u32,
-    /// The mutable state of each index, in index order.
-    pub indexes: Vec<IndexBefore>,
-}
-
-/// An index in an earlier definition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct IndexBefore {
-    /// The TTL of the index.
-    pub ttl: Ttl,
-    /// Whether the index had already been deleted.
-    pub deleted: bool,
-    /// Whether the index was still being backfilled.
-    pub filling: bool,
-}
-
 impl Before {
     fn from_table(table: &Table, until: u64) -> Self {
-        let index = |index: &crate::schema::Index| IndexBefore {
+        let index = |index: &Index| IndexBefore {
             ttl: index.ttl,
             deleted: index.deleted,
             filling: index.added.filling,
@@ -112,7 +84,7 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Added, Column, ColumnType, Index};
+    use crate::schema::{Added, Column, ColumnType, Ttl};
 
     fn changed(table: &Table, now: u64, change: impl Fn(&mut Table)) -> Table {
         let mut new = table.clone();

@@ -1,4 +1,4 @@
-//! Index keys, which encode the values of an index's key columns as one string.
+//! The key and the timestamp of a row in an index. A key encodes the values of the key columns as one string.
 //!
 //! As in OpenMLDB, the values are joined by `|`, and null is written as `-`. This is ambiguous: `("a", "b|c")` and
 //! `("a|b", "c")` have the same key, and the string `-` has the same key as null. An [escaped](Index::escaped) index
@@ -253,6 +253,59 @@ impl Table {
         values: &'a [Value],
     ) -> impl Iterator<Item = &'a Value> {
         index.columns.iter().filter_map(|column| values.get(self.column(column)?))
+    }
+}
+
+/// The timestamps of a row.
+impl Table {
+    /// Returns the timestamp of a row in an index. Returns `None` if the index uses the timestamp in the request, or if
+    /// the value is null or negative.
+    #[must_use]
+    pub fn time(&self, index: &Index, values: &[Value]) -> Option<u64> {
+        match values.get(self.column(index.ts.as_ref()?)?) {
+            Some(Value::BigInt(ts) | Value::Timestamp(ts)) => u64::try_from(*ts).ok(),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a row has already expired in every index when it is stored. `time` is the timestamp in the
+    /// request.
+    #[must_use]
+    pub fn expired(&self, values: &[Value], time: u64, now: u64) -> bool {
+        let ts = |index: &Index| self.time(index, values).unwrap_or(time);
+        self.live_indexes().all(|(_, index)| index.retention().expired(ts(index), 0, now))
+    }
+
+    /// Returns the timestamp of a row in `index`, given that the row was found in the index `other` with timestamp
+    /// `ts`. Returns `None` if it cannot be derived.
+    #[must_use]
+    pub fn time_beside(
+        &self,
+        index: &Index,
+        values: &[Value],
+        (other, ts): (&Index, u64),
+    ) -> Option<u64> {
+        match index.ts {
+            Some(_) => self.time(index, values),
+            // An index with a timestamp column does not store the timestamp of the request.
+            None => other.ts.is_none().then_some(ts),
+        }
+    }
+
+    /// Rejects a row if its timestamp in any index is clearly not in the declared unit, or not in the unit that a TTL
+    /// assumes.
+    ///
+    /// # Errors
+    /// The message names the column and the remedy.
+    pub fn check_time_units(&self, values: &[Value]) -> Result<(), Refusal> {
+        for (_, index) in self.live_indexes() {
+            let Some(time) = self.time(index, values) else { continue };
+            index.check_unit(time)?;
+            if index.retention().limits_age() {
+                self.check_millis(index, time, "the ttl")?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use stela_proto::common as pb;
 
-use crate::wire::Malformed;
+use crate::code::Malformed;
 
 /// The maximum length of a zone name, which is that of a Kubernetes label value.
 const MAX_ZONE_BYTES: usize = 63;

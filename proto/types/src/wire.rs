@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use stela_proto::common as pb;
 use stela_proto::nameserver as ns;
 
+pub use crate::code::Malformed;
 use crate::code::{Code, Refusal};
 use crate::eligibility::Eligibility;
 use crate::history::{Before, IndexBefore};
@@ -16,24 +17,6 @@ use crate::schema::{
     Added, Column, ColumnSource, ColumnSources, ColumnType, Hidden, Index, Options, Table, Ttl,
     TtlKind,
 };
-
-/// A field of a message is missing or out of range.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("malformed message: field {0} is missing or out of range")]
-pub struct Malformed(pub &'static str);
-
-impl From<Malformed> for Refusal {
-    fn from(e: Malformed) -> Self {
-        Self::new(Code::Malformed, e.to_string())
-    }
-}
-
-#[cfg(feature = "transport")]
-impl From<Malformed> for tonic::Status {
-    fn from(e: Malformed) -> Self {
-        Self::invalid_argument(e.to_string())
-    }
-}
 
 /// Returns the status of a successful request.
 #[must_use]

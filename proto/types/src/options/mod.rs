@@ -17,9 +17,9 @@ use self::generate::{option_changes, option_parser, table_options};
 pub use self::propagation::Scope;
 use self::text::{Expected, Parser};
 pub use self::text::{OptionError, TableOption};
+use crate::code::Malformed;
 use crate::level::Level;
 use crate::locality::Zone;
-use crate::wire::Malformed;
 
 /// The maximum interval of [`Sync::Interval`].
 pub(crate) const MAX_SYNC_INTERVAL_MS: u32 = 60_000;

@@ -16,11 +16,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::validate::{InvalidName, SchemaError, check_name};
 use crate::code::{Code, Refusal};
-use crate::history::Before;
 use crate::ids::{StreamId, TableId};
 use crate::level::Level;
 pub use crate::options::{Ack, OptionChanges, Options, Read, Replace, Sync};
-use crate::row::Value;
 pub use crate::time_unit::TimeUnit;
 use crate::time_unit::{self, Retention};
 pub use crate::ttl::{Ttl, TtlKind};
@@ -251,6 +249,33 @@ pub enum Hidden {
     Restoring(u64),
 }
 
+/// An earlier definition of a table.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Before {
+    /// The wall-clock time at which this definition was replaced, in ms.
+    pub until: u64,
+    /// The name of the table.
+    pub name: String,
+    /// The time at which the table was dropped, in ms, if it was later undropped. The value is 0 if the table was not
+    /// dropped.
+    pub dropped: u64,
+    /// The number of columns.
+    pub columns: u32,
+    /// The mutable state of each index, in index order.
+    pub indexes: Vec<IndexBefore>,
+}
+
+/// An index in an earlier definition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IndexBefore {
+    /// The TTL of the index.
+    pub ttl: Ttl,
+    /// Whether the index had already been deleted.
+    pub deleted: bool,
+    /// Whether the index was still being backfilled.
+    pub filling: bool,
+}
+
 /// Size limits for keys, values, requests and tables.
 pub mod limits {
     /// The maximum length of a key, in bytes.
@@ -447,22 +472,6 @@ impl Table {
             && column.is_some_and(|at| self.columns[at].kind == ColumnType::BigInt)
     }
 
-    /// Rejects a row if its timestamp in any index is clearly not in the declared unit, or not in the unit that a TTL
-    /// assumes.
-    ///
-    /// # Errors
-    /// The message names the column and the remedy.
-    pub fn check_time_units(&self, values: &[Value]) -> Result<(), Refusal> {
-        for (_, index) in self.live_indexes() {
-            let Some(time) = self.time(index, values) else { continue };
-            index.check_unit(time)?;
-            if index.retention().limits_age() {
-                self.check_millis(index, time, "the ttl")?;
-            }
-        }
-        Ok(())
-    }
-
     /// Rejects an operation that interprets the timestamps of an index as ms, if the index declares no unit and `time`
     /// is clearly in a different one.
     ///
@@ -494,40 +503,6 @@ impl Table {
     #[must_use]
     pub fn index(&self, name: &str) -> Option<usize> {
         self.live_indexes().find(|(_, i)| i.name == name).map(|(at, _)| at)
-    }
-
-    /// Returns the timestamp of a row in an index. Returns `None` if the index uses the timestamp in the request, or if
-    /// the value is null or negative.
-    #[must_use]
-    pub fn time(&self, index: &Index, values: &[Value]) -> Option<u64> {
-        match values.get(self.column(index.ts.as_ref()?)?) {
-            Some(Value::BigInt(ts) | Value::Timestamp(ts)) => u64::try_from(*ts).ok(),
-            _ => None,
-        }
-    }
-
-    /// Returns whether a row has already expired in every index when it is stored. `time` is the timestamp in the
-    /// request.
-    #[must_use]
-    pub fn expired(&self, values: &[Value], time: u64, now: u64) -> bool {
-        let ts = |index: &Index| self.time(index, values).unwrap_or(time);
-        self.live_indexes().all(|(_, index)| index.retention().expired(ts(index), 0, now))
-    }
-
-    /// Returns the timestamp of a row in `index`, given that the row was found in the index `other` with timestamp
-    /// `ts`. Returns `None` if it cannot be derived.
-    #[must_use]
-    pub fn time_beside(
-        &self,
-        index: &Index,
-        values: &[Value],
-        (other, ts): (&Index, u64),
-    ) -> Option<u64> {
-        match index.ts {
-            Some(_) => self.time(index, values),
-            // An index with a timestamp column does not store the timestamp of the request.
-            None => other.ts.is_none().then_some(ts),
-        }
     }
 
     /// Returns whether all indexes use the timestamp in the request instead of a column.
