@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stela_proto::tablet::{Target, answer, call};
+use stela_types::backoff::Backoff;
 use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
@@ -16,6 +17,7 @@ use stela_types::code::{Code, Refusal};
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 /// The shortest interval between route refreshes while a tablet is silent. The interval grows with the silence, so that
 /// long queries cause few refreshes.
 const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,7 +29,7 @@ const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
 /// Returns the delay before a retry. The delay doubles from 10 ms to 200 ms, and half of it is jitter so that callers
 /// do not retry in lockstep.
 pub(super) fn backoff(tries: u32) -> Duration {
-    let max_ms = (10u64 << tries.min(5)).min(200);
+    let max_ms = RETRY_BACKOFF.delay_after(tries).as_millis() as u64;
     Duration::from_millis(rand::random_range(max_ms / 2..=max_ms))
 }
 

@@ -21,6 +21,7 @@ use stela_meta_state::apply::{BACKUP_LAST, BACKUP_MADE, BACKUP_PROVEN, BACKUP_SC
 use stela_meta_state::command::Command;
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::state::State;
+use stela_types::backoff::Backoff;
 
 use super::Control;
 
@@ -29,8 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which progress is recorded.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The initial and the maximum retry delay after a failure.
-const RETRY_DELAY_RANGE: (Duration, Duration) =
-    (Duration::from_secs(60), Duration::from_secs(3600));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 
 /// The backup schedule and destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -114,7 +114,7 @@ pub fn newest_ms(state: &State) -> Option<u64> {
 
 pub(super) async fn run_schedule(control: Arc<Control>) {
     let control = &control;
-    let mut retry_delay = RETRY_DELAY_RANGE.0;
+    let mut backoff = RETRY_BACKOFF;
     let mut failed: Option<(Schedule, Instant)> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -126,23 +126,23 @@ pub(super) async fn run_schedule(control: Arc<Control>) {
         match &failed {
             // The retry delay applies only while the schedule is unchanged.
             Some((same, again)) if *same == schedule && Instant::now() < *again => continue,
-            Some((same, _)) if *same != schedule => retry_delay = RETRY_DELAY_RANGE.0,
+            Some((same, _)) if *same != schedule => backoff.reset(),
             _ => {}
         }
         match Box::pin(create_backup(control, &schedule)).await {
             Ok(time) => {
-                retry_delay = RETRY_DELAY_RANGE.0;
+                backoff.reset();
                 let (key, value, by) = (BACKUP_LAST.into(), time.to_string(), String::new());
                 propose(control, Command::SetConfig { key, value, by }).await;
                 record_status(control, &schedule, OpStatus::Done, String::new(), String::new())
                     .await;
             }
             Err(e) => {
+                let retry_delay = backoff.next_delay();
                 tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "a scheduled backup failed");
                 record_status(control, &schedule, OpStatus::Failed, String::new(), e.to_string())
                     .await;
                 failed = Some((schedule, Instant::now() + retry_delay));
-                retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             }
         }
     }
@@ -150,7 +150,8 @@ pub(super) async fn run_schedule(control: Arc<Control>) {
 
 /// Periodically verifies the newest backup with a test restore.
 pub(super) async fn run_test_restores(control: Arc<Control>) {
-    let (mut retry_delay, mut succeeded) = (RETRY_DELAY_RANGE.0, 0);
+    let mut backoff = RETRY_BACKOFF;
+    let mut succeeded = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (schedule, tested, last) = control.group.store().read(|state| {
@@ -171,13 +172,14 @@ pub(super) async fn run_test_restores(control: Arc<Control>) {
         }
         match Box::pin(test_restore_newest(&control, &schedule)).await {
             Ok(found) => {
-                (retry_delay, succeeded) = (RETRY_DELAY_RANGE.0, wall_ms());
+                backoff.reset();
+                succeeded = wall_ms();
                 tracing::info!(found.partitions, found.rows, "the newest backup can be restored");
             }
             Err(e) => {
+                let retry_delay = backoff.next_delay();
                 tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "test restore of the newest backup failed");
                 tokio::time::sleep(retry_delay).await;
-                retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             }
         }
     }

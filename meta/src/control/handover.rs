@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_types::backoff::Backoff;
 use stela_types::ids::TabletId;
 
 use super::Control;
@@ -25,21 +26,22 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// The longest backoff. The backoff starts over after twice this time without a handover.
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
-/// The time and the backoff of this process's last handover.
+/// The time of this process's last handover, and how often its backoff has doubled.
 #[derive(Debug, Default)]
-pub(super) struct HandoverBackoff(Option<(Millis, Duration)>);
+pub(super) struct HandoverBackoff(Option<(Millis, u32)>);
 
 impl HandoverBackoff {
     /// Records a handover, unless the last one was too recent. Returns whether the handover may happen.
     fn try_start(&mut self, now: Millis) -> bool {
-        let backoff = match self.0 {
-            Some((last, backoff)) if now.since(last) < backoff => return false,
-            Some((last, backoff)) if now.since(last) < 2 * MAX_BACKOFF => {
-                (2 * backoff).min(MAX_BACKOFF)
+        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let doublings = match self.0 {
+            Some((last, doublings)) if now.since(last) < backoff.delay_after(doublings) => {
+                return false;
             }
-            _ => INITIAL_BACKOFF,
+            Some((last, doublings)) if now.since(last) < 2 * MAX_BACKOFF => doublings + 1,
+            _ => 0,
         };
-        self.0 = Some((now, backoff));
+        self.0 = Some((now, doublings));
         true
     }
 }

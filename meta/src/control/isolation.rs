@@ -11,13 +11,13 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_meta_state::plan::{self, Observed};
 use stela_meta_state::state::State;
+use stela_types::backoff::Backoff;
 use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that the first leader gets. A replica that it reaches rejoins in about a second.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of times the timeout is doubled. A turn must end before the leader stops deferring its commit
-/// limit (R48).
-const MAX_DOUBLINGS: u32 = 2;
+/// The limit up to which the timeout doubles. A turn must end before the leader stops deferring its commit limit (R48).
+const MAX_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Tracks the partitions that have had an isolated leader since they last met their minimums.
 #[derive(Debug, Default)]
@@ -63,13 +63,9 @@ impl IsolationTimeouts {
             }
 
             // An operator's leader change would time out during a longer wait.
-            let doublings = if partition.switch.is_some() {
-                0
-            } else {
-                isolation.predecessors.min(MAX_DOUBLINGS)
-            };
-            let deadline =
-                isolation.since.get_or_insert(now).plus(INITIAL_TIMEOUT * (1 << doublings));
+            let doublings = if partition.switch.is_some() { 0 } else { isolation.predecessors };
+            let timeout = Backoff::new(INITIAL_TIMEOUT, MAX_TIMEOUT).delay_after(doublings);
+            let deadline = isolation.since.get_or_insert(now).plus(timeout);
             if now >= deadline {
                 observed.isolated.insert((key, epoch));
             } else {

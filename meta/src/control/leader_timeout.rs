@@ -16,6 +16,7 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_meta_state::plan::{Observed, PassedOver, Report};
 use stela_meta_state::state::{Partition, State};
+use stela_types::backoff::Backoff;
 use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that a leader gets to start serving on its first attempt.
@@ -24,8 +25,8 @@ const INITIAL_SERVE_TIMEOUT: Duration = Duration::from_secs(2);
 const CREATION_ALLOWANCE: Duration = Duration::from_secs(3);
 /// The number of partitions above which tablets may take longer than a second to create a table.
 const GRADUAL_CREATION_PARTITIONS: u32 = 800;
-/// The maximum number of times the timeout is doubled.
-const MAX_DOUBLINGS: u32 = 4;
+/// The limit up to which the timeout doubles.
+const MAX_SERVE_TIMEOUT: Duration = Duration::from_secs(32);
 
 /// Tracks the leaders that are not serving yet.
 #[derive(Debug, Default)]
@@ -101,7 +102,8 @@ impl LeaderTimeouts {
         let before = before.unwrap_or_default();
         // A timeout in this same epoch does not extend the deadline.
         let turns = before.times - u32::from(before.epoch == trial.epoch && before.times > 0);
-        let until = trial.since.plus(INITIAL_SERVE_TIMEOUT * (1 << turns.min(MAX_DOUBLINGS)));
+        let timeout = Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(turns);
+        let until = trial.since.plus(timeout);
         if now < until {
             return Some(until);
         }

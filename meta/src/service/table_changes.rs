@@ -11,6 +11,7 @@ use stela_meta_state::order::TableRef;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
+use stela_types::backoff::Backoff;
 use stela_types::ids::TabletId;
 use stela_types::wire;
 use tonic::Request;
@@ -19,8 +20,7 @@ use super::nameserver::{NameserverService, write_reply};
 
 /// How long a reply waits for the tablets. The change is committed, so the reply reports success after this time too.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 impl NameserverService {
     /// Proposes a change to `table`, and replies when all healthy tablets with a replica of it have applied the change.
@@ -64,9 +64,9 @@ impl NameserverService {
                 && row.known_index < index
                 && tablets.contains(&TabletId(row.id))
         };
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut backoff = POLL_BACKOFF;
         loop {
-            tokio::time::sleep(interval).await;
+            tokio::time::sleep(backoff.next_delay()).await;
             if let Ok(listed) =
                 self.show_tablet(Request::new(pb::ShowTabletRequest::default())).await
                 && wire::outcome(listed.get_ref().status.as_ref()).is_ok()
@@ -74,7 +74,6 @@ impl NameserverService {
             {
                 return;
             }
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 }

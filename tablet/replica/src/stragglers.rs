@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use stela_types::backoff::Backoff;
 use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 use stela_types::level::Level;
@@ -177,8 +178,9 @@ impl FollowerLag {
     }
 
     fn is_in_backoff(&self, clock: Duration, timing: &Timing) -> bool {
-        let units = (1 << self.lapses.saturating_sub(1)).min(MAX_BACKOFF_UNITS);
-        self.lapses > 1 && clock < self.straggled_at + timing.backoff_unit() * units
+        let unit = timing.backoff_unit();
+        let backoff = Backoff::new(unit, unit * MAX_BACKOFF_UNITS);
+        self.lapses > 1 && clock < self.straggled_at + backoff.delay_after(self.lapses - 1)
     }
 }
 

@@ -10,13 +10,14 @@
 
 use std::time::Duration;
 
+use stela_types::backoff::Backoff;
 use stela_types::clock::Millis;
 use stela_types::ids::Epoch;
 use stela_types::wire::View;
 
 /// The initial and the maximum suspension after a failed write.
-const SUSPENSION_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(500), Duration::from_secs(10));
+const SUSPENSION_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// The health of one replica.
 #[derive(Debug)]
@@ -25,7 +26,7 @@ pub struct Health {
     divergence: Option<Divergence>,
     suspended: Option<Suspended>,
     /// The length of the suspension after the next failed write.
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// The reason and the extent of a divergence.
@@ -47,7 +48,7 @@ impl Health {
     /// Creates the health of a replica. `corruption` is the reason if it is corrupt.
     #[must_use]
     pub fn new(corruption: Option<String>) -> Self {
-        Self { corruption, divergence: None, suspended: None, pause: SUSPENSION_BACKOFF.0 }
+        Self { corruption, divergence: None, suspended: None, backoff: SUSPENSION_BACKOFF }
     }
 
     /// Returns whether no corruption is known. An intact replica may still be diverged.
@@ -151,12 +152,11 @@ impl Health {
     /// Returns how long to suspend the replica after a failed write. The time doubles with each failure, because a full
     /// disk rarely recovers quickly and each attempt costs the leader a handshake.
     pub fn next_pause(&mut self) -> Duration {
-        let next = (self.pause * 2).min(SUSPENSION_BACKOFF.1);
-        std::mem::replace(&mut self.pause, next)
+        self.backoff.next_delay()
     }
 
     /// Resets the backoff after a successful write.
     pub fn reset_backoff(&mut self) {
-        self.pause = SUSPENSION_BACKOFF.0;
+        self.backoff.reset();
     }
 }

@@ -35,6 +35,7 @@ use object_store::{
     ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, RetryConfig,
 };
 use stela_common::fs;
+use stela_types::backoff::Backoff;
 use url::Url;
 
 pub use self::settings::Settings;
@@ -46,7 +47,7 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to retry if the location has responded before.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 /// The initial and the maximum delay between retries.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// The interval between reports of a continuing outage.
 const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The message suffix for a file system permission error.
@@ -298,7 +299,9 @@ impl BackupLocation {
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let (mut outage_start, mut pause, mut last_report) = (None, RETRY_BACKOFF.0, None);
+        let mut outage_start = None;
+        let mut last_report = None;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let error = match request().await {
                 Ok(answer) => {
@@ -313,6 +316,7 @@ impl BackupLocation {
             } else {
                 FIRST_CONTACT_TIMEOUT
             };
+            let pause = backoff.next_delay();
             if !matches!(error, Error::Unavailable(_)) || since.elapsed() + pause > timeout {
                 return Err(error);
             }
@@ -323,7 +327,6 @@ impl BackupLocation {
                 (self.report_outage)(&error.to_string());
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_BACKOFF.1);
         }
     }
 
