@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::limits;
+use stela_types::varint;
 
 /// Tokens of new tables are packed above this number of partitions. Earlier versions know only the long form.
 const PACK_THRESHOLD: usize = 64;
@@ -102,12 +103,12 @@ impl WatchToken {
                 same += 1;
             } else {
                 write_run(&mut packed, std::mem::take(&mut same));
-                write_varint(&mut packed, first);
+                varint::write::<u128>(&mut packed, first);
             }
             if more {
-                write_varint(&mut packed, (pid - next).into());
-                write_varint(&mut packed, (*rows).into());
-                write_varint(&mut packed, (*uncleans).into());
+                varint::write::<u128>(&mut packed, (pid - next).into());
+                varint::write::<u128>(&mut packed, (*rows).into());
+                varint::write::<u128>(&mut packed, (*uncleans).into());
             }
             (next, last) = (pid + 1, *offset);
         }
@@ -119,45 +120,25 @@ impl WatchToken {
 fn write_run(to: &mut Vec<u8>, partitions: u128) {
     if partitions > 0 {
         to.push(0);
-        write_varint(to, partitions);
+        varint::write::<u128>(to, partitions);
     }
-}
-
-fn write_varint(to: &mut Vec<u8>, mut number: u128) {
-    while number >= 0x80 {
-        to.push((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
-    }
-    to.push(number as u8);
-}
-
-fn read_varint(from: &mut &[u8]) -> Option<u128> {
-    let mut number = 0;
-    for shift in (0..70).step_by(7) {
-        let (byte, rest) = from.split_first()?;
-        *from = rest;
-        number |= u128::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
     let (mut positions, mut next, mut last) = (BTreeMap::new(), 0u32, 0u64);
     while !packed.is_empty() {
-        let first = read_varint(&mut packed)?;
+        let first = varint::read::<u128>(&mut packed)?;
         let change = first >> 1;
         let change = (change >> 1).cast_signed() ^ -(change & 1).cast_signed();
         let offset = last.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
         let (mut pid, mut position) = (next, Position { offset, ..Position::default() });
         if first & 1 == 1 {
-            let mut number = || u64::try_from(read_varint(&mut packed)?).ok();
+            let mut number = || u64::try_from(varint::read::<u128>(&mut packed)?).ok();
             pid = next.checked_add(u32::try_from(number()?).ok()?)?;
             (position.rows, position.uncleans) = (number()?, number()?);
         }
-        let count = if first == 0 { u32::try_from(read_varint(&mut packed)?).ok()? } else { 1 };
+        let count =
+            if first == 0 { u32::try_from(varint::read::<u128>(&mut packed)?).ok()? } else { 1 };
         if count as usize > limits::PARTITIONS as usize - positions.len() {
             return None;
         }

@@ -135,6 +135,7 @@ fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     Some(head)
 }
 
+/// Consumes a varint. Most have one byte, so that case is always inlined.
 #[inline(always)]
 fn varint(rest: &mut &[u8]) -> Option<u64> {
     let (&first, tail) = rest.split_first()?;
@@ -142,19 +143,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
         *rest = tail;
         return Some(first.into());
     }
-    long_varint(rest)
-}
-
-fn long_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for (at, &byte) in rest.iter().take(10).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * at);
-        if byte < 0x80 {
-            *rest = &rest[at + 1..];
-            return Some(value);
-        }
-    }
-    None
+    stela_types::varint::read(rest)
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! Varints, and a cursor over encoded bytes.
 
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
+use stela_types::varint;
+
+/// Appends a varint. Those of a run have at most 64 bits.
+pub(crate) fn put_varint(out: &mut Vec<u8>, number: u64) {
+    varint::write(out, number);
 }
 
 /// Appends a signed number as a zigzag-encoded varint.
@@ -34,15 +33,7 @@ impl<'a> Input<'a> {
 
     #[inline]
     pub(crate) fn varint(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = self.byte()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Some(number);
-            }
-        }
-        None
+        varint::read(&mut self.0)
     }
 
     /// Reads a varint that is a length, a count or an offset.

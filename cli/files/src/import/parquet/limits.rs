@@ -12,6 +12,7 @@ use parquet::column::page::{Page, PageReader};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::reader::{ChunkReader, FileReader, Length};
 use parquet::schema::types::ColumnDescriptor;
+use stela_types::varint;
 
 pub(super) const MAX_COLUMNS: usize = 10_000;
 /// The limit for a decompressed page, and for the strings of one row.
@@ -38,7 +39,7 @@ impl ChunkReader for PageGuard {
         let mut header = [0; 8];
         self.0.read_at(&mut header, start)?;
         if let [NEXT_I32, _, NEXT_I32, size @ ..] = &header
-            && let Some(bytes) = varint(&mut &size[..]).map(|zigzag| zigzag / 2)
+            && let Some(bytes) = read_varint(&mut &size[..]).map(|zigzag| zigzag / 2)
             && bytes > MAX_EXPANDED_BYTES
         {
             let text = format!(
@@ -148,7 +149,7 @@ impl ListLengths {
     /// Reads `count` levels of `width` bits in Parquet's hybrid of run-length encoding and bit packing.
     fn read(&mut self, mut levels: &[u8], width: usize, mut count: u64) -> Option<()> {
         while count > 0 {
-            let header = varint(&mut levels)?;
+            let header = read_varint(&mut levels)?;
             if header % 2 == 0 {
                 let level = levels.split_off(..width.div_ceil(8))?;
                 let run = count.min(header / 2);
@@ -176,10 +177,8 @@ impl ListLengths {
 }
 
 /// Reads an unsigned LEB128 number of at most five bytes.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let length = bytes.iter().take(5).position(|byte| *byte < 0x80)? + 1;
-    let digits = bytes.split_off(..length)?;
-    Some(digits.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
+    varint::read_at_most(bytes, 5)
 }
 
 #[cfg(test)]
