@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use stela_proto::nameserver as pb;
+use stela_types::plural::pluralize;
 
 use super::placement::{section, survival_cell};
 use super::{Cluster, block_on, size, with_prefix};
@@ -36,7 +37,7 @@ pub(super) fn run(kind: &str, endpoints: &[String], cluster: &Cluster) -> Result
             plan.blocked_replicas == 0,
             "{kind} would not finish, because no other tablet can take {}: add a tablet with enough disk space and \
              memory, or remove fewer tablets",
-            count(plan.blocked_replicas.into(), "replica")
+            pluralize(plan.blocked_replicas, "replica", "replicas")
         );
         Ok(status)
     })
@@ -69,16 +70,12 @@ fn answer(kind: &str, plan: &pb::PlanJobReply, cluster: &Cluster) -> Answer {
             if plan.truncated { ", and then make further moves that are not listed" } else { "" };
         parts.push(AnswerPart::Line(format!(
             "{separator}{kind} would move {} ({}) and {}{more}. Nothing was changed.",
-            count(replicas, "replica"),
+            pluralize(replicas, "replica", "replicas"),
             size::format(bytes),
-            count(leaders, "leader"),
+            pluralize(leaders, "leader", "leaders"),
         )));
     }
     Answer { parts, ..Answer::default() }
-}
-
-fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 fn moves(moves: &[pb::Move]) -> Table {

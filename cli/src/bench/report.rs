@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde_json::json;
+use stela_types::plural::pluralize;
 
 use super::Args;
 use super::cpu::CpuUsage;
@@ -59,8 +60,8 @@ impl Report {
         let mut title = format!("{}: {} callers{in_flight}", workload.word(), args.callers);
         if workload != Workload::Metadata {
             title += &format!(
-                ", {rows} row{} each, values of {} bytes; {} partitions x {} replicas{}",
-                if rows == 1 { "" } else { "s" },
+                ", {} each, values of {} bytes; {} partitions x {} replicas{}",
+                pluralize(rows, "row", "rows"),
                 args.value_size,
                 args.partitions,
                 args.replicas,

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use stela_types::plural::pluralize;
+
 use super::check::ReadBackResult;
-use crate::local::screen::{Screen, count, pluralize, seconds};
+use crate::local::screen::{Screen, count, seconds};
 
 /// The result of a demo run.
 pub(super) struct Outcome {
@@ -44,7 +46,7 @@ impl Outcome {
             0 => String::new(),
             n => format!(
                 "; of {} it is not known, and each was found whole or not at all",
-                pluralize(n, "row", "rows")
+                pluralize(count(n), "row", "rows")
             ),
         };
         screen.lines(&format!(
@@ -55,9 +57,9 @@ impl Outcome {
             count(self.acked),
             self.load_time.as_secs_f64(),
             seconds(self.gap),
-            pluralize(self.led as u64, "partition", "partitions"),
+            pluralize(count(self.led as u64), "partition", "partitions"),
             seconds(self.recovery_time),
-            pluralize(self.finding.rows, "row", "rows"),
+            pluralize(count(self.finding.rows), "row", "rows"),
         ))?;
         for (what, lines) in [
             ("LOST", &self.finding.lost),

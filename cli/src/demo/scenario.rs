@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use stela_client::{Client, TableHandle};
+use stela_types::plural::pluralize;
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::check::{self, ReadBackResult, ReadSource};
@@ -16,7 +17,7 @@ use super::outcome::Outcome;
 use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
 use crate::local::replication::{self, ReplicationGoal};
-use crate::local::screen::{self, Screen, count, pluralize, seconds, table};
+use crate::local::screen::{self, Screen, count, seconds, table};
 use crate::local::server::Role;
 use stela_files::import::time;
 
@@ -65,7 +66,7 @@ pub(super) async fn run_steps(screen: &mut Screen, cluster: &mut Cluster) -> Res
     }
     screen.step(&format!(
         "read back {} from the leaders and from each of {} replicas: {} lost",
-        pluralize(ledger.acked, "row", "rows"),
+        pluralize(count(ledger.acked), "row", "rows"),
         tablets.len(),
         finding.lost.len()
     ))?;

@@ -147,11 +147,6 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-/// Formats a count with the singular or plural of a noun.
-pub(crate) fn pluralize(n: u64, one: &str, many: &str) -> String {
-    format!("{} {}", count(n), if n == 1 { one } else { many })
-}
-
 /// Formats a duration in seconds, with three decimals.
 pub(crate) fn seconds(time: Duration) -> String {
     format!("{:.3} s", time.as_secs_f64())
@@ -195,7 +190,7 @@ mod tests {
             (number(23_303_471_104.0), number(0.5)),
             ("23,303,471,104".into(), "0.50".into())
         );
-        assert_eq!(pluralize(1, "row", "rows"), "1 row");
+        assert_eq!(stela_types::plural::pluralize(count(1), "row", "rows"), "1 row");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
+use stela_types::plural::pluralize;
 
 use super::batch::{BatchOutcome, LineRange};
 use stela_terminal::print;
@@ -67,7 +68,7 @@ impl Report {
     pub(super) fn finish(mut self) -> io::Result<ExitCode> {
         self.clear()?;
         if self.expired > 0 && !self.quiet {
-            let rows = pluralize(self.expired, "row");
+            let rows = pluralize(self.expired, "row", "rows");
             self.print_line(&format!(
                 "{rows} older than the table keeps its rows (ttl): they have expired and cannot be read"
             ))?;
@@ -230,9 +231,9 @@ impl<W: Write> Report<W> {
         let more: String = more.map(|(rows, what)| format!("{rows} {what}, ")).collect();
         format!(
             "{} stored in {}, {}, {more}{:.3} s, {} rows/s",
-            pluralize(self.stored, "row"),
+            pluralize(self.stored, "row", "rows"),
             self.table,
-            pluralize(self.bad, "bad row"),
+            pluralize(self.bad, "bad row", "bad rows"),
             self.started.elapsed().as_secs_f64(),
             self.rate()
         )
@@ -257,10 +258,6 @@ impl<W: Write> Report<W> {
     fn clear(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.live) { write!(self.out, "\r\x1b[K") } else { Ok(()) }
     }
-}
-
-fn pluralize(n: u64, thing: &str) -> String {
-    format!("{n} {thing}{}", if n == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Client, Code, Options, Refusal, TableHandle, WriteError};
 use stela_proto::nameserver as pb;
 use stela_terminal::table_name::{Scope, TableName};
+use stela_types::plural::pluralize;
 use stela_types::schema::{self, Ttl};
 use stela_types::wire;
 
@@ -218,10 +219,9 @@ impl TableImport<'_> {
             (_, refused) => format!("and {refused} were not taken"),
         };
         stela_terminal::print_stdout(&format!(
-            "{to}: {} rows in {} partition{}, {state}: counted and compared, after {:.0?}\n",
+            "{to}: {} rows in {}, {state}: counted and compared, after {:.0?}\n",
             stored.rows,
-            defined.partition_num,
-            if defined.partition_num == 1 { "" } else { "s" },
+            pluralize(defined.partition_num, "partition", "partitions"),
             started.elapsed()
         ));
         Ok(lost.is_empty() && refused == 0)

@@ -23,6 +23,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use stela_client::Client;
 use stela_meta::console::HealthState;
+use stela_types::plural::pluralize;
 
 pub(crate) use self::console::diagnose;
 use self::facts::{Facts, Samples};
@@ -31,7 +32,7 @@ use self::health::{Health, RootCause, assess};
 use self::survival::statements;
 use super::placement::survival_cell;
 use super::{Cluster, block_on};
-use crate::local::screen::pluralize;
+use crate::local::screen;
 use crate::print::{Answer, Cell, Table, escaped};
 
 /// The manual page that contains the table of findings.
@@ -196,7 +197,11 @@ fn healthy_summary(facts: &Facts) -> String {
 }
 
 fn server_count(facts: &Facts) -> String {
-    pluralize((facts.servers.len() + facts.running_offline.len()) as u64, "server", "servers")
+    pluralize(
+        screen::count((facts.servers.len() + facts.running_offline.len()) as u64),
+        "server",
+        "servers",
+    )
 }
 
 /// Formats a root cause as text, with its consequences beneath it. Each level is that of the finding's JSON row, so a

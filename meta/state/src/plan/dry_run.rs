@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::plural::pluralize;
 use stela_types::survival::Survival;
 
 use super::{Observed, Pass};
@@ -152,7 +153,7 @@ impl Pass<'_> {
         let mut lines = Vec::new();
         for ((tid, obstacle), count) in blocked.iter().take(MAX_LISTED_OBSTACLES) {
             let Some(table) = self.state.tables.get(tid) else { continue };
-            let replicas = format!("{count} replica{}", if *count == 1 { "" } else { "s" });
+            let replicas = pluralize(count, "replica", "replicas");
             let cause = match obstacle {
                 DrainObstacle::NoLeader => format!(
                     "there is no leader from which to copy {replicas}: start the offline tablets, and run stela ops \

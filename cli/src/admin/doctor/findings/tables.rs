@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use stela_meta::RaftConfig;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
+use stela_types::plural::pluralize;
 
 use super::leaderless::Obstacle;
 use super::{Facts, Findings, Level, Suspects, list_names, quoted, summarize};
 use crate::admin::placement::table_name;
-use crate::local::screen::pluralize;
+use crate::local::screen;
 
 /// A replica that lags by more entries than this is reported.
 const MAX_LAG_ENTRIES: u64 = 10_000;
@@ -86,7 +87,7 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
                 Level::Warning,
                 format!(
                     "only {}",
-                    pluralize(voters as u64, "nameserver votes", "nameservers vote")
+                    pluralize(screen::count(voters as u64), "nameserver votes", "nameservers vote")
                 ),
                 "With fewer than three, the failure of one stops all changes and failovers.",
                 "start another one with an empty directory, and add it",
