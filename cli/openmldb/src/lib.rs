@@ -6,6 +6,7 @@
 //! * [`migrate`] implements the `stela openmldb` commands on top of both.
 //! * [`blocks`] and [`pack`] implement the framing of binlogs and snapshots. The test crate `stela-stand-in` uses them
 //!   to write such files.
+//! * [`text`] parses protobuf's text format, also for the nameserver shell.
 //!
 //! No input can make this crate panic, or use more memory than a few records of the maximum size.
 
@@ -35,7 +36,7 @@ pub mod rows;
 mod schema;
 pub mod survey;
 mod table;
-mod text;
+pub mod text;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use fuzz::fuzz;

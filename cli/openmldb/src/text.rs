@@ -1,10 +1,47 @@
-//! Parses protobuf's text format, as used by `table_meta.txt` and `MANIFEST`.
+//! Parses protobuf's text format, as used by `table_meta.txt` and `MANIFEST`, and by the files that the nameserver
+//! shell reads.
 //!
 //! * No schema is needed. The caller asks for the fields that it knows, and the others are ignored.
 //! * Memory use is a small multiple of the input size, and nesting is bounded.
 
-/// The nesting limit. OpenMLDB's messages need a depth of 3.
-const MAX_DEPTH: usize = 32;
+/// A variant of the format. The two give different meanings to a string such as `"\x41"`, so neither covers the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    /// The format in which OpenMLDB writes its files.
+    Protobuf,
+    /// The format that [`Message::parse_shell_file`] describes.
+    Shell,
+}
+
+impl Dialect {
+    /// Returns the nesting limit. OpenMLDB's messages need a depth of 3.
+    fn max_depth(self) -> usize {
+        match self {
+            Self::Protobuf => 32,
+            Self::Shell => 16,
+        }
+    }
+
+    /// Returns the bytes that a word may contain besides letters and digits.
+    fn word_punctuation(self) -> &'static [u8] {
+        match self {
+            Self::Protobuf => b"_.+-/",
+            Self::Shell => b"_.+-",
+        }
+    }
+
+    /// Returns the length of the whitespace character with which `text` starts, if any.
+    fn whitespace_len(self, text: &[u8]) -> Option<usize> {
+        match self {
+            Self::Protobuf => text.first()?.is_ascii_whitespace().then_some(1),
+            Self::Shell => {
+                let prefix = &text[..text.len().min(char::MAX.len_utf8())];
+                let first = prefix.utf8_chunks().next()?.valid().chars().next()?;
+                first.is_whitespace().then_some(first.len_utf8())
+            }
+        }
+    }
+}
 
 /// An error in parsing a message or in reading one of its fields.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +65,8 @@ pub(crate) enum SyntaxError {
     UnclosedExtension { name: String },
     #[error("expected a colon after a name")]
     MissingColon,
+    #[error("expected a comma between the values of a list")]
+    MissingComma,
     #[error("expected a name or a value")]
     MissingWord,
     #[error("a string is not terminated")]
@@ -38,20 +77,22 @@ pub(crate) enum SyntaxError {
 
 /// The fields of a message in order. A repeated field appears several times.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Message(Vec<(String, Field)>);
+pub struct Message(Vec<(String, Value)>);
 
+/// The value of a field.
 #[derive(Clone, Debug, PartialEq)]
-enum Field {
-    /// A number or an enum value.
+pub enum Value {
+    /// A number or an enum value, or a quoted string in a file of the shell.
     Word(String),
-    /// A quoted string.
+    /// A quoted string in a file of OpenMLDB.
     Text(Vec<u8>),
+    /// A nested message.
     Message(Message),
 }
 
 impl Message {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, TextError> {
-        let mut parser = Parser { text, at: 0 };
+        let mut parser = Parser { text, at: 0, dialect: Dialect::Protobuf };
         let message = parser.fields(None, 0).map_err(|error| {
             let line = 1 + parser.text[..parser.at].iter().filter(|&&b| b == b'\n').count();
             TextError::Syntax { error, line }
@@ -59,23 +100,37 @@ impl Message {
         Ok(message)
     }
 
+    /// Parses a table or partition file of the nameserver shell. Returns `None` on a syntax error.
+    ///
+    /// Such a file has no extensions, adjacent strings, empty lists or surplus separators, but it may contain Unicode
+    /// whitespace. A backslash quotes the next character, except in `\n` and `\t`.
+    #[must_use]
+    pub fn parse_shell_file(text: &str) -> Option<Self> {
+        Parser { text: text.as_bytes(), at: 0, dialect: Dialect::Shell }.fields(None, 0).ok()
+    }
+
+    /// Returns the names and values of the fields in order.
+    pub fn iter(&self) -> std::slice::Iter<'_, (String, Value)> {
+        self.0.iter()
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Field> {
+    fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, field)| field)
     }
 
     /// Returns the last occurrence of a field, which wins for non-repeated fields, as in protobuf.
-    fn last(&self, name: &str) -> Option<&Field> {
+    fn last(&self, name: &str) -> Option<&Value> {
         self.0.iter().rfind(|(n, _)| n == name).map(|(_, field)| field)
     }
 
     /// Returns the messages in a repeated field.
     pub(crate) fn messages<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
         self.all(name).filter_map(|field| match field {
-            Field::Message(message) => Some(message),
+            Value::Message(message) => Some(message),
             _ => None,
         })
     }
@@ -83,7 +138,7 @@ impl Message {
     /// Returns the strings in a repeated field.
     pub(crate) fn texts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = String> {
         self.all(name).filter_map(|field| match field {
-            Field::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
+            Value::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
             _ => None,
         })
     }
@@ -95,7 +150,7 @@ impl Message {
     /// Returns an unquoted value, or `None` if the field is missing or has another type.
     pub(crate) fn word(&self, name: &str) -> Option<&str> {
         match self.last(name)? {
-            Field::Word(word) => Some(word),
+            Value::Word(word) => Some(word),
             _ => None,
         }
     }
@@ -107,7 +162,7 @@ impl Message {
     ) -> Result<T, TextError> {
         match self.last(name) {
             None => Ok(T::default()),
-            Some(Field::Word(word)) => word
+            Some(Value::Word(word)) => word
                 .parse()
                 .map_err(|_| TextError::InvalidNumber { field: name.into(), value: word.clone() }),
             Some(_) => Err(TextError::NotANumber { field: name.into() }),
@@ -115,9 +170,19 @@ impl Message {
     }
 }
 
+impl<'a> IntoIterator for &'a Message {
+    type Item = &'a (String, Value);
+    type IntoIter = std::slice::Iter<'a, (String, Value)>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
 struct Parser<'a> {
     text: &'a [u8],
     at: usize,
+    dialect: Dialect,
 }
 
 impl Parser<'_> {
@@ -132,8 +197,8 @@ impl Parser<'_> {
                 while self.peek().is_some_and(|b| b != b'\n') {
                     self.at += 1;
                 }
-            } else if byte.is_ascii_whitespace() {
-                self.at += 1;
+            } else if let Some(len) = self.dialect.whitespace_len(&self.text[self.at..]) {
+                self.at += len;
             } else {
                 return Some(byte);
             }
@@ -150,7 +215,7 @@ impl Parser<'_> {
 
     /// Parses fields up to the closing byte `end`, or to the end of the text.
     fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, SyntaxError> {
-        if depth > MAX_DEPTH {
+        if depth > self.dialect.max_depth() {
             return Err(SyntaxError::TooDeep);
         }
         let mut fields = Vec::new();
@@ -162,43 +227,68 @@ impl Parser<'_> {
                     self.at += 1;
                     return Ok(Message(fields));
                 }
-                Some(b',' | b';') => {
+                Some(b',' | b';') if self.dialect == Dialect::Protobuf => {
                     self.at += 1;
                     continue;
                 }
                 Some(_) => {}
             }
-            let name = if self.consume(b'[') {
-                let name = self.word()?;
-                if !self.consume(b']') {
-                    return Err(SyntaxError::UnclosedExtension { name });
-                }
-                name
-            } else {
-                self.word()?
-            };
+
+            let name = self.name()?;
             let colon = self.consume(b':');
             if self.consume(b'[') {
-                while !self.consume(b']') {
-                    fields.push((name.clone(), self.field(true, depth)?));
-                    self.consume(b',');
-                }
+                let values = self.list(colon, depth)?;
+                fields.extend(values.into_iter().map(|value| (name.clone(), value)));
             } else {
-                let field = self.field(colon, depth)?;
-                fields.push((name, field));
+                fields.push((name, self.value(colon, depth)?));
             }
+            let _separator = self.consume(b',') || self.consume(b';');
         }
     }
 
-    fn field(&mut self, colon: bool, depth: usize) -> Result<Field, SyntaxError> {
+    /// Parses the name of a field, or that of an extension in brackets.
+    fn name(&mut self) -> Result<String, SyntaxError> {
+        let is_extension = self.dialect == Dialect::Protobuf && self.consume(b'[');
+        let name = self.word()?;
+        if is_extension && !self.consume(b']') {
+            return Err(SyntaxError::UnclosedExtension { name });
+        }
+        Ok(name)
+    }
+
+    /// Parses the rest of a list after its opening bracket.
+    fn list(&mut self, colon: bool, depth: usize) -> Result<Vec<Value>, SyntaxError> {
+        let mut values = Vec::new();
+        match self.dialect {
+            Dialect::Protobuf => {
+                while !self.consume(b']') {
+                    values.push(self.value(true, depth)?);
+                    self.consume(b',');
+                }
+            }
+            Dialect::Shell if !colon => return Err(SyntaxError::MissingColon),
+            Dialect::Shell => {
+                values.push(self.value(true, depth)?);
+                while !self.consume(b']') {
+                    if !self.consume(b',') {
+                        return Err(SyntaxError::MissingComma);
+                    }
+                    values.push(self.value(true, depth)?);
+                }
+            }
+        }
+        Ok(values)
+    }
+
+    fn value(&mut self, colon: bool, depth: usize) -> Result<Value, SyntaxError> {
         match self.skip_to_token() {
             Some(b'{') => {
                 self.at += 1;
-                self.fields(Some(b'}'), depth + 1).map(Field::Message)
+                self.fields(Some(b'}'), depth + 1).map(Value::Message)
             }
             Some(b'<') => {
                 self.at += 1;
-                self.fields(Some(b'>'), depth + 1).map(Field::Message)
+                self.fields(Some(b'>'), depth + 1).map(Value::Message)
             }
             _ if !colon => Err(SyntaxError::MissingColon),
             Some(b'"' | b'\'') => {
@@ -206,17 +296,21 @@ impl Parser<'_> {
                 while let Some(quote @ (b'"' | b'\'')) = self.skip_to_token() {
                     self.at += 1;
                     self.quoted(quote, &mut text)?;
+                    if self.dialect == Dialect::Shell {
+                        return Ok(Value::Word(String::from_utf8_lossy(&text).into_owned()));
+                    }
                 }
-                Ok(Field::Text(text))
+                Ok(Value::Text(text))
             }
-            _ => self.word().map(Field::Word),
+            _ => self.word().map(Value::Word),
         }
     }
 
     fn word(&mut self) -> Result<String, SyntaxError> {
         self.skip_to_token();
         let from = self.at;
-        let part = |b: u8| b.is_ascii_alphanumeric() || b"_.+-/".contains(&b);
+        let punctuation = self.dialect.word_punctuation();
+        let part = |b: u8| b.is_ascii_alphanumeric() || punctuation.contains(&b);
         while self.peek().is_some_and(part) {
             self.at += 1;
         }
@@ -226,7 +320,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Appends the rest of a quoted string to `text`, resolving C escapes.
+    /// Appends the rest of a quoted string to `text`, resolving its escapes.
     fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), SyntaxError> {
         loop {
             let byte = self.peek().filter(|&b| b != b'\n').ok_or(SyntaxError::UnclosedString)?;
@@ -242,8 +336,9 @@ impl Parser<'_> {
             self.at += 1;
             text.push(match escape {
                 b'n' => b'\n',
-                b'r' => b'\r',
                 b't' => b'\t',
+                _ if self.dialect == Dialect::Shell => escape,
+                b'r' => b'\r',
                 b'a' => 7,
                 b'b' => 8,
                 b'v' => 11,
@@ -310,5 +405,64 @@ mod tests {
             assert!(error.ends_with(&format!("in line {line}")), "{text:?}: {error}");
         }
         assert!(Message::parse("a{".repeat(100_000).as_bytes()).is_err());
+    }
+
+    #[test]
+    fn shell_files_have_their_own_escapes_and_whitespace() {
+        let message = Message::parse_shell_file("a:\u{3000}'\\x41\\r\\é\\t'").unwrap();
+        assert_eq!(message.word("a"), Some("x41ré\t"));
+    }
+
+    #[test]
+    fn parses_shell_files() {
+        let word = |w: &str| Value::Word(w.into());
+        let text = "# a table\nname: \"t\\\"1\" partition_num : 8\n\
+                    ttl { ttl_type: kLatestTime, lat_ttl: 3 }\nc: ['a', 'b']; d < x: -1 >";
+        let message = Message::parse_shell_file(text).unwrap();
+        assert_eq!(
+            message.0,
+            [
+                ("name".into(), word("t\"1")),
+                ("partition_num".into(), word("8")),
+                (
+                    "ttl".into(),
+                    Value::Message(Message(vec![
+                        ("ttl_type".into(), word("kLatestTime")),
+                        ("lat_ttl".into(), word("3"))
+                    ]))
+                ),
+                ("c".into(), word("a")),
+                ("c".into(), word("b")),
+                ("d".into(), Value::Message(Message(vec![("x".into(), word("-1"))]))),
+            ]
+        );
+        assert_eq!(Message::parse_shell_file(""), Some(Message::default()));
+    }
+
+    #[test]
+    fn rejects_invalid_shell_files() {
+        for bad in [
+            "name",
+            "name \"t\"",
+            "name: ",
+            "a { b: 1",
+            "a: 1 }",
+            "a: \"x",
+            "a: [1, 2",
+            "a [1]",
+            "a: []",
+            "a: [1,]",
+            "a: [1 2]",
+            "a: 1;;",
+            "[a]: 1",
+            "a: b/c",
+            "a: 'b' 'c'",
+            ": 1",
+            "a: \"x\ny\"",
+            "é: 1",
+        ] {
+            assert_eq!(Message::parse_shell_file(bad), None, "{bad}");
+        }
+        assert_eq!(Message::parse_shell_file(&"a {".repeat(100)), None);
     }
 }
