@@ -4,7 +4,6 @@
 //! have different versions of the time zone database.
 
 use chrono::{DateTime, Datelike as _, NaiveDate};
-use jiff::Timestamp;
 use stela_proto::tablet as pb;
 use stela_types::wire::Malformed;
 
@@ -30,13 +29,11 @@ impl ZoneRules {
     /// Looks up a zone in this machine's time zone database.
     pub(crate) fn find(name: &str) -> Option<Self> {
         let zone = zones::find(name)?;
-        let first = Timestamp::UNIX_EPOCH;
-        let (mut transitions, mut offsets) = (Vec::new(), vec![zone.to_offset(first).seconds()]);
-        for change in
-            zone.following(first).take_while(|change| change.timestamp().as_second() < END_SECONDS)
-        {
-            transitions.push(change.timestamp().as_second());
-            offsets.push(change.offset().seconds());
+        let mut transitions = Vec::new();
+        let mut offsets = vec![zone.offset_at(0)?];
+        for (time, offset) in zone.transitions().take_while(|(time, _)| *time < END_SECONDS) {
+            transitions.push(time);
+            offsets.push(offset);
         }
         Some(Self { name: zone.iana_name().unwrap_or(name).to_owned(), transitions, offsets })
     }
@@ -93,7 +90,7 @@ mod tests {
         for name in ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"] {
             let (rules, zone) = (ZoneRules::find(name).unwrap(), zones::find(name).unwrap());
             for time in (0..2 * END_SECONDS).step_by(499_999) {
-                let expected = zone.to_offset(Timestamp::from_second(time).unwrap()).seconds();
+                let expected = zone.offset_at(time).unwrap();
                 assert_eq!(rules.offset(time), i64::from(expected), "{name} at {time}");
             }
         }

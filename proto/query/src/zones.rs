@@ -1,11 +1,13 @@
 //! The one source of time zone rules: the system's database, or the bundled one if the system's is missing or older.
+//!
+//! No other file uses jiff. Times leave this module as numbers or as chrono's types.
 
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, FixedOffset};
 use jiff::Timestamp;
-use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase};
 
 /// The file whose first line has the version of the system's rules, such as `# version 2026c`.
 const SYSTEM_RULES: &str = "/usr/share/zoneinfo/tzdata.zi";
@@ -25,31 +27,94 @@ static DATABASES: LazyLock<[TimeZoneDatabase; 2]> = LazyLock::new(|| {
     }
 });
 
+/// A local time resolved to milliseconds since 1970 in UTC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ResolvedTime {
+    /// The local time occurs once.
+    Unique(i64),
+    /// The local time occurs twice, because clocks go back.
+    Repeated(i64, i64),
+    /// The local time does not exist, because clocks go forward.
+    Skipped,
+}
+
+/// A named time zone or a fixed offset. Its rules cover the years -9999 to 9999.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Zone(TimeZone);
+
+impl Zone {
+    /// Returns the name of the zone in the database, if it has one.
+    #[must_use]
+    pub fn iana_name(&self) -> Option<&str> {
+        self.0.iana_name()
+    }
+
+    /// Returns the UTC offset at a time. Both are in seconds.
+    pub(crate) fn offset_at(&self, time: i64) -> Option<i32> {
+        Some(self.0.to_offset(Timestamp::from_second(time).ok()?).seconds())
+    }
+
+    /// Returns the abbreviation at a time, such as `CEST`, and its UTC offset. Time and offset are in seconds.
+    #[must_use]
+    pub fn abbreviation_at(&self, time: i64) -> Option<(String, i32)> {
+        let info = self.0.to_offset_info(Timestamp::from_second(time).ok()?);
+        Some((info.abbreviation().to_owned(), info.offset().seconds()))
+    }
+
+    /// Returns the time and the new UTC offset of each transition since 1970, in seconds.
+    pub(crate) fn transitions(&self) -> impl Iterator<Item = (i64, i32)> {
+        self.0
+            .following(Timestamp::UNIX_EPOCH)
+            .map(|change| (change.timestamp().as_second(), change.offset().seconds()))
+    }
+
+    /// Resolves a local time. `local` is in milliseconds since 1970, as if it were UTC.
+    #[must_use]
+    pub fn resolve(&self, local: i64) -> ResolvedTime {
+        // A time outside the supported range is taken as UTC.
+        let Ok(time) = Timestamp::from_millisecond(local) else {
+            return ResolvedTime::Unique(local);
+        };
+        let utc = |offset: Offset| local - i64::from(offset.seconds()) * 1000;
+        match self.0.to_ambiguous_timestamp(Offset::UTC.to_datetime(time)).offset() {
+            AmbiguousOffset::Unambiguous { offset } => ResolvedTime::Unique(utc(offset)),
+            AmbiguousOffset::Fold { before, after } => {
+                ResolvedTime::Repeated(utc(before), utc(after))
+            }
+            AmbiguousOffset::Gap { .. } => ResolvedTime::Skipped,
+        }
+    }
+}
+
 /// Looks up a name such as `Europe/Lisbon`, in any case, or a fixed offset such as `-04:00` or `GMT+2`.
 #[must_use]
-pub fn find(name: &str) -> Option<TimeZone> {
+pub fn find(name: &str) -> Option<Zone> {
     if let Some(offset) = fixed_offset(name) {
-        return Some(TimeZone::fixed(offset));
+        return Some(Zone(TimeZone::fixed(offset)));
     }
-    DATABASES.iter().find_map(|database| database.get(name).ok()).filter(|zone| !zone.is_unknown())
+    DATABASES
+        .iter()
+        .find_map(|database| database.get(name).ok())
+        .filter(|zone| !zone.is_unknown())
+        .map(Zone)
 }
 
 /// Returns all named zones.
-pub fn all() -> impl Iterator<Item = TimeZone> {
+pub fn all() -> impl Iterator<Item = Zone> {
     DATABASES[1].available().chain(DATABASES[0].available()).filter_map(|name| find(name.as_str()))
 }
 
 /// Returns the zone of this machine, or the zone that `TZ` names.
 #[must_use]
-pub fn local() -> TimeZone {
-    let system = TimeZone::system();
+pub fn local() -> Zone {
+    let system = Zone(TimeZone::system());
     system.iana_name().and_then(find).unwrap_or(system)
 }
 
 /// Converts a time in ms since 1970 to local time.
 #[must_use]
 pub fn local_time(millis: i64) -> Option<DateTime<FixedOffset>> {
-    let offset = local().to_offset(Timestamp::from_millisecond(millis).ok()?);
+    let offset = local().0.to_offset(Timestamp::from_millisecond(millis).ok()?);
     let offset = FixedOffset::east_opt(offset.seconds())?;
     Some(DateTime::from_timestamp_millis(millis)?.with_timezone(&offset))
 }
@@ -91,7 +156,7 @@ mod tests {
     use super::*;
 
     fn offset(name: &str, time: &str) -> Option<i32> {
-        Some(find(name)?.to_offset(time.parse().unwrap()).seconds() / 60)
+        Some(find(name)?.0.to_offset(time.parse().unwrap()).seconds() / 60)
     }
 
     #[test]

@@ -3,30 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use chrono::{DateTime, Datelike as _, NaiveDateTime};
-use jiff::Timestamp;
-use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
-use stela_query::zones;
+use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, NaiveTime};
+pub use stela_query::zones::ResolvedTime;
+use stela_query::zones::{self, Zone};
 
 /// A time zone. Its rules are looked up once, and kept for the rest of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Tz(&'static (String, TimeZone));
+pub struct Tz(&'static (String, Zone));
 
 impl Tz {
     pub(crate) fn name(self) -> &'static str {
         &self.0.0
     }
-}
-
-/// A local time resolved to milliseconds since 1970 in UTC.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ResolvedTime {
-    /// The local time occurs once.
-    Unique(i64),
-    /// The local time occurs twice, because clocks go back.
-    Repeated(i64, i64),
-    /// The local time does not exist, because clocks go forward.
-    Skipped,
 }
 
 /// The name is neither a known time zone nor a fixed offset.
@@ -95,23 +83,12 @@ fn civil(local: i64) -> Option<NaiveDateTime> {
 
 /// Resolves a local time in `zone`. `local` is in milliseconds since 1970, as if it were UTC.
 pub(super) fn resolve_in_zone(zone: Tz, local: i64) -> ResolvedTime {
-    resolve_with_rules(&zone.0.1, local)
+    zone.0.1.resolve(local)
 }
 
 /// Like `resolve_in_zone`, but in the time zone of this machine.
 pub fn resolve_in_system_zone(local: i64) -> ResolvedTime {
-    resolve_with_rules(&zones::local(), local)
-}
-
-fn resolve_with_rules(zone: &TimeZone, local: i64) -> ResolvedTime {
-    // A time outside the supported range is taken as UTC.
-    let Ok(time) = Timestamp::from_millisecond(local) else { return ResolvedTime::Unique(local) };
-    let utc = |offset: Offset| local - i64::from(offset.seconds()) * 1000;
-    match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(time)).offset() {
-        AmbiguousOffset::Unambiguous { offset } => ResolvedTime::Unique(utc(offset)),
-        AmbiguousOffset::Fold { before, after } => ResolvedTime::Repeated(utc(before), utc(after)),
-        AmbiguousOffset::Gap { .. } => ResolvedTime::Skipped,
-    }
+    zones::local().resolve(local)
 }
 
 /// The offsets in milliseconds for each zone abbreviation.
@@ -126,18 +103,14 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
     let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
     let names = known.entry((year, zone.map(Tz::name))).or_insert_with(|| {
         let mut names = AbbreviationOffsets::new();
-        let all: Vec<TimeZone> =
+        let all: Vec<Zone> =
             zone.map_or_else(|| zones::all().collect(), |zone| vec![zone.0.1.clone()]);
         for (zone, month) in all.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month))) {
-            let day = i16::try_from(year)
-                .ok()
-                .and_then(|year| jiff::civil::Date::new(year, month, 15).ok());
-            let Some(day) = day.and_then(|day| Offset::UTC.to_timestamp(day.into()).ok()) else {
-                continue;
-            };
-            let info = zone.to_offset_info(day);
-            let ms = i64::from(info.offset().seconds()) * 1000;
-            names.entry(info.abbreviation().to_owned()).or_default().insert(ms);
+            let Some(day) = NaiveDate::from_ymd_opt(year, month, 15) else { continue };
+            let time = day.and_time(NaiveTime::MIN).and_utc().timestamp();
+            if let Some((abbreviation, offset)) = zone.abbreviation_at(time) {
+                names.entry(abbreviation).or_default().insert(i64::from(offset) * 1000);
+            }
         }
         names
     });
