@@ -115,16 +115,20 @@ impl EncodedRows {
     /// Adds a row.
     #[inline]
     pub fn push(&mut self, ts: u64, value: &[u8]) {
-        let (to, len) = (&mut self.0, value.len() as u64);
+        let buffer = &mut self.0;
+        let len = value.len() as u64;
+
+        // Protobuf omits a field that has its default value.
         let ts_field = if ts == 0 { 0 } else { 1 + encoded_len_varint(ts) };
         let value_field = if len == 0 { 0 } else { 1 + encoded_len_varint(len) + value.len() };
-        put_field(to, BYTES_2, (ts_field + value_field) as u64);
+        put_field(buffer, BYTES_2, (ts_field + value_field) as u64);
+
         if ts != 0 {
-            put_field(to, VARINT_1, ts);
+            put_field(buffer, VARINT_1, ts);
         }
         if len != 0 {
-            put_field(to, BYTES_2, len);
-            to.extend_from_slice(value);
+            put_field(buffer, BYTES_2, len);
+            buffer.extend_from_slice(value);
         }
     }
 
@@ -148,21 +152,24 @@ const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
 /// Appends an encoded field key and a varint. A timestamp is written as one word, instead of byte by byte.
 #[inline(always)]
 #[allow(clippy::cast_possible_truncation)]
-fn put_field(to: &mut Vec<u8>, key: u8, number: u64) {
+fn put_field(buffer: &mut Vec<u8>, key: u8, number: u64) {
     if number < 0x80 {
-        return to.extend_from_slice(&[key, number as u8]);
+        return buffer.extend_from_slice(&[key, number as u8]);
     }
-    to.push(key);
-    let (start, len) = (to.len(), encoded_len_varint(number));
+
+    buffer.push(key);
+    let start = buffer.len();
+    let len = encoded_len_varint(number);
     if len > 8 {
-        return encode_varint(number, to);
+        return encode_varint(number, buffer);
     }
+
     // Spread the number into halves of 28 bits, quarters of 14 bits, and bytes of 7 bits.
     let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
     let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
     let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
-    to.extend_from_slice(&(word | CONTINUATION_BITS >> (8 * (9 - len))).to_le_bytes());
-    to.truncate(start + len);
+    buffer.extend_from_slice(&(word | CONTINUATION_BITS >> (8 * (9 - len))).to_le_bytes());
+    buffer.truncate(start + len);
 }
 
 impl SessionAnswer {
@@ -176,21 +183,23 @@ impl SessionAnswer {
         self.push_reply(id, ANSWER_SCAN, reply, &rows.0);
     }
 
-    /// Adds an answer whose reply has the field number `kind`. `more` holds further pre-encoded fields of the reply.
-    fn push_reply(&mut self, id: u64, kind: u32, reply: &impl Message, more: &[u8]) {
-        let len = reply.encoded_len() + more.len();
+    /// Adds an answer whose reply has the field number `kind`. `tail` holds further pre-encoded fields of the reply.
+    fn push_reply(&mut self, id: u64, kind: u32, reply: &impl Message, tail: &[u8]) {
+        let len = reply.encoded_len() + tail.len();
         let id_len = if id == 0 { 0 } else { uint64::encoded_len(ANSWER_ID, &id) };
-        let all = id_len + key_len(kind) + encoded_len_varint(len as u64) + len;
-        let to = &mut self.encoded;
-        encode_key(ITEM, WireType::LengthDelimited, to);
-        encode_varint(all as u64, to);
+        let answer_len = id_len + key_len(kind) + encoded_len_varint(len as u64) + len;
+
+        let buffer = &mut self.encoded;
+        encode_key(ITEM, WireType::LengthDelimited, buffer);
+        encode_varint(answer_len as u64, buffer);
         if id != 0 {
-            uint64::encode(ANSWER_ID, &id, to);
+            uint64::encode(ANSWER_ID, &id, buffer);
         }
-        encode_key(kind, WireType::LengthDelimited, to);
-        encode_varint(len as u64, to);
-        reply.encode_raw(to);
-        to.extend_from_slice(more);
+
+        encode_key(kind, WireType::LengthDelimited, buffer);
+        encode_varint(len as u64, buffer);
+        reply.encode_raw(buffer);
+        buffer.extend_from_slice(tail);
     }
 }
 
@@ -211,6 +220,8 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
         rest = &rest[1..];
         id = varint(&mut rest)?;
     }
+
+    // The scan reply must be the only other field.
     if rest.first() != Some(&BYTES_4) {
         return None;
     }
@@ -219,6 +230,8 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
     if !rest.is_empty() {
         return None;
     }
+
+    // Only the rows are decoded by hand, and their values share the memory of the frame.
     let mut reply = ScanReply::default();
     while let Some(key) = fields.first() {
         if *key != BYTES_2 {
@@ -226,12 +239,16 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
             reply.merge_field(tag, wire_type, &mut fields, DecodeContext::default()).ok()?;
             continue;
         }
+
         fields = &fields[1..];
         let mut row = length_delimited(&mut fields)?;
         if reply.rows.is_empty() {
+            // The size of the first row gives an estimate of the number of rows.
             reply.rows.reserve((fields.len() / (row.len() + 2) + 1).min(MAX_PREALLOCATED_ROWS));
         }
-        let (mut ts, mut value) = (0, Bytes::new());
+
+        let mut ts = 0;
+        let mut value = Bytes::new();
         while let Some((key, after)) = row.split_first() {
             row = after;
             match *key {
@@ -242,6 +259,7 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
         }
         reply.rows.push(ScanRow { ts, value });
     }
+
     Some(Answer { id, kind: Some(answer::Kind::Scan(reply)) })
 }
 
@@ -259,12 +277,15 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
         *rest = after;
         return Some((*byte).into());
     }
+
     let word = rest.first_chunk().map_or(u64::MAX, |word| u64::from_le_bytes(*word));
     let len = (!word & CONTINUATION_BITS).trailing_zeros() as usize / 8 + 1;
     if len > 8 {
         return decode_varint(rest).ok();
     }
     *rest = &rest[len..];
+
+    // Drop the bytes after the varint, and join its groups of 7 bits.
     let word = word & u64::MAX >> (8 * (8 - len));
     let word = word & 0x007f_007f_007f_007f | word >> 1 & 0x3f80_3f80_3f80_3f80;
     let word = word & 0x0000_3fff_0000_3fff | word >> 2 & 0x0fff_c000_0fff_c000;
@@ -301,16 +322,17 @@ mod tests {
                 epoch: id,
                 ..Default::default()
             };
-            let (mut rows, mut all) = (EncodedRows::default(), head.clone());
+            let mut rows = EncodedRows::default();
+            let mut full_reply = head.clone();
             for (ts, value) in times.iter().flat_map(|ts| values.map(|value| (*ts, value))) {
                 rows.push(ts, value);
-                all.rows.push(ScanRow { ts, value: Bytes::copy_from_slice(value) });
+                full_reply.rows.push(ScanRow { ts, value: Bytes::copy_from_slice(value) });
             }
             let mut decoded = head.clone();
             sent.push_scan(id, &head, &rows);
             rows.decode_into(&mut decoded).unwrap();
-            assert_eq!(decoded, all);
-            expected.push(Answer { id, kind: Some(answer::Kind::Scan(all)) });
+            assert_eq!(decoded, full_reply);
+            expected.push(Answer { id, kind: Some(answer::Kind::Scan(full_reply)) });
             let other = Answer { id, kind: Some(answer::Kind::Put(put.clone())) };
             sent.push(&other);
             sent.push_put(id, &put);
@@ -329,7 +351,8 @@ mod tests {
     fn varints_of_every_length_match_prost() {
         for bits in 0..64 {
             for number in [(1 << bits) - 1, 1 << bits, 0xd6e8_feb8_6659_fd93 >> bits] {
-                let (mut written, mut expected) = (Vec::new(), vec![VARINT_1]);
+                let mut written = Vec::new();
+                let mut expected = vec![VARINT_1];
                 put_field(&mut written, VARINT_1, number);
                 encode_varint(number, &mut expected);
                 assert_eq!(written, expected, "{number}");

@@ -36,17 +36,20 @@ impl From<&History> for pb::History {
 /// Fails if the field is absent, or if its markers are out of order or outside the log.
 pub fn history(field: Option<&pb::History>) -> Result<History, Malformed> {
     let message = field.filter(|history| history.last < u64::MAX).ok_or(Malformed("history"))?;
-    let mut previous = 0;
+
+    let mut previous_offset = 0;
     let decode = |marker: &pb::Marker| {
-        if marker.offset <= std::mem::replace(&mut previous, marker.offset)
-            || previous > message.last
-        {
+        if marker.offset <= previous_offset || marker.offset > message.last {
             return Err(Malformed("history.markers"));
         }
-        let (generation, epoch) = (generation(marker.generation)?, Epoch(marker.epoch));
+        previous_offset = marker.offset;
+
+        let generation = generation(marker.generation)?;
+        let epoch = Epoch(marker.epoch);
         let nonce = NonZeroU64::new(marker.nonce);
         Ok((Offset(marker.offset), Marker { generation, epoch, is_seal: marker.is_seal, nonce }))
     };
+
     let markers: Vec<_> = message.markers.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(History::new(markers, Offset(message.last)))
 }

@@ -61,12 +61,15 @@ impl ZoneRules {
             && transitions.is_sorted()
             && offsets.len() == transitions.len() + 1
             && offsets.iter().all(|offset| i64::from(*offset).abs() < DAY_SECONDS);
-        let rules = || Self {
+        if !is_valid {
+            return Err(Malformed("zone_rules"));
+        }
+
+        Ok(Self {
             name: name.to_owned(),
             transitions: transitions.clone(),
             offsets: offsets.clone(),
-        };
-        is_valid.then(rules).ok_or(Malformed("zone_rules"))
+        })
     }
 }
 
@@ -74,10 +77,10 @@ impl ZoneRules {
 fn in_equivalent_year(time: i64) -> Option<i64> {
     let new_year = DateTime::from_timestamp(time, 0)?.date_naive().with_ordinal(1)?;
     let mut years = (END_YEAR - 28..END_YEAR).filter_map(|year| NaiveDate::from_yo_opt(year, 1));
-    let same = years.rfind(|day| {
+    let equivalent_new_year = years.rfind(|day| {
         day.weekday() == new_year.weekday() && day.leap_year() == new_year.leap_year()
     })?;
-    Some(time - (new_year - same).num_seconds())
+    Some(time - (new_year - equivalent_new_year).num_seconds())
 }
 
 #[cfg(test)]
@@ -88,7 +91,8 @@ mod tests {
     #[test]
     fn the_table_agrees_with_the_database_also_after_its_end() {
         for name in ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"] {
-            let (rules, zone) = (ZoneRules::find(name).unwrap(), zones::find(name).unwrap());
+            let rules = ZoneRules::find(name).unwrap();
+            let zone = zones::find(name).unwrap();
             for time in (0..2 * END_SECONDS).step_by(499_999) {
                 let expected = zone.offset_at(time).unwrap();
                 assert_eq!(rules.offset(time), i64::from(expected), "{name} at {time}");
