@@ -10,7 +10,7 @@ use stela_common::guard::Guard;
 use stela_types::endpoint;
 use stela_types::locality::Locality;
 
-use crate::console::Diagnose;
+use crate::diagnosis::Diagnose;
 use crate::error::StartError;
 use crate::initial_access::InitialAccess;
 

@@ -22,7 +22,8 @@ use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::wire;
 
-use crate::console::{self, HealthMonitor, PASSIVE_SCRAPE_QUERY};
+use crate::console::{self, HealthMonitor};
+use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
 use crate::service::NameserverService;
 
 /// Returns the nameserver's HTTP routes.

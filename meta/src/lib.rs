@@ -16,6 +16,7 @@ pub mod bootstrap;
 pub mod config;
 pub mod console;
 pub mod control;
+pub mod diagnosis;
 pub mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -14,13 +14,13 @@ use stela_proto::nameserver as pb;
 use stela_types::ids::TabletId;
 use stela_types::schema::Table;
 
-use super::diagnosis::Verdict;
 use super::live::LiveStatus;
 use super::operations::{Operations, operations};
 use super::partitions::{self, HealthCounts, Mapper, PartitionMap};
 use super::placement::{DiskUsage, FailureDomains};
 use super::standbys::{self, StandbySummary};
 use crate::control::{backups, sites};
+use crate::diagnosis::Verdict;
 
 /// The maximum number of tablets in a response.
 const MAX_TABLETS: usize = 500;

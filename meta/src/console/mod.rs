@@ -3,7 +3,8 @@
 //! * `page/`: static files that are compiled into the binary. `tests/console/` tests them in a browser.
 //! * `cluster_view`: the JSON that the page renders, built from `partitions`, `operations` and `standbys`.
 //! * `live` and `placement`: data that only the leading nameserver has. `timeline`: past events.
-//! * `monitor`: runs `stela doctor` through the interface in `diagnosis`, for the headline, the findings and the metric.
+//! * [`monitor`]: runs `stela doctor` through [`crate::diagnosis`], for the headline, the findings and the metric.
+//!   [`examination`]: the request that the doctor receives.
 //! * `cache`: a response cache shared by all open consoles.
 //!
 //! **Invariants**
@@ -14,7 +15,7 @@
 
 mod cache;
 mod cluster_view;
-mod diagnosis;
+mod examination;
 mod live;
 mod monitor;
 mod operations;
@@ -25,9 +26,6 @@ mod standbys;
 mod tests;
 mod timeline;
 
-pub use self::diagnosis::{
-    Diagnose, Diagnosis, Doctor, Examination, HealthState, PASSIVE_SCRAPE_QUERY, Verdict,
-};
 pub(crate) use self::monitor::HealthMonitor;
 pub(crate) use self::partitions::{DegradedWrites, PartitionHealth};
 pub use self::standbys::{is_backlog_known, standby_of};
@@ -90,7 +88,7 @@ const FILES: [(&str, &str, &str); 14] = [
 /// Starts the monitor of this nameserver's cluster.
 pub(crate) fn start_monitor(group: Group) -> HealthMonitor {
     let doctor = group.config().diagnose.map(|create| create());
-    HealthMonitor::start(doctor, move || Examination::of(&group))
+    HealthMonitor::start(doctor, move || examination::describe(&group))
 }
 
 /// Returns the reason to distrust an earlier diagnosis if this nameserver has lost contact with the quorum.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-use super::diagnosis::{Diagnosis, Doctor, Examination, HealthState, Verdict};
+use crate::diagnosis::{Diagnosis, Doctor, Examination, HealthState, Verdict};
 
 /// How long consoles reuse the diagnosis of a small cluster.
 const CONSOLE_TTL: Duration = Duration::from_secs(2);

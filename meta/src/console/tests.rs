@@ -10,8 +10,8 @@ use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::schema::Table;
 
 use super::cluster_view::{LocalView, answer};
-use super::diagnosis::Verdict;
 use super::live::{LiveStatus, PartitionStats};
+use crate::diagnosis::Verdict;
 
 fn apply(state: &mut State, command: Command) -> Reply {
     let index = state.applied + 1;

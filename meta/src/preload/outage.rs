@@ -9,7 +9,7 @@ use futures::future::join_all;
 use stela_client::secure::Security;
 use tokio::time::{sleep, timeout};
 
-use crate::console::PASSIVE_SCRAPE_QUERY;
+use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
 use crate::group::Group;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

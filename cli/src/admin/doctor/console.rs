@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use serde_json::json;
 use stela_client::{Client, Options};
-use stela_meta::console::{Diagnosis, Doctor, Examination, Verdict};
+use stela_meta::diagnosis::{Diagnosis, Doctor, Examination, Verdict};
 
 use super::facts::{Facts, Samples};
 use super::findings::{Finding, Level};

@@ -8,7 +8,8 @@ use stela_client::secure::Security;
 use stela_client::{Client, Code};
 use stela_common::clock::wall_ms;
 use stela_common::code::Refusal;
-use stela_meta::console::{PASSIVE_SCRAPE_QUERY, standby_of};
+use stela_meta::console::standby_of;
+use stela_meta::diagnosis::PASSIVE_SCRAPE_QUERY;
 use stela_proto::nameserver as pb;
 use tokio::sync::Notify;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use stela_meta::console::HealthState;
+use stela_meta::diagnosis::HealthState;
 
 use super::facts::Facts;
 use super::findings::{Finding, Level, findings};

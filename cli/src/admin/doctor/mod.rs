@@ -22,7 +22,7 @@ use anyhow::Result;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use stela_client::Client;
-use stela_meta::console::HealthState;
+use stela_meta::diagnosis::HealthState;
 use stela_types::plural::pluralize;
 
 pub(crate) use self::console::diagnose;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use stela_client::Client;
-use stela_meta::console::HealthState;
+use stela_meta::diagnosis::HealthState;
 
 use super::facts::Facts;
 use super::health::{RootCause, assess};

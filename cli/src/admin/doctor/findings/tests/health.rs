@@ -1,6 +1,6 @@
 //! Tests of the overall state, of root causes, and of the remedies for each kind of deployment.
 
-use stela_meta::console::HealthState;
+use stela_meta::diagnosis::HealthState;
 use stela_proto::nameserver::SiteRow;
 
 use super::*;

@@ -10,15 +10,6 @@ use serde::Serialize;
 use serde_json::Value;
 use stela_client::Options;
 
-use crate::group::Group;
-
-/// The timeout of each request in a small, local cluster. A frozen server delays a diagnosis by this long.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of partitions that add 1 ms to [`Examination::size_allowance`].
-const PARTITIONS_PER_ALLOWANCE_MS: usize = 20;
-/// The time that each tablet adds to [`Examination::size_allowance`].
-const TABLET_ALLOWANCE_MS: usize = 10;
-
 /// The query string with which the doctor reads `/metrics`. Such a request does not ask for another diagnosis.
 pub const PASSIVE_SCRAPE_QUERY: &str = "diagnose=false";
 
@@ -39,31 +30,6 @@ pub struct Examination {
     pub waiting: Option<String>,
     /// The extra time that the size of the cluster warrants. It extends the timeouts and the reuse of the diagnosis.
     pub size_allowance: Duration,
-}
-
-impl Examination {
-    /// Describes the examination of this nameserver's cluster.
-    pub(super) fn of(group: &Group) -> Self {
-        let config = group.config();
-        let mut members: Vec<String> =
-            group.members().into_iter().map(|(_, endpoint)| endpoint).collect();
-        if members.is_empty() {
-            members.extend(config.list());
-        }
-
-        let allowance_ms = group.store().read(|state| {
-            state.partitions.len() / PARTITIONS_PER_ALLOWANCE_MS
-                + state.tablets.len() * TABLET_ALLOWANCE_MS
-        });
-        let size_allowance = Duration::from_millis(allowance_ms as u64);
-        let options = Options {
-            cluster: Some(config.cluster.clone()),
-            timeout: group.channels().scale_timeout(REQUEST_TIMEOUT) + size_allowance,
-            ..Options::new(members)
-        };
-        let waiting = group.waiting().borrow().clone();
-        Self { options, waiting, size_allowance }
-    }
 }
 
 /// The result of an examination, and the response of `GET /console/diagnosis`.
@@ -106,7 +72,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Returns the verdict that stands in for a missing or outdated diagnosis.
-    pub(super) fn unknown(reason: &str) -> Self {
+    pub(crate) fn unknown(reason: &str) -> Self {
         let text = format!("The state of the cluster is unknown: {reason}.");
         Self {
             level: HealthState::Warning,
