@@ -18,32 +18,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use stela_proto::raft as pb;
 use stela_types::level::Level;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::initial_access;
-use crate::raft::channels::{Channels, Lane};
+use crate::raft::channels::Channels;
+use crate::raft::introduce::{PeerReplies, introduce_to_peers};
 use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 
 /// The delay between two rounds of polling the other nameservers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The timeout of one `Introduce` request.
-const INTRODUCE_TIMEOUT: Duration = Duration::from_millis(600);
 /// The interval at which an unchanged reason for waiting is logged again.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The remedy for nameservers that disagree about the initial access policy.
 const SAME_ACCESS_REMEDY: &str =
     "give all nameservers the same --admin_password_file, --admin_user and --bootstrap_tls";
-
-/// The `Introduce` replies by endpoint, with `None` for a nameserver that did not respond.
-pub(crate) type PeerReplies = BTreeMap<String, Option<pb::IntroduceReply>>;
 
 /// The next action of a nameserver with an empty directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -159,35 +154,6 @@ async fn start(node: &Arc<RaftNode>, id: u64) -> Result<(), StartError> {
     initial_access::store(&node.config().dir, node.config().initial_access.as_ref())?;
     node.owner().change(|identity| identity.node = id)?;
     node.start(id).await
-}
-
-/// Sends `Introduce` to all `endpoints` concurrently and collects the replies.
-pub(crate) async fn introduce_to_peers(
-    channels: &Channels,
-    endpoints: BTreeSet<String>,
-    introduction: &pb::IntroduceRequest,
-) -> PeerReplies {
-    let request_timeout = channels.scale_timeout(INTRODUCE_TIMEOUT);
-    let requests = endpoints.into_iter().map(|endpoint| async move {
-        let answer = match channels.client(&endpoint, Lane::Control) {
-            Ok(mut client) => {
-                let mut request = tonic::Request::new(introduction.clone());
-                request.set_timeout(request_timeout);
-                let reply = timeout(request_timeout, client.introduce(request)).await.ok();
-                match &reply {
-                    Some(Ok(_)) => channels.credential_problems().record_success(&endpoint),
-                    Some(Err(status)) => {
-                        channels.credential_problems().record_failure(&endpoint, status);
-                    }
-                    None => {}
-                }
-                reply.and_then(Result::ok).map(tonic::Response::into_inner)
-            }
-            Err(_) => None,
-        };
-        (endpoint, answer)
-    });
-    join_all(requests).await.into_iter().collect()
 }
 
 fn check_peer_replies(config: &Config, answers: &PeerReplies) -> Result<(), StartError> {

@@ -24,9 +24,9 @@ use stela_types::locality::Locality;
 use tokio::time::{sleep, timeout};
 
 use super::error::REQUEST_TIMEOUT;
+use super::introduce::{PeerReplies, introduce_to_peers};
 use super::node::RaftNode;
 use super::types::Peer;
-use crate::bootstrap::{PeerReplies, introduce_to_peers};
 
 /// The interval between discovery rounds while the group has a leader.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);

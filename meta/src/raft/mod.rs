@@ -3,13 +3,13 @@
 //! * [`types`], [`codec`]: the openraft type configuration, and the wire and disk encoding.
 //! * [`log`], [`machine`], [`applied`], [`snapshot`], [`stored`]: storage, and opening it after a restart.
 //! * [`channels`], [`network`], [`service`]: RPCs between nameservers, each of which identifies its sender and
-//!   receiver. [`addresses`]: the current addresses of the members.
+//!   receiver. [`addresses`]: the current addresses of the members. [`introduce`]: asking peers for their identity.
 //! * [`node`]: the local Raft member. [`propose`], [`forward`], [`coalesce`]: commands and reads.
-//! * [`learners`]: adding nameservers. [`voters`]: choosing the voters. `witnesses`: election eligibility.
-//!   `transfer`: transferring the leadership. [`recovery`]: recovery from loss of quorum.
-//! * `compare`, [`digest`]: detecting a state that differs from the other members'. `diverged`: detecting a diverged
-//!   log. [`levels`]: the members' format levels. `holding`: propagating the operator's hold on the level. [`retain`]:
-//!   bounding the size of the log.
+//! * [`learners`]: adding nameservers. [`voters`]: choosing the voters. [`witnesses`]: election eligibility.
+//!   [`transfer`]: transferring the leadership. [`recovery`]: recovery from loss of quorum.
+//! * [`compare`], [`digest`]: detecting a state that differs from the other members'. [`diverged`]: detecting a
+//!   diverged log. [`levels`]: the members' format levels. [`level_hold`]: propagating the operator's hold on
+//!   the level. [`retain`]: bounding the size of the log.
 #![allow(clippy::result_large_err)] // openraft's storage error is large
 
 pub mod addresses;
@@ -25,6 +25,7 @@ mod diverged;
 mod election_timer;
 pub mod error;
 pub mod forward;
+pub(crate) mod introduce;
 pub mod learners;
 pub(crate) mod level_hold;
 pub mod levels;

@@ -25,9 +25,9 @@ use tokio::time::sleep;
 
 use super::codec;
 use super::election_timer::{ElectionTimer, TICK_INTERVAL};
+use super::introduce::PeerReplies;
 use super::node::{RaftNode, RunningMember};
 use super::types::{LogId, Peer, Vote};
-use crate::bootstrap::PeerReplies;
 use crate::config::RaftConfig;
 
 /// How long a restarted nameserver waits for the other nameservers or, if all of them respond, for a tablet.

@@ -1,0 +1,45 @@
+//! Sends `Introduce` requests, by which a nameserver learns the identity and the membership of its peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use stela_proto::raft as pb;
+use tokio::time::timeout;
+
+use super::channels::{Channels, Lane};
+
+/// The timeout of one `Introduce` request.
+const INTRODUCE_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// The `Introduce` replies by endpoint, with `None` for a nameserver that did not respond.
+pub(crate) type PeerReplies = BTreeMap<String, Option<pb::IntroduceReply>>;
+
+/// Sends `Introduce` to all `endpoints` concurrently and collects the replies.
+pub(crate) async fn introduce_to_peers(
+    channels: &Channels,
+    endpoints: BTreeSet<String>,
+    introduction: &pb::IntroduceRequest,
+) -> PeerReplies {
+    let request_timeout = channels.scale_timeout(INTRODUCE_TIMEOUT);
+    let requests = endpoints.into_iter().map(|endpoint| async move {
+        let answer = match channels.client(&endpoint, Lane::Control) {
+            Ok(mut client) => {
+                let mut request = tonic::Request::new(introduction.clone());
+                request.set_timeout(request_timeout);
+                let reply = timeout(request_timeout, client.introduce(request)).await.ok();
+                match &reply {
+                    Some(Ok(_)) => channels.credential_problems().record_success(&endpoint),
+                    Some(Err(status)) => {
+                        channels.credential_problems().record_failure(&endpoint, status);
+                    }
+                    None => {}
+                }
+                reply.and_then(Result::ok).map(tonic::Response::into_inner)
+            }
+            Err(_) => None,
+        };
+        (endpoint, answer)
+    });
+    join_all(requests).await.into_iter().collect()
+}
