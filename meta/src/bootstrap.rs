@@ -22,10 +22,9 @@ use stela_proto::raft as pb;
 use stela_types::level::Level;
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::config::{Config, initial_policy};
 use crate::error::StartError;
 use crate::identity::Identity;
-use crate::initial_access;
 use crate::raft::channels::Channels;
 use crate::raft::introduce::{PeerReplies, introduce_to_peers};
 use crate::raft::node::RaftNode;
@@ -151,7 +150,7 @@ pub async fn become_member(
 
 /// Persists the initial access policy and the node ID, then starts the Raft node.
 async fn start(node: &Arc<RaftNode>, id: u64) -> Result<(), StartError> {
-    initial_access::store(&node.config().dir, node.config().initial_access.as_ref())?;
+    initial_policy::store(&node.config().dir, node.config().initial_access.as_ref())?;
     node.owner().change(|identity| identity.node = id)?;
     node.start(id).await
 }

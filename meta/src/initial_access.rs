@@ -8,125 +8,11 @@
 //! * Any member may become the first controller, so all must have the same initial policy. Each stores it before its
 //!   node ID, and keeps it while the cluster is new, so that a restart without the flags cannot lose it.
 
-use std::path::Path;
 use std::time::Duration;
-use std::{fmt, io};
 
-use serde::{Deserialize, Serialize};
-use stela_common::fs::{self, Disk};
-use stela_common::guard::{ALL, PasswordError, Role, User, hash_password, password_fingerprint};
-use stela_meta_state::command::{AccessChange, Command};
-use stela_meta_state::state::State;
-use stela_types::level::PROOFS;
-
-use crate::config::Config;
-use crate::error::StartError;
 use crate::group::Group;
 
-/// The file in a member's directory that holds the initial policy while the cluster is new.
-const FILE: &str = "INITIAL_ACCESS";
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// The access policy with which a new cluster starts: one administrator, and authentication required.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitialAccess {
-    admin: String,
-    password_hash: String,
-    requires_tls: bool,
-    /// A value that is equal on nameservers with the same settings, unlike the randomly salted hash.
-    pub(crate) fingerprint: Vec<u8>,
-}
-
-impl fmt::Debug for InitialAccess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InitialAccess").field("admin", &self.admin).finish_non_exhaustive()
-    }
-}
-
-impl InitialAccess {
-    /// Creates the policy for the cluster of `config`. `admin` must be a valid user name.
-    ///
-    /// # Errors
-    /// Fails if the password is empty or too long.
-    pub fn new(
-        config: &Config,
-        admin: &str,
-        password: &str,
-        requires_tls: bool,
-    ) -> Result<Self, PasswordError> {
-        let nameservers = Vec::from_iter(config.list()).join(",");
-        let context = format!("{}\n{nameservers}\n{admin}\n{requires_tls}", config.cluster);
-        Ok(Self {
-            admin: admin.to_owned(),
-            password_hash: hash_password(password)?,
-            requires_tls,
-            fingerprint: password_fingerprint(password, &context)?.to_vec(),
-        })
-    }
-
-    /// Returns whether all connections must use TLS.
-    #[must_use]
-    pub fn requires_tls(&self) -> bool {
-        self.requires_tls
-    }
-
-    /// Returns the policy that an interrupted bootstrap has left in a member's directory.
-    ///
-    /// # Errors
-    /// Fails if the file is unreadable or corrupt.
-    pub fn read(dir: &Path) -> Result<Option<Self>, StartError> {
-        let path = dir.join(FILE);
-        match fs::read(&path) {
-            Ok(bytes) => {
-                serde_json::from_slice(&bytes).map(Some).map_err(|_| StartError::Corrupt {
-                    dir: dir.to_owned(),
-                    what: format!("its file {FILE} is invalid"),
-                })
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(StartError::io(path)(error)),
-        }
-    }
-
-    /// Returns the commands that apply the policy, or none if the cluster no longer needs them.
-    fn commands(&self, state: &State) -> Vec<Command> {
-        if !is_new_cluster(state) || state.access().on {
-            return Vec::new();
-        }
-
-        let user = User {
-            password: self.password_hash.clone(),
-            roles: [(ALL.to_owned(), Role::Admin)].into(),
-            ..User::default()
-        };
-        let switch = AccessChange::Switch { on: Some(true), tls: Some(self.requires_tls) };
-        vec![
-            // Every version that can agree on an initial policy supports this level, and no tablet has registered yet.
-            Command::SetLevel { level: state.level.max(PROOFS) },
-            Command::ChangeAccess(AccessChange::Create { name: self.admin.clone(), user }),
-            Command::ChangeAccess(switch),
-            Command::ChangeAccess(AccessChange::ServersTls(self.requires_tls)),
-        ]
-    }
-}
-
-/// Returns whether the cluster has never had a controller, so that its access policy is still undecided.
-pub(crate) fn is_new_cluster(state: &State) -> bool {
-    state.controller.epoch == 0
-}
-
-/// Stores the initial policy durably in a nameserver's directory, or removes it if `initial` is `None`.
-pub(crate) fn store(dir: &Path, initial: Option<&InitialAccess>) -> Result<(), StartError> {
-    let path = dir.join(FILE);
-    let stored = match initial {
-        Some(initial) => serde_json::to_vec(initial)
-            .map_err(io::Error::from)
-            .and_then(|bytes| fs::replace(&Disk::real(), &path, bytes)),
-        None if fs::exists(&path) => fs::remove(&Disk::real(), &path),
-        None => Ok(()),
-    };
-    stored.map_err(StartError::io(path))
-}
 
 /// Commits the initial policy if the cluster is new, and retries until it is applied. The leading nameserver calls this
 /// before it takes over as controller, and cancels it when it is deposed.
@@ -146,7 +32,7 @@ pub(crate) async fn commit(group: &Group) {
                     tracing::info!(
                         target: "audit",
                         admin = initial.admin,
-                        tls = initial.requires_tls,
+                        tls = initial.requires_tls(),
                         "bootstrapped the cluster with authentication"
                     );
                     return;
@@ -158,33 +44,5 @@ pub(crate) async fn commit(group: &Group) {
             }
         }
         tokio::time::sleep(COMMIT_RETRY_DELAY).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn initial(admin: &str, password: &str, requires_tls: bool) -> InitialAccess {
-        let config = Config::new("a:1".into(), vec!["a:1".into()], "/nowhere".into(), "c".into());
-        InitialAccess::new(&config, admin, password, requires_tls).unwrap()
-    }
-
-    #[test]
-    fn fingerprints_are_equal_only_for_equal_settings() {
-        let fingerprint = initial("root", "a", false).fingerprint;
-        assert_eq!(initial("root", "a", false).fingerprint, fingerprint);
-        assert_ne!(initial("ann", "a", false).fingerprint, fingerprint);
-        assert_ne!(initial("root", "b", false).fingerprint, fingerprint);
-        assert_ne!(initial("root", "a", true).fingerprint, fingerprint);
-    }
-
-    #[test]
-    fn a_cluster_that_has_had_a_controller_is_never_changed() {
-        let initial = initial("root", "a", false);
-        let mut state = State::default();
-        assert!(!initial.commands(&state).is_empty());
-        state.controller.epoch = 1;
-        assert_eq!(initial.commands(&state), []);
     }
 }

@@ -1,16 +1,20 @@
 //! The nameserver: a member of the single Raft group that stores all metadata. The Raft leader also runs the control
 //! loops that act on the metadata.
 //!
-//! * [`config`], [`error`], [`identity`], [`hold`]: settings, startup errors, the identity of the data directory, and
-//!   the operator's hold on the format level.
-//! * [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses openraft or sled.
-//! * [`bootstrap`]: how an empty directory becomes a member. [`run`](mod@run): starts and stops the server.
-//! * [`initial_access`]: the access policy with which a new cluster starts.
-//! * [`group`]: the interface of the Raft group for all other modules.
-//! * [`probe`]: the handshake with a tablet's port. [`control`]: failure detection, elections and other decisions about
-//!   tablets.
-//! * [`service`]: the gRPC services for clients and tablets. [`http`]: the JSON API. [`console`]: the web console for
-//!   operators.
+//! The modules form layers. Each module imports only modules that are listed before it.
+//!
+//! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`diagnosis`]: the
+//!    interface to `stela doctor`. [`config`]: settings. [`identity`]: the identity of the data directory. [`probe`]:
+//!    the handshake with a tablet's port.
+//! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
+//!    openraft or sled. [`group`]: the interface of the Raft group for the layers above.
+//! 3. **Cluster formation.** [`bootstrap`]: how an empty directory becomes a member. [`initial_access`]: commits the
+//!    access policy with which a new cluster starts.
+//! 4. **Control.** [`control`]: failure detection, elections and other decisions about tablets.
+//! 5. **Interfaces.** [`service`]: the gRPC services for clients and tablets. [`console`]: the web console for
+//!    operators. [`metrics`]: the Prometheus metrics. [`http`]: the JSON API. [`preload`]: keeps the HTTP API for rows
+//!    working without a quorum.
+//! 6. **Process.** [`run`](mod@run): starts and stops the server.
 
 pub mod bootstrap;
 pub mod config;

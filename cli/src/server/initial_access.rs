@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use stela_meta::Config;
+use stela_meta::config::InitialAccess;
 use stela_meta::identity::Identity;
-use stela_meta::initial_access::InitialAccess;
 use stela_types::access::{MAX_USER_NAME_BYTES, is_valid_user_name};
 
 use crate::credentials;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use openraft::ChangeMembers;
 use openraft::error::{ClientWriteError, RaftError};
 use stela_common::version;
+use stela_meta_state::state::State;
 use stela_proto::raft as pb;
 use stela_types::level::Level;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -95,7 +96,7 @@ impl RaftNode {
         }
         let state = if self.is_empty() { pb::DirState::Empty } else { pb::DirState::Group };
 
-        let is_new = self.store().read(crate::initial_access::is_new_cluster);
+        let is_new = self.store().read(State::is_new_cluster);
         // An older version would ignore the fingerprint, and bootstrap an open cluster. An empty directory therefore
         // consents to a bootstrap either with the fingerprint or with the flag, but never with both.
         let is_forming = is_new && (self.config().bootstrap || state == pb::DirState::Group);

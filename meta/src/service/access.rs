@@ -24,9 +24,9 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 
 use super::NameserverService;
+use crate::config::initial_policy;
 use crate::group::Committed;
 use crate::group::Group;
-use crate::initial_access::{self, is_new_cluster};
 
 /// How long to wait for a server to confirm that it accepts this nameserver as a peer.
 const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,12 +80,12 @@ pub(crate) async fn sync_access_policy(group: Group, guard: Arc<Guard>) {
 async fn confirmed(group: Group, pause: Duration) -> bool {
     tokio::time::sleep(pause).await;
     let is_undecided =
-        || group.config().initial_access.is_some() && group.store().read(is_new_cluster);
+        || group.config().initial_access.is_some() && group.store().read(State::is_new_cluster);
     group.linearizable().await.is_ok() && !is_undecided()
 }
 
 fn discard_initial_policy(group: &Group) {
-    if let Err(error) = initial_access::store(&group.config().dir, None) {
+    if let Err(error) = initial_policy::store(&group.config().dir, None) {
         tracing::warn!(%error, "cannot remove the initial access policy, which no longer applies");
     }
 }

@@ -358,6 +358,12 @@ impl Tablet {
 }
 
 impl State {
+    /// Returns whether the cluster has never had a controller, so that its access policy is still undecided.
+    #[must_use]
+    pub fn is_new_cluster(&self) -> bool {
+        self.controller.epoch == 0
+    }
+
     /// Returns the cluster ID, or an empty string below format level 4.
     #[must_use]
     pub fn cluster_id(&self) -> &str {

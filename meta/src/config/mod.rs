@@ -1,5 +1,7 @@
 //! Nameserver settings and their validation.
 
+pub(crate) mod initial_policy;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,9 +12,9 @@ use stela_common::guard::Guard;
 use stela_types::endpoint;
 use stela_types::locality::Locality;
 
+pub use self::initial_policy::InitialAccess;
 use crate::diagnosis::Diagnose;
 use crate::error::StartError;
-use crate::initial_access::InitialAccess;
 
 /// The settings of a nameserver process.
 #[derive(Clone, Debug)]
