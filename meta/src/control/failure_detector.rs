@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::{LeaseHolders, TabletLiveness};
+use stela_meta_state::observed::{LeaseHolders, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 

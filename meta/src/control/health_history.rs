@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::plan::Observed;
+use stela_meta_state::observed::Observed;
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::plan::{self, Observed};
+use stela_meta_state::observed::Observed;
+use stela_meta_state::plan;
 use stela_meta_state::state::State;
 use stela_types::backoff::Backoff;
 use stela_types::ids::{Epoch, PartitionKey};

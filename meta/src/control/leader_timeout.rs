@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::plan::{Observed, PassedOver, Report};
+use stela_meta_state::observed::{Observed, PassedOver, Report};
 use stela_meta_state::state::{Partition, State};
 use stela_types::backoff::Backoff;
 use stela_types::ids::{Epoch, PartitionKey};
@@ -148,7 +148,7 @@ fn leader_stage(
 
 #[cfg(test)]
 mod tests {
-    use stela_meta_state::plan::TabletLiveness;
+    use stela_meta_state::observed::TabletLiveness;
     use stela_types::ids::{Incarnation, TabletId};
     use stela_types::schema::Table;
 

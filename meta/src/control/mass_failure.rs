@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::plan::TabletLiveness;
+use stela_meta_state::observed::TabletLiveness;
 use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 

@@ -64,7 +64,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::{self, Report};
+use stela_meta_state::observed::Report;
+use stela_meta_state::plan;
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::locality::Locality;

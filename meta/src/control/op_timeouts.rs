@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_meta_state::observed::Observed;
 use stela_meta_state::op::{Op, OpKind};
-use stela_meta_state::plan::Observed;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Offset, OpId, PartitionKey, TabletId};

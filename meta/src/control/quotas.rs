@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_meta_state::plan::Observed;
+use stela_meta_state::observed::Observed;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_types::ids::{PartitionKey, TabletId};

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use stela_common::clock::Millis;
-use stela_meta_state::plan::TabletLiveness;
+use stela_meta_state::observed::TabletLiveness;
 use stela_types::ids::{Incarnation, TabletId};
 
 use super::Control;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_meta_state::observed::Observed;
 use stela_meta_state::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
 use stela_meta_state::placement::SHED_LOAD_PERCENT;
-use stela_meta_state::plan::Observed;
 use stela_meta_state::state::State;
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 

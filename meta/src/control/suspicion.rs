@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::plan::TabletLiveness;
+use stela_meta_state::observed::TabletLiveness;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Incarnation, TabletId};
 

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::placement::Resources;
-use stela_meta_state::plan::Observed;
+use stela_meta_state::observed::{Observed, Resources};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_types::ids::{PartitionKey, TabletId};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use stela_common::clock::{Millis, wall_ms};
 use stela_meta_state::command::{Command, RequestId};
-use stela_meta_state::plan::Phase;
+use stela_meta_state::observed::Phase;
 use stela_meta_state::state::State;
 use stela_meta_state::timeline::{
     EventFilter, NameserverStatus, Roster, TIMELINE_LEVEL, observed_cause,

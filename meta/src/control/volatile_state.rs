@@ -16,9 +16,10 @@ use stela_common::clock::{Millis, ms};
 use stela_meta_state::command::Command;
 use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
+use stela_meta_state::observed::{Observed, Phase, Report, TabletLiveness};
 use stela_meta_state::order::Order;
 use stela_meta_state::placement;
-use stela_meta_state::plan::{self, Drain, Observed, Phase, Report, TabletLiveness};
+use stela_meta_state::plan::{self, Drain};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use stela_common::clock::Millis;
 use stela_meta_state::command::{Command, Elect};
+use stela_meta_state::observed::Report;
 use stela_meta_state::order::Order;
 use stela_meta_state::order::TableRef;
-use stela_meta_state::plan::Report;
 use stela_meta_state::state::{Doubt, Partition, State};
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};

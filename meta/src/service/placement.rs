@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_meta_state::job::JobKind;
+use stela_meta_state::observed::Observed;
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::placement::{self, Move, MoveKind};
-use stela_meta_state::plan::{self, Observed};
+use stela_meta_state::plan;
 use stela_meta_state::state::State;
 use stela_proto::{common, nameserver as pb};
 use stela_types::code::{Code, Refusal};

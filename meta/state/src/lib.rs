@@ -16,6 +16,7 @@ pub mod job;
 pub mod mirror;
 pub mod mutations;
 pub mod object;
+pub mod observed;
 pub mod op;
 pub mod order;
 pub mod placement;

@@ -3,26 +3,13 @@
 //! The thresholds form a ladder, so that a tablet never receives a replica that it must give up again: balancing fills
 //! memory to 80%, a tablet is low on space above 90%, and it counts as relieved only below 85%.
 
+use crate::observed::Resources;
+
 /// Capacities that are at least this fraction of a larger one count as equal to it, because machines of one type
 /// differ slightly.
 const EQUAL_CAPACITY_FRACTION: f64 = 0.95;
 /// The size that each replica counts in addition to its data. Small replicas are therefore balanced by count.
 const REPLICA_OVERHEAD: Footprint = Footprint { memory: 512 << 10, disk: 4 << 20 };
-
-/// The memory and disk usage that a tablet reports, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Resources {
-    /// The limit of the index memory.
-    pub memory_limit: u64,
-    /// The size of all indexes.
-    pub memory_used: u64,
-    /// The size of the file system.
-    pub disk_total: u64,
-    /// The free space of the file system.
-    pub disk_free: u64,
-    /// The free space below which the tablet rejects puts.
-    pub disk_reserve: u64,
-}
 
 /// The size of one or more replicas, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

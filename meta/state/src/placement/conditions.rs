@@ -8,8 +8,8 @@ use stela_types::locality::Zone;
 use super::locality_of;
 use super::spread::{Concentration, DomainNumbers, NO_ZONE};
 use crate::job::JobKind;
+use crate::observed::{Observed, Phase};
 use crate::op::OpStatus;
-use crate::plan::{Observed, Phase};
 use crate::state::{Partition, State};
 
 /// The reason why a tablet should not lead. Later variants are worse.

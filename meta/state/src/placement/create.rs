@@ -12,7 +12,7 @@ use super::capacity::{Footprint, Headroom};
 use super::layout::{Initiator, Layout, PartitionModel, ReplicaModel, TableModel, TabletIndex};
 use super::spread::{Concentration, NO_ZONE};
 use super::targets::ordered;
-use crate::plan::Observed;
+use crate::observed::Observed;
 use crate::state::State;
 
 /// Returns the tablets of each partition, leader first, or `None` if there are fewer healthy tablets than replicas.

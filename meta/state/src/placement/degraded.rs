@@ -10,7 +10,7 @@ use stela_types::schema::Table;
 
 use super::create::place_without;
 use crate::command::Command;
-use crate::plan::Observed;
+use crate::observed::Observed;
 use crate::state::State;
 
 /// Returns the command that creates a table with the replicas that are available.

@@ -10,13 +10,13 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use super::capacity::{self, Footprint, Headroom, Resources};
+use super::capacity::{self, Footprint, Headroom};
 use super::conditions::{Conditions, Impairment, LeaderCount, Suitability};
 use super::spread::{Concentration, DomainNumbers, Domains, NO_ZONE, ZoneId};
 use super::{Move, MoveKind, locality_of};
 use crate::command::Work;
+use crate::observed::{Observed, Resources};
 use crate::op::OpKind;
-use crate::plan::Observed;
 use crate::state::{Partition, State};
 
 /// The memory and disk capacity that is assumed if no tablet reports one.

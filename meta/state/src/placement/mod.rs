@@ -31,7 +31,6 @@ mod targets;
 use stela_types::ids::{PartitionKey, TabletId};
 
 pub(crate) use self::balance::Tolerance;
-pub use self::capacity::Resources;
 pub(crate) use self::conditions::{Conditions, Impairment, LeaderCount};
 pub use self::create::place;
 pub use self::degraded::plan_degraded_table;

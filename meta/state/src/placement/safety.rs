@@ -10,7 +10,7 @@ use stela_types::survival::Survival;
 use super::layout::{Initiator, Layout, PartitionIndex};
 use super::spread::zone_count;
 use super::targets::IdealConcentrations;
-use crate::plan::Observed;
+use crate::observed::Observed;
 use crate::state::State;
 
 /// The fault tolerance of a table, which is that of its weakest partition.

@@ -8,9 +8,10 @@ use stela_types::ids::{PartitionKey, TableId, TabletId};
 use stela_types::plural::pluralize;
 use stela_types::survival::Survival;
 
-use super::{Observed, Pass};
+use super::Pass;
 use crate::command::{Batch, Command, Proposal, Reply};
 use crate::job::JobKind;
+use crate::observed::Observed;
 use crate::order::Order;
 use crate::placement::{DrainObstacle, Initiator, Layout, Move};
 use crate::state::State;

@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId, Version};
 use stela_types::schema::Ack;
 
-use super::{Pass, Report};
+use super::Pass;
 use crate::command::{Command, Elect};
 use crate::mutations::Mutations;
+use crate::observed::Report;
 use crate::op::OpKind;
 use crate::placement::{Impairment, LeaderCount};
 use crate::state::Partition;

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 
 use stela_types::ids::{PartitionKey, TabletId};
 
-use super::{LeaseHolders, Observed, Pass};
+use super::Pass;
 use crate::command::Command;
 use crate::mutations::{Mutations, NoMutations};
+use crate::observed::{LeaseHolders, Observed};
 use crate::state::{Partition, State};
 
 /// Returns the partitions whose leader does not reach enough replicas to accept writes, although the other replicas

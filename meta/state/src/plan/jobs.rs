@@ -12,6 +12,7 @@ use super::Pass;
 use super::scaling::MAX_COUNTED_MOVES;
 use crate::command::{Command, Work};
 use crate::job::{Job, JobKind, MovedLeader};
+use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
 use crate::placement::{Initiator, Layout};
 use crate::state::{Partition, State};
@@ -32,13 +33,13 @@ pub struct JobProgress {
 
 /// Returns the number of steps that a job has left.
 #[must_use]
-pub fn remaining(state: &State, observed: &super::Observed, job: &Job) -> usize {
+pub fn remaining(state: &State, observed: &Observed, job: &Job) -> usize {
     Pass::new(state, observed).remaining(job)
 }
 
 /// Returns a value that changes whenever the job makes progress, for detecting stalled jobs.
 #[must_use]
-pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProgress {
+pub fn progress(state: &State, observed: &Observed, job: &Job) -> JobProgress {
     let left = match job.kind {
         JobKind::RecoverData => remaining(state, observed, job),
         // These jobs make progress through operations only.
@@ -49,7 +50,7 @@ pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProg
 
 /// Describes what an open job is waiting for.
 #[must_use]
-pub fn waits_for(state: &State, observed: &super::Observed, job: &Job) -> String {
+pub fn waits_for(state: &State, observed: &Observed, job: &Job) -> String {
     Pass::new(state, observed).describe_remaining(job)
 }
 

@@ -9,19 +9,11 @@ use std::collections::BTreeMap;
 
 use stela_types::ids::{PartitionKey, TabletId};
 
-use super::{Observed, Pass};
+use super::Pass;
 use crate::mutations::NoMutations;
+use crate::observed::{Observed, Phase};
 use crate::placement::Impairment;
 use crate::state::{Partition, State};
-
-/// The phase of a tablet that waits for other tablets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Phase {
-    /// The tablet has started, and is not ready until its replicas are back in their in-sync sets.
-    Joining,
-    /// The tablet is about to stop, and waits until other tablets lead its partitions.
-    Stopping,
-}
 
 /// Returns the phase of each joining or stopping tablet, with the number of partitions that it still waits for.
 #[must_use]

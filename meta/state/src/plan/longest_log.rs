@@ -11,8 +11,9 @@
 
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 
-use super::{Pass, Report};
+use super::Pass;
 use crate::mutations::NoMutations;
+use crate::observed::Report;
 use crate::state::{Doubt, Partition};
 
 impl Pass<'_> {

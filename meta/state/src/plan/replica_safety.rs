@@ -9,8 +9,9 @@
 
 use stela_types::ids::{PartitionKey, TabletId};
 
-use super::{Observed, Pass};
+use super::Pass;
 use crate::command::Work;
+use crate::observed::Observed;
 use crate::op::OpKind;
 use crate::order::{Order, TableRef};
 use crate::state::{Partition, State};

@@ -2,9 +2,10 @@
 
 use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
-use super::{Observed, Pass};
+use super::Pass;
 use crate::command::Command;
 use crate::mutations::NoMutations;
+use crate::observed::Observed;
 use crate::state::{Partition, State};
 
 /// An instruction to a leader to stop accepting writes, commit its tail and surrender (R12).

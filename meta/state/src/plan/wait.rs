@@ -6,9 +6,10 @@
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::Member;
 
+use super::Pass;
 use super::elect::LeaderCounts;
-use super::{Observed, Pass};
 use crate::mutations::NoMutations;
+use crate::observed::Observed;
 use crate::state::{Doubt, Partition, State};
 
 /// Returns the reason for each leaderless partition, except those for which the next pass elects a leader.

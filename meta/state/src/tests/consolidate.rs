@@ -9,8 +9,8 @@ use super::maintenance::maintained;
 use super::operations::{pass_as, reports};
 use super::{World, set};
 use crate::command::Command;
+use crate::observed::Observed;
 use crate::placement::place;
-use crate::plan::Observed;
 use crate::state::LEADERS_TOGETHER;
 
 /// Returns three tablets and a table whose leaders are assigned round-robin.

@@ -8,8 +8,8 @@ use stela_types::schema::Table;
 
 use super::{World, table};
 use crate::command::Command;
+use crate::observed::{Observed, TabletLiveness};
 use crate::placement::plan_degraded_table;
-use crate::plan::{Observed, TabletLiveness};
 
 fn cluster(level: u32) -> (World, [TabletId; 3]) {
     let mut world = World::new();

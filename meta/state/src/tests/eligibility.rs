@@ -9,8 +9,9 @@ use stela_types::schema::Options;
 use super::planning::{all_alive, apply_plan, elected, refused};
 use super::{World, table, three};
 use crate::command::{ChangeInSync, Command, Elect, Register};
+use crate::observed::{LeaseHolders, Observed, Report};
 use crate::order::{Candidate, Order, TableRef};
-use crate::plan::{LeaseHolders, Observed, Report, isolated_partitions, obstacles, plan};
+use crate::plan::{isolated_partitions, obstacles, plan};
 
 const LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(7) };
 

@@ -10,9 +10,10 @@ use stela_types::wire::Member;
 
 use super::{World, table};
 use crate::command::{Command, Reply};
+use crate::observed::{Observed, TabletLiveness};
 use crate::op::OpStatus;
 use crate::order::{Order, TableRef};
-use crate::plan::{self, Observed, TabletLiveness, expired};
+use crate::plan::{self, expired};
 
 const DAY: u64 = 24 * 3_600_000;
 

@@ -7,8 +7,9 @@ use stela_types::level::Level;
 use super::planning::{all_alive, apply_plan};
 use super::{World, three};
 use crate::command::{Command, Elect};
+use crate::observed::{Observed, Report};
 use crate::op::OpStatus;
-use crate::plan::{Drain, Observed, Report, drains, plan};
+use crate::plan::{Drain, drains, plan};
 
 fn switch(key: PartitionKey, target: Option<TabletId>) -> Command {
     Command::Switch { key, target }

@@ -4,7 +4,8 @@ use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
 use super::planning::{all_alive, apply_plan};
 use super::{World, three};
-use crate::plan::{Drain, Observed, Phase, Report, drains, pending_partitions};
+use crate::observed::{Observed, Phase, Report};
+use crate::plan::{Drain, drains, pending_partitions};
 
 fn enter(world: &World, observed: &mut Observed, tablet: TabletId, phase: Phase) {
     observed.phases.insert(tablet, (world.incarnation(tablet), phase));

@@ -9,8 +9,9 @@ use stela_types::schema::{Options, Sync, Table};
 use super::planning::{all_alive, apply_plan, elected};
 use super::{World, table};
 use crate::command::{ChangeInSync, Command, Elect, Register};
+use crate::observed::{Observed, Report};
 use crate::op::OpStatus;
-use crate::plan::{Observed, Report, obstacles, plan};
+use crate::plan::{obstacles, plan};
 use crate::state::Doubt;
 
 /// Returns three replicas with `sync=interval`, led by the first.

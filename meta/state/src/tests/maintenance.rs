@@ -9,9 +9,10 @@ use super::planning::all_alive;
 use super::{World, set};
 use crate::command::{Command, Elect, Reply, Work};
 use crate::job::JobKind;
+use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
-use crate::plan::{Observed, plan};
+use crate::plan::plan;
 
 /// Returns observations in which every tablet is alive except one, about which nothing is known.
 fn all_but(w: &World, unreachable: TabletId) -> Observed {

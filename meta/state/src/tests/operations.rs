@@ -7,9 +7,10 @@ use super::planning::all_alive;
 use super::{World, three};
 use crate::command::{Command, Reply};
 use crate::job::JobKind;
+use crate::observed::{Observed, Report};
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
-use crate::plan::{Observed, Report, drains, plan};
+use crate::plan::{drains, plan};
 
 /// Returns a reference to the table of [`three`].
 pub(super) fn t() -> TableRef {

@@ -12,10 +12,11 @@ use super::operations::{order, pass_as, reports, settle, t};
 use super::{World, table};
 use crate::command::{Command, Work};
 use crate::job::JobKind;
+use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::placement::{place, table_safety};
-use crate::plan::{Observed, dry_run, plan};
+use crate::plan::{dry_run, plan};
 
 pub(super) fn set_zone(w: &World, tablet: TabletId, zone: &str) -> Command {
     let locality = Locality::new(zone, "").unwrap();

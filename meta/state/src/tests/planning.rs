@@ -7,7 +7,8 @@ use stela_types::schema::Ack;
 
 use super::{World, table, three};
 use crate::command::Command;
-use crate::plan::{Observed, PassedOver, Report, TabletLiveness, obstacles, plan};
+use crate::observed::{Observed, PassedOver, Report, TabletLiveness};
+use crate::plan::{obstacles, plan};
 
 /// Returns observations in which all registered incarnations are alive.
 pub(super) fn all_alive(w: &World) -> Observed {

@@ -12,10 +12,11 @@ use super::planning::all_alive;
 use super::{World, set, table};
 use crate::command::{Batch, ChangeInSync, Command, Elect, Proposal, Register, RequestId, Work};
 use crate::job::JobKind;
+use crate::observed::{Observed, Report};
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Candidate, Order, TableRef, Which};
 use crate::placement;
-use crate::plan::{Observed, Report, obstacles, plan};
+use crate::plan::{obstacles, plan};
 use crate::state::Doubt;
 
 /// The seed of a random command. Its numbers are taken modulo the number of objects, so that most commands fit the

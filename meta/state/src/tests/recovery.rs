@@ -9,8 +9,9 @@ use super::planning::all_alive;
 use super::{World, table, three};
 use crate::check;
 use crate::command::{Command, Elect, Register};
+use crate::observed::{Observed, Report};
 use crate::order::{AdoptedReplicas, Order, TableRef};
-use crate::plan::{Observed, Report, obstacles, plan};
+use crate::plan::{obstacles, plan};
 
 /// Returns observations in which the given tablets are alive and have reported their log ends.
 fn reported(w: &World, key: PartitionKey, logs: &[(TabletId, u64)]) -> Observed {

@@ -6,9 +6,10 @@ use stela_types::level::Level;
 use super::operations::{reports, settle, t};
 use super::{World, three};
 use crate::command::Command;
+use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, Row};
-use crate::plan::{Observed, plan, removal_blocker};
+use crate::plan::{plan, removal_blocker};
 
 /// Returns observations in which the leader's replica is corrupt, which only its report shows.
 fn corrupt_leader(w: &World, key: PartitionKey) -> Observed {

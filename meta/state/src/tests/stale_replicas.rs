@@ -9,9 +9,10 @@ use super::operations::{alive, order, recover, settle};
 use super::planning::{all_alive, apply_plan, elected};
 use super::{World, three};
 use crate::command::{Command, Register, SyncedLog};
+use crate::observed::{Observed, Report};
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
-use crate::plan::{Observed, Report, obstacles, plan};
+use crate::plan::{obstacles, plan};
 use crate::state::Doubt;
 
 /// Like [`three`], with every log synced up to position 100.

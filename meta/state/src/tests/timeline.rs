@@ -8,8 +8,8 @@ use stela_types::level::Level;
 use super::{World, set, three};
 use crate::command::{AccessChange, Command, Register, Work};
 use crate::object::Changed;
+use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
-use crate::plan::Observed;
 use crate::state::State;
 use crate::timeline::{
     Event, EventFilter, EventKind, MAX_EVENTS_PER_KIND, NameserverStatus, TIMELINE_LEVEL,

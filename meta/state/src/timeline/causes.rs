@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::command::{ChangeInSync, Command, Elect, Work};
+use crate::observed::{Observed, Phase};
 use crate::op::OpKind;
 use crate::placement::Conditions;
-use crate::plan::{Observed, Phase};
 use crate::state::State;
 
 /// Returns the cause of an election, an in-sync removal or an automatic move, unless the metadata explains it.

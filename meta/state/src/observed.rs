@@ -1,4 +1,4 @@
-//! The inputs of the planner that are not part of the state.
+//! The inputs of the planner and the placement policy that are not part of the state.
 //!
 //! Invariant: these inputs are not replicated. They only choose among electable replicas, rule some of them out, or
 //! make the planner wait. The exceptions are the log ends (R15), and the proofs that a leader from outside the in-sync
@@ -11,8 +11,6 @@ use stela_types::ids::{
 };
 use stela_types::locality::Locality;
 
-use super::Phase;
-use crate::placement::Resources;
 use crate::state::{Partition, State};
 
 /// The observations of all tablets, which are volatile state of the leading nameserver.
@@ -117,6 +115,30 @@ impl Observed {
             (*key, partition, report)
         })
     }
+}
+
+/// The phase of a tablet that waits for other tablets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// The tablet has started, and is not ready until its replicas are back in their in-sync sets.
+    Joining,
+    /// The tablet is about to stop, and waits until other tablets lead its partitions.
+    Stopping,
+}
+
+/// The memory and disk usage that a tablet reports, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Resources {
+    /// The limit of the index memory.
+    pub memory_limit: u64,
+    /// The size of all indexes.
+    pub memory_used: u64,
+    /// The size of the file system.
+    pub disk_total: u64,
+    /// The free space of the file system.
+    pub disk_free: u64,
+    /// The free space below which the tablet rejects puts.
+    pub disk_reserve: u64,
 }
 
 /// A replica that was elected but did not start serving (R23).
