@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use stela_common::clock::{Millis, wall_ms};
 use stela_meta_state::command::{Command, RequestId};
+use stela_meta_state::event::TIMELINE_LEVEL;
 use stela_meta_state::observed::Phase;
+use stela_meta_state::roster::{NameserverStatus, Roster};
 use stela_meta_state::state::State;
-use stela_meta_state::timeline::{
-    EventFilter, NameserverStatus, Roster, TIMELINE_LEVEL, observed_cause,
-};
+use stela_meta_state::timeline::{EventFilter, observed_cause};
 use stela_types::ids::{Incarnation, NodeId, TabletId};
 
 use super::Control;

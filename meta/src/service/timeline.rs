@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use stela_meta_state::event::{Event, EventKind, TIMELINE_LEVEL};
 use stela_meta_state::state::State;
-use stela_meta_state::timeline::{
-    Event, EventFilter, EventKind, MAX_EVENTS_PER_KIND, TIMELINE_LEVEL,
-};
+use stela_meta_state::timeline::{EventFilter, MAX_EVENTS_PER_KIND};
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;

@@ -12,16 +12,17 @@ use stela_types::schema::{Hidden, Sync, Table};
 
 use crate::apply::{ACCESS, BACKUP_SETTINGS, DEFAULTS_PREFIX, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
 use crate::divergence;
+use crate::event::TIMELINE_LEVEL;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
+use crate::roster::ROSTER;
 use crate::state::{
     AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS,
     MAX_PAST_INCARNATIONS, MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State,
     Tablet,
 };
-use crate::timeline::{ROSTER, TIMELINE_LEVEL};
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

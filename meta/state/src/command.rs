@@ -18,11 +18,12 @@ use stela_types::position::Position;
 use stela_types::schema::{OptionChanges, Table};
 use stela_types::wire::Member;
 
+use crate::event::TIMELINE_LEVEL;
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::replication::ReplicationChange;
+use crate::roster::Roster;
 use crate::state::{AUTO_BALANCE, DEFAULT_MIN_INSYNC};
-use crate::timeline::{Roster, TIMELINE_LEVEL};
 
 /// The format level from which a table can be created while some of its tablets are unavailable.
 pub const DEGRADED_CREATION_LEVEL: Level = Level(5);

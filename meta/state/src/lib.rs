@@ -12,6 +12,7 @@ pub mod check;
 pub mod command;
 pub mod divergence;
 mod eligibility;
+pub mod event;
 pub mod job;
 pub mod mirror;
 pub mod mutations;
@@ -24,6 +25,7 @@ pub mod plan;
 mod queue;
 pub mod recovery;
 pub mod replication;
+pub mod roster;
 pub mod state;
 pub mod timeline;
 

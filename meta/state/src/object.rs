@@ -11,12 +11,12 @@ use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
+use crate::event::Event;
 use crate::job::Job;
 use crate::op::Op;
 use crate::state::{
     Controller, Counters, Partition, Removal, Session, Setting, State, Tablet, Tombstone,
 };
-use crate::timeline::Event;
 
 /// The key of an object.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -17,10 +17,10 @@ use stela_types::level::Level;
 use stela_types::schema::Hidden;
 use stela_types::wire::Member;
 
+use crate::event::{Event, EventKind, TIMELINE_LEVEL};
 use crate::object::Changed;
 use crate::op::OpStatus;
 use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, State};
-use crate::timeline::{Event, EventKind, TIMELINE_LEVEL};
 
 /// An upper bound on the epochs that the lost nameservers may have assigned since the last known one.
 pub(crate) const RECOVERY_EPOCH_GAP: u64 = 1 << 20;

@@ -17,9 +17,9 @@ use stela_types::position::Position;
 use stela_types::schema::Table;
 use stela_types::wire::{Member, View};
 
+use crate::event::Event;
 use crate::job::{Job, JobKind};
 use crate::op::Op;
-use crate::timeline::Event;
 
 /// The complete metadata of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

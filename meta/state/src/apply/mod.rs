@@ -48,8 +48,9 @@ pub(crate) use self::quota::QUOTA_PREFIX;
 use crate::command::{Batch, Command, Reply};
 use crate::mutations::{Mutations, NoMutations};
 use crate::object::{Changed, Key};
+use crate::roster::ROSTER;
 use crate::state::{Partition, State, Tablet};
-use crate::timeline::{ROSTER, Recorder};
+use crate::timeline::Recorder;
 
 /// The result of a command.
 type Outcome = Result<Reply, Refusal>;

@@ -7,14 +7,13 @@ use stela_types::level::Level;
 
 use super::{World, set, three};
 use crate::command::{AccessChange, Command, Register, Work};
+use crate::event::{Event, EventKind, TIMELINE_LEVEL};
 use crate::object::Changed;
 use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
+use crate::roster::NameserverStatus;
 use crate::state::State;
-use crate::timeline::{
-    Event, EventFilter, EventKind, MAX_EVENTS_PER_KIND, NameserverStatus, TIMELINE_LEVEL,
-    observed_cause,
-};
+use crate::timeline::{EventFilter, MAX_EVENTS_PER_KIND, observed_cause};
 
 pub(super) fn explained(command: Command, cause: &str) -> Command {
     command.explained(Some(cause.into()), TIMELINE_LEVEL)

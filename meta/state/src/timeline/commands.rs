@@ -3,8 +3,9 @@
 use stela_types::ids::{JobId, PartitionKey, TableId};
 use stela_types::wire::Member;
 
-use super::{Event, EventKind, REQUESTED, TIMELINE_LEVEL, partitions, servers, settings, standbys};
+use super::{REQUESTED, partitions, servers, settings, standbys};
 use crate::command::{ChangeInSync, Command, Elect};
+use crate::event::{Event, EventKind, TIMELINE_LEVEL};
 use crate::object::{Changed, Key};
 use crate::op::OpStatus;
 use crate::order::{Alter, Order, TableRef};

@@ -8,14 +8,14 @@
 //!
 //! **Invariants**
 //! * No decision depends on the timeline.
-//! * Nothing is recorded below [`TIMELINE_LEVEL`], for a rejected command, or for a retry.
+//! * Nothing is recorded below [`TIMELINE_LEVEL`](crate::event::TIMELINE_LEVEL), for a rejected command, or for a
+//!   retry.
 //! * Events contain no secrets and no user names, because every reader of the cluster may see them.
 //! * Events are part of the state's checksum. After a release, their wording and grouping can change only with a new
 //!   format level. Attached reasons are exempt, because they are part of the command.
 
 mod causes;
 mod commands;
-mod event;
 mod partitions;
 mod query;
 mod servers;
@@ -23,18 +23,10 @@ mod settings;
 mod standbys;
 mod store;
 
-use stela_types::level::Level;
-
 pub use self::causes::observed_cause;
 pub(crate) use self::commands::Recorder;
-pub use self::event::{Event, EventKind, Names, Partitions};
 pub use self::query::EventFilter;
-pub(crate) use self::servers::ROSTER;
-pub use self::servers::{NameserverStatus, Roster};
 pub use self::store::MAX_EVENTS_PER_KIND;
-
-/// The format level from which events are recorded.
-pub const TIMELINE_LEVEL: Level = Level(5);
 
 /// The reason of a change that a client has asked for.
 const REQUESTED: &str = "requested by an operator";

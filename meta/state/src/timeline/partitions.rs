@@ -5,8 +5,9 @@
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 use stela_types::wire::Member;
 
-use super::{Event, EventKind, REQUESTED};
+use super::REQUESTED;
 use crate::command::Elect;
+use crate::event::{Event, EventKind};
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{Partition, State};
 

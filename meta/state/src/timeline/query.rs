@@ -1,7 +1,7 @@
 //! Selects events. A group whose list of tables or targets is partial matches every name, so that a filter never hides
 //! a relevant event.
 
-use super::{Event, EventKind};
+use crate::event::{Event, EventKind};
 use crate::state::State;
 
 /// The conditions that events must meet. An empty or absent condition matches all events.

@@ -1,33 +1,13 @@
 //! The events of tablets and nameservers. Each function receives the state before the command.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
 use stela_types::ids::{NodeId, TabletId};
 use stela_types::locality::Locality;
 
-use super::event::format_duration;
-use super::{Event, EventKind};
 use crate::command::Register;
+use crate::event::{Event, EventKind, format_duration};
 use crate::recovery::UNKNOWN_INCARNATION;
+use crate::roster::{ROSTER, Roster};
 use crate::state::State;
-
-/// The setting that holds the [`Roster`] as JSON.
-pub(crate) const ROSTER: &str = "nameserver_roster";
-
-/// The nameservers as the timeline last described them. A new leader records only what has changed since.
-pub type Roster = BTreeMap<NodeId, NameserverStatus>;
-
-/// The status of a nameserver, as the leading one sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NameserverStatus {
-    /// The address.
-    pub endpoint: String,
-    /// Whether the nameserver votes.
-    pub is_voter: bool,
-    /// Whether the nameserver responds to the leader.
-    pub is_online: bool,
-}
 
 impl State {
     /// Returns the nameservers as the timeline last described them.

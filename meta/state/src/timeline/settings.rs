@@ -6,9 +6,10 @@ use stela_types::level::Level;
 use stela_types::options::TableOption;
 use stela_types::schema::OptionChanges;
 
-use super::{Event, EventKind, REQUESTED};
+use super::REQUESTED;
 use crate::apply::{BACKUP_SCHEDULE, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
 use crate::command::AccessChange;
+use crate::event::{Event, EventKind};
 use crate::state::{AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, State};
 
 /// The settings whose values are known to contain no secret.

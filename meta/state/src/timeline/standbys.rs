@@ -3,7 +3,8 @@
 use stela_standby::generation::Generation;
 use stela_standby::role::Mode;
 
-use super::{Event, EventKind, REQUESTED};
+use super::REQUESTED;
+use crate::event::{Event, EventKind};
 use crate::replication::{ReplicationChange, Site};
 use crate::state::State;
 

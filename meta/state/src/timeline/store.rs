@@ -4,7 +4,7 @@
 //! Invariant: IDs follow the order of the last occurrences. A group that grows therefore gets a new ID, so that the
 //! newest event about a flapping server always shows its current state.
 
-use super::{Event, EventKind, Partitions};
+use crate::event::{Event, EventKind, Partitions};
 use crate::object::{Changed, Key};
 use crate::state::State;
 

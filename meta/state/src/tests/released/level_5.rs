@@ -7,12 +7,12 @@ use super::super::{World, table};
 use super::history::world_at;
 use super::{key, tablet};
 use crate::command::{ChangeInSync, Command};
+use crate::event::{Event, EventKind};
 use crate::object::{Key, Object};
 use crate::state::{DEFAULT_MIN_INSYNC, MAJORITY};
 use crate::tests::columns::{add_columns, table_with_columns};
 use crate::tests::defaults::{create_with_ttl, set_default};
 use crate::tests::timeline::{explained, note_nameservers};
-use crate::timeline::{Event, EventKind};
 
 const COMMIT_LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(1 << 33) };
 

@@ -5,6 +5,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::PartitionKey;
+use stela_types::level::Level;
+
+/// The format level from which events are recorded.
+pub const TIMELINE_LEVEL: Level = Level(5);
 
 /// The maximum size of a text, a reason or an address.
 const MAX_TEXT_BYTES: usize = 400;
@@ -78,7 +82,7 @@ pub struct Names {
 }
 
 impl Names {
-    pub(super) fn insert(&mut self, name: String) {
+    pub(crate) fn insert(&mut self, name: String) {
         if self.is_partial || self.listed.contains(&name) {
             return;
         }
@@ -154,7 +158,7 @@ impl Event {
         self.warning_if(true)
     }
 
-    pub(super) fn warning_if(self, is_warning: bool) -> Self {
+    pub(crate) fn warning_if(self, is_warning: bool) -> Self {
         Self { is_warning, ..self }
     }
 
@@ -209,7 +213,7 @@ impl Event {
 }
 
 /// Formats a duration, rounded up to seconds or minutes.
-pub(super) fn format_duration(duration_ms: u64) -> String {
+pub(crate) fn format_duration(duration_ms: u64) -> String {
     match duration_ms.div_ceil(1_000).max(1) {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", seconds.div_ceil(60)),
