@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use stela_meta_state::command::{Batch, Command, Proposal, Register, Reply};
+use stela_meta_state::command::{Batch, Command, Proposal, Register};
+use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};

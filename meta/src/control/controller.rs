@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stela_common::clock::{Millis, wall_ms};
-use stela_meta_state::command::{Command, Elect, Reply};
+use stela_meta_state::command::{Command, Elect};
 use stela_meta_state::object::Key;
 use stela_meta_state::op::OpStatus;
+use stela_meta_state::reply::Reply;
 use stela_types::ids::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -272,9 +272,10 @@ impl UpdateTracker {
 
 #[cfg(test)]
 mod tests {
-    use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register, Reply};
+    use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register};
     use stela_meta_state::object::Changed;
     use stela_meta_state::order::{Order, TableRef};
+    use stela_meta_state::reply::Reply;
     use stela_types::ids::Incarnation;
     use stela_types::schema::{Ack, Column, ColumnType, OptionChanges};
 

@@ -1,6 +1,6 @@
 //! The result of a proposal that the group has committed and applied.
 
-use stela_meta_state::command::Reply;
+use stela_meta_state::reply::Reply;
 
 /// The result of one command, or of a batch if `R` is `Vec<Reply>`.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stela_common::clock::wall_ms;
-use stela_meta_state::command::{Command, Proposal, Reply, RequestId};
+use stela_meta_state::command::{Command, Proposal, RequestId};
+use stela_meta_state::reply::Reply;
 use stela_proto::raft as pb;
 use stela_types::code::Code;
 use stela_types::wire;

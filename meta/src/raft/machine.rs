@@ -16,8 +16,8 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::{Mutex, RwLock};
 use stela_common::failpoint;
-use stela_meta_state::command::Reply;
 use stela_meta_state::object::{Changed, Key};
+use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use tokio::sync::watch;
 

@@ -20,7 +20,8 @@ use openraft::SnapshotPolicy;
 
 use parking_lot::Mutex;
 use stela_common::version;
-use stela_meta_state::command::{Command, Proposal, Reply};
+use stela_meta_state::command::{Command, Proposal};
+use stela_meta_state::reply::Reply;
 use stela_types::ids::NodeId;
 use stela_types::level::Level;
 use tokio::sync::{SetOnce, watch};

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use openraft::error::{ClientWriteError, RaftError};
-use stela_meta_state::command::{Batch, Proposal, Reply};
+use stela_meta_state::command::{Batch, Proposal};
+use stela_meta_state::reply::Reply;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use stela_meta_state::command::{Batch, Command, Reply};
+use stela_meta_state::command::{Batch, Command};
+use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use stela_types::level::Level;
 

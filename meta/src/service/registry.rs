@@ -2,13 +2,14 @@
 //! proposals from partition leaders (R7).
 //!
 //! Invariants: a registration is answered only after it is committed and applied on this nameserver. A proposal gets a
-//! definite result only if the result is certain ([`Verdict`](stela_meta_state::command::Verdict)).
+//! definite result only if the result is certain ([`Verdict`](stela_meta_state::reply::Verdict)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use stela_common::log::Position;
-use stela_meta_state::command::{ChangeInSync, Command, Register, Reply, Verdict};
+use stela_meta_state::command::{ChangeInSync, Command, Register};
+use stela_meta_state::reply::{Reply, Verdict};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::Registry;

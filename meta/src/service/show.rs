@@ -166,8 +166,9 @@ fn replica(
 
 #[cfg(test)]
 mod tests {
-    use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register, Reply};
+    use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register};
     use stela_meta_state::observed::Report;
+    use stela_meta_state::reply::Reply;
     use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
     use stela_types::schema::{Column, ColumnType};
     use stela_types::wire;

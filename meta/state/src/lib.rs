@@ -25,6 +25,7 @@ pub mod plan;
 mod queue;
 pub mod recovery;
 pub mod replication;
+pub mod reply;
 pub mod roster;
 pub mod state;
 pub mod timeline;

@@ -20,6 +20,7 @@ use stela_types::wire::{Member, View};
 use crate::event::Event;
 use crate::job::{Job, JobKind};
 use crate::op::Op;
+use crate::reply::Reply;
 
 /// The complete metadata of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -319,7 +320,7 @@ pub struct Session {
     /// The sequence number of the last request.
     pub seq: u64,
     /// The reply to the last request.
-    pub reply: crate::command::Reply,
+    pub reply: Reply,
     /// The session counter at the last use. The session with the lowest value is evicted first.
     pub used: u64,
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use stela_meta::Committed;
 use stela_meta::RaftConfig;
-use stela_meta_state::command::{Command, Register, Reply};
+use stela_meta_state::command::{Command, Register};
+use stela_meta_state::reply::Reply;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_test_support::{ClosedPort, FakeTablet};

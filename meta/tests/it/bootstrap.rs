@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use stela_meta::{Config, RaftConfig};
-use stela_meta_state::command::Reply;
+use stela_meta_state::reply::Reply;
 use stela_types::ids::NodeId;
 
 use crate::nodes::{Nodes, create_database, until};

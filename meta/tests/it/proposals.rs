@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use stela_meta::Committed;
 use stela_meta::{ProposeError, RaftConfig};
-use stela_meta_state::command::{Command, Reply};
+use stela_meta_state::command::Command;
+use stela_meta_state::reply::Reply;
 
 use crate::nodes::{Nodes, create_database, until};
 

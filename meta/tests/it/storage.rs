@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use stela_meta::RaftConfig;
-use stela_meta_state::command::{Command, Reply};
+use stela_meta_state::command::Command;
+use stela_meta_state::reply::Reply;
 
 use crate::nodes::{Nodes, create_database, small_limits, start, until};
 

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use stela_meta::control::volatile_state::VolatileState;
 use stela_meta_state::check;
-use stela_meta_state::command::{Batch, Command, Proposal, Reply, Verdict};
+use stela_meta_state::command::{Batch, Command, Proposal};
 use stela_meta_state::object::Changed;
 use stela_meta_state::op::{OpKind, OpStatus};
+use stela_meta_state::reply::{Reply, Verdict};
 use stela_meta_state::state::{Partition, State};
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TableId, TabletId};

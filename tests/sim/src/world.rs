@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use stela_meta_state::command::{Command, Register, Reply};
+use stela_meta_state::command::{Command, Register};
+use stela_meta_state::reply::Reply;
 use stela_types::ids::{PartitionKey, TableId};
 
 use super::client::{Client, ClientEvent, Outcome, Reply as Answer, Request};

@@ -10,8 +10,9 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
 use super::{Outcome, Step};
-use crate::command::{AccessChange, Reply};
+use crate::command::AccessChange;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::{Setting, State};
 
 /// The setting that stores the access policy as JSON.

@@ -16,10 +16,10 @@ use stela_types::wire::Member;
 
 use super::catalog::initial_partition;
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::order::AdoptedReplicas;
 use crate::recovery::{RECOVERY_EPOCH_GAP, UNKNOWN_INCARNATION};
+use crate::reply::Reply;
 use crate::state::{Doubt, Replica};
 
 impl Step<'_> {

@@ -7,9 +7,9 @@ use stela_types::ids::PartitionKey;
 
 use super::ops::OpParams;
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
+use crate::reply::Reply;
 use crate::state::Setting;
 
 /// The setting that holds the backup schedule. An empty value means no schedule.

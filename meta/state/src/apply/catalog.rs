@@ -14,9 +14,9 @@ use stela_types::schema::{Added, Hidden, Index, OptionChanges, Sync, Table, chec
 use stela_types::wire::Member;
 
 use super::{Outcome, Step, hidden};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::op::OpStatus;
+use crate::reply::Reply;
 use crate::state::{Leadership, Partition, Replica, Tombstone};
 
 impl Step<'_> {

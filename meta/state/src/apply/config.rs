@@ -12,9 +12,9 @@ use stela_types::level::Level;
 
 use super::backup::{NEWER_SETTINGS, SETTINGS};
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus};
+use crate::reply::Reply;
 use crate::state::{
     AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, Setting,
 };

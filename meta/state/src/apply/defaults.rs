@@ -7,7 +7,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::defaults::{ClusterSize, TableDefaults};
 
 use super::{Outcome, Step};
-use crate::command::Reply;
+use crate::reply::Reply;
 use crate::state::State;
 
 /// The prefix of the setting, which the database name follows.

@@ -15,10 +15,11 @@ use stela_types::level::Level;
 use stela_types::wire::Member;
 
 use super::{Outcome, Step, check_version, stale};
-use crate::command::{Elect, Reply};
+use crate::command::Elect;
 use crate::mutations::Mutations;
 use crate::object::Key;
 use crate::op::OpKind;
+use crate::reply::Reply;
 use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, Partition};
 
 impl Step<'_> {

@@ -7,8 +7,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId, Version};
 
 use super::{Outcome, Step, check_version};
-use crate::command::Reply;
 use crate::object::Key;
+use crate::reply::Reply;
 
 impl Step<'_> {
     /// Confirms an eligible replica (R48). The version does not change, so its election may follow in the same batch.

@@ -7,8 +7,9 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId, Version};
 
 use super::{Outcome, Step, check_version};
-use crate::command::{Reply, SyncedLog};
+use crate::command::SyncedLog;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::Doubt;
 
 impl Step<'_> {

@@ -13,11 +13,11 @@ use stela_types::schema::{Hidden, Table};
 use stela_types::wire::Member;
 
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::op::OpStatus;
 use crate::order::TableRef;
 use crate::recovery::UNKNOWN_INCARNATION;
+use crate::reply::Reply;
 use crate::state::{Doubt, Leadership, Partition, State};
 
 impl State {

@@ -13,10 +13,11 @@ use stela_types::level::Level;
 use stela_types::wire::Member;
 
 use super::{Outcome, Step, check_version, stale};
-use crate::command::{ChangeInSync, Reply};
+use crate::command::ChangeInSync;
 use crate::mutations::Mutations;
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
+use crate::reply::Reply;
 use crate::state::{Doubt, Partition};
 
 /// A proposal that leaves the leader alone in the set is rejected at most once in this many wall-clock milliseconds

@@ -12,11 +12,12 @@ use stela_types::level::Level;
 use stela_types::schema::Hidden;
 
 use super::{Outcome, Step};
-use crate::command::{Reply, Work};
+use crate::command::Work;
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
+use crate::reply::Reply;
 use crate::state::{MAX_RETAINED_JOBS, Partition, State, Tablet};
 
 impl Step<'_> {

@@ -6,7 +6,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
 use super::{Outcome, Step};
-use crate::command::Reply;
+use crate::reply::Reply;
 
 impl Step<'_> {
     /// Rejects a command that needs a level which is not active yet.

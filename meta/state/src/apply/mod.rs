@@ -45,9 +45,10 @@ pub use self::backup::{
 pub(crate) use self::defaults::DEFAULTS_PREFIX;
 pub use self::in_sync::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
 pub(crate) use self::quota::QUOTA_PREFIX;
-use crate::command::{Batch, Command, Reply};
+use crate::command::{Batch, Command};
 use crate::mutations::{Mutations, NoMutations};
 use crate::object::{Changed, Key};
+use crate::reply::Reply;
 use crate::roster::ROSTER;
 use crate::state::{Partition, State, Tablet};
 use crate::timeline::Recorder;

@@ -13,9 +13,10 @@ use stela_types::level::Level;
 
 use super::op_error::OpError;
 use super::{Outcome, Step};
-use crate::command::{Reply, Work};
+use crate::command::Work;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus, Task};
+use crate::reply::Reply;
 use crate::state::{MAX_RETAINED_OPS, Switch};
 
 /// The parameters of an operation, except its kind.

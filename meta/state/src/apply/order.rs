@@ -14,10 +14,11 @@ use stela_types::schema::{Added, Index, Table, WIDE_TABLES_LEVEL};
 
 use super::ops::OpParams;
 use super::{Outcome, Step};
-use crate::command::{Elect, Reply};
+use crate::command::Elect;
 use crate::object::Key;
 use crate::op::{CANCELED_BY_OPERATOR, Op, OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
+use crate::reply::Reply;
 use crate::state::Partition;
 
 /// The highest accepted concurrency (`name_server_task_max_concurrency`).

@@ -4,8 +4,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::quota::Quota;
 
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::{Setting, State};
 
 /// The prefix of a quota's setting, which the database name follows.

@@ -12,10 +12,11 @@ use stela_types::locality::Locality;
 use stela_types::schema::limits;
 
 use super::{Outcome, Step, stale};
-use crate::command::{Register, Reply};
+use crate::command::Register;
 use crate::mutations::Mutations;
 use crate::object::Key;
 use crate::recovery::UNKNOWN_INCARNATION;
+use crate::reply::Reply;
 use crate::state::{DISPLACED_PREFIX, Doubt, MAX_PAST_INCARNATIONS, Tablet};
 
 /// A higher table id cannot come from a real catalog. It is ignored so that it does not exhaust the remaining ids.

@@ -9,8 +9,8 @@ use stela_types::ids::{PartitionKey, TabletId};
 
 use super::op_error::OpError;
 use super::{Outcome, Step};
-use crate::command::Reply;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::{Removal, Replica};
 
 impl Step<'_> {

@@ -13,7 +13,7 @@ use stela_types::route::murmur64;
 use stela_types::schema::check_name;
 
 use super::{Outcome, Step};
-use crate::command::{AccessChange, Command, Reply};
+use crate::command::{AccessChange, Command};
 use crate::divergence;
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
@@ -21,6 +21,7 @@ use crate::order::{Order, TableRef};
 use crate::replication::{
     LEADER_MODE, Membership, REPLICATION, Replication, ReplicationChange, Site, WATERMARKS,
 };
+use crate::reply::Reply;
 use crate::state::{Setting, State};
 
 /// The maximum number of clusters in a group.

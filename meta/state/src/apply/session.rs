@@ -6,8 +6,9 @@
 use stela_types::code::{Code, Refusal};
 
 use super::Step;
-use crate::command::{Reply, RequestId};
+use crate::command::RequestId;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::{MAX_SESSIONS, Session};
 
 /// The number of sessions evicted together, so that the search for the oldest ones is rare.

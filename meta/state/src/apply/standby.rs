@@ -8,10 +8,10 @@ use stela_types::ids::{Epoch, PartitionKey, StreamId, TabletId};
 use stela_types::schema::Table;
 
 use super::{Step, stale};
-use crate::command::Reply;
 use crate::object::Key;
 use crate::op::OpKind;
 use crate::replication::{CatalogVersion, MirrorChange, REPLICATION};
+use crate::reply::Reply;
 use crate::state::{Leadership, MAX_HISTORY_EPOCHS};
 
 impl Step<'_> {

@@ -10,8 +10,8 @@ use stela_types::ids::{OpId, PartitionKey, TabletId};
 use super::op_error::Ineligible;
 use super::ops::OpParams;
 use super::{Outcome, Step, stale};
-use crate::command::Reply;
 use crate::op::{OpKind, OpStatus};
+use crate::reply::Reply;
 use crate::state::{Partition, Switch};
 
 impl Step<'_> {

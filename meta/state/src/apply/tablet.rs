@@ -8,8 +8,8 @@ use stela_types::ids::{Incarnation, TabletId};
 use stela_types::locality::Locality;
 
 use super::{Outcome, Step, stale};
-use crate::command::Reply;
 use crate::object::Key;
+use crate::reply::Reply;
 use crate::state::Tablet;
 
 impl Step<'_> {

@@ -9,11 +9,12 @@ use stela_types::plural::pluralize;
 use stela_types::survival::Survival;
 
 use super::Pass;
-use crate::command::{Batch, Command, Proposal, Reply};
+use crate::command::{Batch, Command, Proposal};
 use crate::job::JobKind;
 use crate::observed::Observed;
 use crate::order::Order;
 use crate::placement::{DrainObstacle, Initiator, Layout, Move};
+use crate::reply::Reply;
 use crate::state::State;
 
 const MAX_LISTED_MOVES: usize = 2_000;

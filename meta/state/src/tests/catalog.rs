@@ -6,7 +6,8 @@ use stela_types::code::Code;
 use stela_types::ids::{NodeId, TableId};
 
 use super::{World, set, table, three};
-use crate::command::{Batch, Command, Reply};
+use crate::command::{Batch, Command};
+use crate::reply::Reply;
 use crate::state::{MAX_SESSIONS, State};
 
 fn drop_table(name: &str) -> Command {

@@ -9,11 +9,12 @@ use stela_types::schema::{Hidden, Table};
 use stela_types::wire::Member;
 
 use super::{World, table};
-use crate::command::{Command, Reply};
+use crate::command::Command;
 use crate::observed::{Observed, TabletLiveness};
 use crate::op::OpStatus;
 use crate::order::{Order, TableRef};
 use crate::plan::{self, expired};
+use crate::reply::Reply;
 
 const DAY: u64 = 24 * 3_600_000;
 

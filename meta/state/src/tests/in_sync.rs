@@ -6,7 +6,8 @@ use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use super::planning::{all_alive, apply_plan, elected, report};
 use super::{World, three};
 use crate::apply::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
-use crate::command::{ChangeInSync, Command, Verdict};
+use crate::command::{ChangeInSync, Command};
+use crate::reply::Verdict;
 use crate::state::Doubt;
 
 #[test]

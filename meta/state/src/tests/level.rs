@@ -5,10 +5,11 @@ use stela_types::level::Level;
 use stela_types::schema::{Hidden, Options, Replace, Table};
 
 use super::World;
-use crate::command::{Command, Register, Reply};
+use crate::command::{Command, Register};
 use crate::job::JobKind;
 use crate::object::{Key, Object};
 use crate::op::OpStatus;
+use crate::reply::Reply;
 
 #[test]
 fn level_never_decreases() {

@@ -7,12 +7,13 @@ use stela_types::level::Level;
 use super::operations::{pass_as, reports};
 use super::planning::all_alive;
 use super::{World, set};
-use crate::command::{Command, Elect, Reply, Work};
+use crate::command::{Command, Elect, Work};
 use crate::job::JobKind;
 use crate::observed::Observed;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
 use crate::plan::plan;
+use crate::reply::Reply;
 
 /// Returns observations in which every tablet is alive except one, about which nothing is known.
 fn all_but(w: &World, unreachable: TabletId) -> Observed {

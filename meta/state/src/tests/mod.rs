@@ -36,8 +36,9 @@ use stela_types::schema::Table;
 use stela_types::wire::Member;
 
 use crate::check;
-use crate::command::{Batch, ChangeInSync, Command, Elect, Proposal, Register, Reply, RequestId};
+use crate::command::{Batch, ChangeInSync, Command, Elect, Proposal, Register, RequestId};
 use crate::object::Changed;
+use crate::reply::Reply;
 use crate::state::{Partition, State};
 
 /// A state and its history, with the invariants checked after every batch.

@@ -5,12 +5,13 @@ use stela_types::ids::{JobId, Offset, OpId, PartitionKey, TabletId};
 
 use super::planning::all_alive;
 use super::{World, three};
-use crate::command::{Command, Reply};
+use crate::command::Command;
 use crate::job::JobKind;
 use crate::observed::{Observed, Report};
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
 use crate::plan::{drains, plan};
+use crate::reply::Reply;
 
 /// Returns a reference to the table of [`three`].
 pub(super) fn t() -> TableRef {

@@ -8,8 +8,9 @@ use std::fmt;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::command::{Batch, Command, Proposal, Reply};
+use stela_meta_state::command::{Batch, Command, Proposal};
 use stela_meta_state::object::Changed;
+use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use stela_types::ids::{PartitionKey, TabletId};
 

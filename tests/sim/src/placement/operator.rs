@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::command::{Command, Register, Reply};
+use stela_meta_state::command::{Command, Register};
 use stela_meta_state::job::JobKind;
 use stela_meta_state::op::{Op, OpStatus};
 use stela_meta_state::order::Order;
+use stela_meta_state::reply::Reply;
 use stela_types::ids::{Incarnation, JobId, NodeId, OpId, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;

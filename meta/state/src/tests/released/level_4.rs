@@ -6,11 +6,12 @@ use stela_types::schema::{Index, OptionChanges, Table, TimeUnit, Ttl};
 
 use super::history::world_at;
 use super::{objects, standbys};
-use crate::command::{Command, Reply, Work};
+use crate::command::{Command, Work};
 use crate::job::JobKind;
 use crate::object::{Key, Object};
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
+use crate::reply::Reply;
 use crate::state::{CLUSTER_ID, Setting};
 use crate::tests::placement::set_zone;
 use crate::tests::quotas::set_quota;

@@ -22,12 +22,13 @@ use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletI
 use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TimeUnit, TtlKind};
 
 use crate::apply::ACCESS;
-use crate::command::{AccessChange, Batch, Command, Proposal, Reply, RequestId};
+use crate::command::{AccessChange, Batch, Command, Proposal, RequestId};
 use crate::job::JobKind;
 use crate::object::{Key, Object};
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, TableRef, Which};
 use crate::replication::{MirrorChange, ReplicationChange};
+use crate::reply::Reply;
 use crate::state::{Doubt, Setting, State};
 
 const FILE: &str = "metadata.txt";

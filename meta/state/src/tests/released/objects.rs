@@ -15,10 +15,10 @@ use stela_types::schema::{
 use stela_types::wire::Member;
 
 use super::{key, level_2, level_3, level_4, node, tablet};
-use crate::command::Reply;
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::{Key, Meta, Object};
 use crate::op::{Op, OpKind, OpStatus};
+use crate::reply::Reply;
 use crate::state::{
     Controller, Counters, Doubt, Leadership, Partition, Removal, Replica, Session, Setting, Switch,
     Tablet, Tombstone,

@@ -7,8 +7,9 @@ use stela_types::schema::{Ack, OptionChanges, Read, Sync};
 use stela_types::wire::Member;
 
 use super::{key, level_2, level_5, node, objects, orders, tablet};
-use crate::command::{ChangeInSync, Command, Elect, Register, Reply, SyncedLog, Work};
+use crate::command::{ChangeInSync, Command, Elect, Register, SyncedLog, Work};
 use crate::op::{OpKind, OpStatus};
+use crate::reply::Reply;
 
 fn register(level: u32) -> Register {
     Register {
