@@ -17,10 +17,9 @@ use stela_backup::test_restore::{self, TestRestoreSummary};
 use stela_backup::{BackupLocation, Error, catalog};
 use stela_client::{Client, Options};
 use stela_common::clock::wall_ms;
-use stela_meta_state::apply::{BACKUP_LAST, BACKUP_MADE, BACKUP_PROVEN, BACKUP_SCHEDULE};
 use stela_meta_state::command::Command;
 use stela_meta_state::op::OpStatus;
-use stela_meta_state::state::State;
+use stela_meta_state::state::{BACKUP_LAST, BACKUP_MADE, BACKUP_PROVEN, BACKUP_SCHEDULE, State};
 use stela_types::backoff::Backoff;
 
 use super::Control;

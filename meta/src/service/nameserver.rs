@@ -15,13 +15,13 @@ use stela_client::secure::Channel;
 use stela_common::clock::{Millis, wall_ms};
 use stela_common::guard::{ALL, Caller, Role, may_read};
 use stela_common::version;
-use stela_meta_state::apply::{ACCESS, BACKUP_SCHEDULE};
+use stela_meta_state::apply::ACCESS;
 use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan;
 use stela_meta_state::reply::Reply;
 use stela_meta_state::state::{
-    AUTO_BALANCE, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, State,
+    AUTO_BALANCE, BACKUP_SCHEDULE, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, State,
 };
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;

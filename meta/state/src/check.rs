@@ -10,7 +10,7 @@ use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Sync, Table};
 
-use crate::apply::{ACCESS, BACKUP_SETTINGS, DEFAULTS_PREFIX, NEWER_BACKUP_SETTINGS, QUOTA_PREFIX};
+use crate::apply::{ACCESS, DEFAULTS_PREFIX, QUOTA_PREFIX};
 use crate::divergence;
 use crate::event::TIMELINE_LEVEL;
 use crate::job::JobKind;
@@ -19,9 +19,9 @@ use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
 use crate::roster::ROSTER;
 use crate::state::{
-    AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAX_HISTORY_EPOCHS,
-    MAX_PAST_INCARNATIONS, MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS, Partition, State,
-    Tablet,
+    AUTO_BALANCE, BACKUP_SETTINGS, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER,
+    MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS, MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS,
+    NEWER_BACKUP_SETTINGS, Partition, State, Tablet,
 };
 
 /// A violated invariant.

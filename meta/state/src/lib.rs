@@ -4,6 +4,21 @@
 //! the state. It uses no clock and no random numbers, so all nameservers that apply the same log have the same state.
 //! [`plan`] compares the state with the tablets' reports and returns the next safe commands.
 //!
+//! The modules form layers. Each module imports only modules that are listed before it.
+//!
+//! 1. **Records.** [`op`]: operations on one partition. [`job`]: work on many partitions. [`event`]: an event of the
+//!    timeline. [`roster`]: the status of the nameservers. [`reply`]: the result of a command.
+//! 2. **State.** [`state`]: the replicated metadata. [`object`]: the same metadata as keyed records for storage.
+//!    [`observed`]: the tablets' reports, which are not replicated.
+//! 3. **Rules.** [`eligibility`]: replicas outside the in-sync set that may lead. [`queue`]: the operations that may
+//!    start. [`divergence`] and [`replication`]: replication between clusters. [`recovery`]: the state after a loss of
+//!    quorum. [`mutations`]: deliberate violations of the rules, for the simulation.
+//! 4. **Commands.** [`order`]: operator commands. [`command`]: all commands of the Raft log.
+//! 5. **Policies.** [`placement`]: where replicas and leaders go. [`mirror`]: how a standby follows its primary.
+//! 6. **Transitions.** [`timeline`]: derives events from commands. [`apply`]: applies commands. [`check`]: verifies the
+//!    result.
+//! 7. **Planning.** [`plan`]: chooses the next commands.
+//!
 //! Invariants: this crate uses no clock, disk, network or unordered map. Time is an input, and every rejection is
 //! returned as a value. [`check`] verifies the invariants of a state and of a state transition.
 

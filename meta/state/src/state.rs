@@ -337,6 +337,22 @@ pub const DEFAULT_MIN_INSYNC: &str = "default_min_insync";
 /// The value of [`DEFAULT_MIN_INSYNC`] that gives tables with three or more replicas a majority. The other value is
 /// `1`.
 pub const MAJORITY: &str = "majority";
+
+/// The setting that holds the backup schedule. An empty value means no schedule.
+pub const BACKUP_SCHEDULE: &str = "backup_schedule";
+/// The setting that holds the time of the last successful scheduled backup, in Unix milliseconds.
+pub const BACKUP_LAST: &str = "backup_last";
+/// The setting that identifies the cluster in its backups. Only its first value is kept.
+pub(crate) const BACKUP_IDENTITY: &str = "backup_id";
+/// The backup settings that exist from level 2 on.
+pub const BACKUP_SETTINGS: [&str; 3] = [BACKUP_SCHEDULE, BACKUP_LAST, BACKUP_IDENTITY];
+/// The setting that describes the last backup of the entire cluster, as JSON.
+pub const BACKUP_MADE: &str = "backup_made";
+/// The setting that describes the last backup verified by a test restore, as JSON.
+pub const BACKUP_PROVEN: &str = "backup_proven";
+/// The backup settings that exist from level 3 on.
+pub const NEWER_BACKUP_SETTINGS: [&str; 2] = [BACKUP_MADE, BACKUP_PROVEN];
+
 /// The maximum number of retained client sessions.
 pub const MAX_SESSIONS: usize = 10_000;
 /// The maximum number of retained operations. Only finished ones are deleted, oldest first.

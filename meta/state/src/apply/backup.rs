@@ -10,22 +10,8 @@ use super::{Outcome, Step};
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::reply::Reply;
-use crate::state::Setting;
+use crate::state::{BACKUP_IDENTITY, Setting};
 
-/// The setting that holds the backup schedule. An empty value means no schedule.
-pub const SCHEDULE: &str = "backup_schedule";
-/// The setting that holds the time of the last successful scheduled backup, in Unix milliseconds.
-pub const LAST: &str = "backup_last";
-/// The setting that identifies the cluster in its backups. Only its first value is kept.
-const IDENTITY: &str = "backup_id";
-/// The backup settings that exist from level 2 on.
-pub const SETTINGS: [&str; 3] = [SCHEDULE, LAST, IDENTITY];
-/// The setting that describes the last backup of the entire cluster, as JSON.
-pub const MADE: &str = "backup_made";
-/// The setting that describes the last backup verified by a test restore, as JSON.
-pub const PROVEN: &str = "backup_proven";
-/// The backup settings that exist from level 3 on.
-pub const NEWER_SETTINGS: [&str; 2] = [MADE, PROVEN];
 /// The size limit of a backup setting.
 const MAX_SETTING_BYTES: usize = 4096;
 
@@ -34,7 +20,7 @@ impl Step<'_> {
         if value.len() > MAX_SETTING_BYTES {
             return Err(Refusal::new(Code::InvalidParameter, "the value is too long"));
         }
-        if key == IDENTITY && self.state.config.contains_key(key) {
+        if key == BACKUP_IDENTITY && self.state.config.contains_key(key) {
             return Ok(Reply::Done);
         }
         let (value, by) = (value.to_owned(), by.to_owned());

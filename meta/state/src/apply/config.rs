@@ -10,13 +10,13 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{NodeId, OpId, PartitionKey};
 use stela_types::level::Level;
 
-use super::backup::{NEWER_SETTINGS, SETTINGS};
 use super::{Outcome, Step};
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::reply::Reply;
 use crate::state::{
-    AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, Setting,
+    AUTO_BALANCE, BACKUP_SETTINGS, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY,
+    NEWER_BACKUP_SETTINGS, Setting,
 };
 
 impl Step<'_> {
@@ -40,7 +40,7 @@ impl Step<'_> {
 
     pub(super) fn set_config(&mut self, key: &str, value: &str, by: &str) -> Outcome {
         let known = |keys: &[&str], level| keys.contains(&key) && self.state.level >= Level(level);
-        if known(&SETTINGS, 2) || known(&NEWER_SETTINGS, 3) {
+        if known(&BACKUP_SETTINGS, 2) || known(&NEWER_BACKUP_SETTINGS, 3) {
             return self.set_backup(key, value, by);
         }
         if known(&[CLUSTER_ID], 4) {

@@ -38,10 +38,6 @@ use stela_types::ids::{PartitionKey, TabletId, Version};
 use stela_types::level::Level;
 
 pub use self::access::ACCESS;
-pub use self::backup::{
-    LAST as BACKUP_LAST, MADE as BACKUP_MADE, NEWER_SETTINGS as NEWER_BACKUP_SETTINGS,
-    PROVEN as BACKUP_PROVEN, SCHEDULE as BACKUP_SCHEDULE, SETTINGS as BACKUP_SETTINGS,
-};
 pub(crate) use self::defaults::DEFAULTS_PREFIX;
 pub use self::in_sync::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
 pub(crate) use self::quota::QUOTA_PREFIX;

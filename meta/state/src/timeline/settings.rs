@@ -7,10 +7,12 @@ use stela_types::options::TableOption;
 use stela_types::schema::OptionChanges;
 
 use super::REQUESTED;
-use crate::apply::{BACKUP_SCHEDULE, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
 use crate::command::AccessChange;
 use crate::event::{Event, EventKind};
-use crate::state::{AUTO_BALANCE, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, State};
+use crate::state::{
+    AUTO_BALANCE, BACKUP_SCHEDULE, BACKUP_SETTINGS, CLUSTER_ID, DEFAULT_MIN_INSYNC,
+    LEADERS_TOGETHER, NEWER_BACKUP_SETTINGS, State,
+};
 
 /// The settings whose values are known to contain no secret.
 const PUBLIC_SETTINGS: [&str; 4] =

@@ -6,11 +6,11 @@ use stela_types::access::{ALL, Access, Role, Token, User};
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::objects;
-use crate::apply::{ACCESS, BACKUP_LAST, BACKUP_SCHEDULE};
+use crate::apply::ACCESS;
 use crate::command::AccessChange;
 use crate::object::{Key, Object};
 use crate::op::{Op, OpKind};
-use crate::state::Setting;
+use crate::state::{BACKUP_LAST, BACKUP_SCHEDULE, Setting};
 
 const NOW: u64 = 1_700_000_000_000;
 

@@ -10,12 +10,11 @@ use stela_types::schema::{Index, Table, Ttl};
 
 use super::super::World;
 use super::{level_2, objects};
-use crate::apply::{BACKUP_MADE, BACKUP_PROVEN};
 use crate::command::{AccessChange, Command, Elect, Register, SyncedLog, Work};
 use crate::object::{Key, Object};
 use crate::op::OpKind;
 use crate::order::{Alter, Order, TableRef};
-use crate::state::{AUTO_BALANCE, Doubt, LEADERS_TOGETHER, Setting};
+use crate::state::{AUTO_BALANCE, BACKUP_MADE, BACKUP_PROVEN, Doubt, LEADERS_TOGETHER, Setting};
 
 const SETTINGS: [(&str, &str); 4] = [
     (AUTO_BALANCE, "false"),
