@@ -3,14 +3,10 @@
 //! At a given time, every TTL amounts to at most two [rules](ExpiryRule). Rows always expire from the oldest end of a
 //! list, so a row count describes the result completely.
 
-use std::convert::Infallible;
-
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use stela_types::schema::TtlKind;
 use stela_types::time_unit::Retention;
-
-use crate::memtable::list::List;
 
 /// A key with up to this many rows is trimmed as soon as one row has expired.
 const SHORT_LIST_ROWS: usize = 256;
@@ -123,14 +119,7 @@ impl ExpiryRules {
         self.cover(ExpiryRule { cutoff: ts, position })
     }
 
-    /// Returns the number of rows at the newest end of `list` that have not expired.
-    #[must_use]
-    pub fn count_live_in(&self, list: &List) -> usize {
-        let Ok(live) = self.count_live(list.len(), |ts| Ok::<_, Infallible>(list.newer_than(ts)));
-        live
-    }
-
-    /// Like [`count_live_in`](Self::count_live_in), for a key with `len` rows. `newer_than` counts the rows that are
+    /// Returns how many of the `len` rows of a key have not expired. `newer_than` counts the rows that are
     /// newer than a timestamp.
     #[inline]
     pub(crate) fn count_live<E>(
@@ -194,7 +183,7 @@ mod tests {
     use stela_types::schema::Ttl;
 
     use super::*;
-    use crate::memtable::list::RowPointer;
+    use crate::memtable::list::{List, RowPointer};
 
     proptest! {
         #[test]
@@ -212,7 +201,7 @@ mod tests {
                 let rules = ExpiryRules::new(&ttl, now);
                 let by_rules = (0u64..).zip(list.iter_from(0)).map(|(position, p)| rules.is_expired(p.ts, position));
                 prop_assert!(by_rules.eq(expired.iter().copied()), "{ttl:?} at {now}: {expired:?}");
-                let live = rules.count_live_in(&list);
+                let live = list.count_live(&rules);
                 prop_assert!(expired[..live].iter().all(|e| !e), "{ttl:?} at {now}: {expired:?}, {live}");
                 prop_assert!(expired[live..].iter().all(|e| *e), "{ttl:?} at {now}: {expired:?}, {live}");
             }
@@ -223,7 +212,7 @@ mod tests {
     fn row_expires_exactly_at_the_age_limit() {
         let list = List::new(RowPointer { ts: 60_000, position: 0 });
         let absolute = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
-        let live_at = |now| ExpiryRules::new(&absolute, now).count_live_in(&list);
+        let live_at = |now| list.count_live(&ExpiryRules::new(&absolute, now));
         assert_eq!([119_999, 120_000].map(live_at), [1, 0]);
     }
 }

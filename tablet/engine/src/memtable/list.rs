@@ -6,9 +6,12 @@
 //!
 //! **Invariant**: no point in the tree is newer than `newest`.
 
+use std::convert::Infallible;
 use std::ops::Range;
 
 use super::tree::{LEAF_CAPACITY, Tree};
+use crate::expiry::ttl::ExpiryRules;
+
 pub use crate::snapshot::keys::RowPointer;
 
 /// The rows of one key. A list is never empty.
@@ -77,6 +80,13 @@ impl List {
     #[must_use]
     pub fn not_older_than(&self, ts: u64) -> usize {
         ts.checked_sub(1).map_or(self.len(), |before| self.newer_than(before))
+    }
+
+    /// Returns the number of rows that have not expired. These are the newest ones.
+    #[must_use]
+    pub fn count_live(&self, rules: &ExpiryRules) -> usize {
+        let Ok(live) = rules.count_live(self.len(), |ts| Ok::<_, Infallible>(self.newer_than(ts)));
+        live
     }
 
     /// Iterates from `position` to the oldest row.

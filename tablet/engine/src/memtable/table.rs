@@ -449,7 +449,7 @@ pub(crate) fn start_hash(key: &[u8]) -> u64 {
 
 /// Returns the number of rows that remain after removing the expired ones, or `None` if none should be removed.
 fn rows_to_keep(list: &List, rules: &ExpiryRules) -> Option<usize> {
-    let live = rules.count_live_in(list);
+    let live = list.count_live(rules);
     ttl::should_trim(live, list.len()).then_some(live)
 }
 

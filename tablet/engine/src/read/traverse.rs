@@ -183,7 +183,7 @@ impl Store {
         let cursor = Cursor::parse(cursor)?;
         let limit = if (1..=MAX_PAGE_ROWS).contains(&limit) { limit } else { MAX_PAGE_ROWS };
         let select = |key: &[u8], list: &List| {
-            let live = index.expiry.count_live_in(list);
+            let live = list.count_live(&index.expiry);
             // An earlier page may have returned all rows of the cursor's key.
             let sure = if key == cursor.key { 0 } else { live };
             (

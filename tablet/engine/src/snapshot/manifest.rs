@@ -13,7 +13,9 @@ use stela_storage::fs::Disk;
 use super::checksummed_file::{self, span};
 use super::skipped_puts::SkippedPuts;
 use super::{Header, IndexRuns, KIND, Layer, MANIFEST, RunFile, SnapshotFile};
-use crate::rows::key_rows::MAX_RUNS;
+
+/// The limit on the runs of an index. Backpressure keeps their number far lower.
+pub const MAX_RUNS: usize = 1 << 16;
 
 /// The part of a [`Header`] that only a manifest has.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

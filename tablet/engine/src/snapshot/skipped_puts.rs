@@ -7,11 +7,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use stela_shard::replica::Applied;
 use stela_types::ids::Offset;
 
 use crate::snapshot::Header;
-use crate::store::Store;
 
 /// The limit on the tracked entries, and separately on their ranges of rows.
 const MAX_TRACKED_ENTRIES: usize = 1 << 16;
@@ -43,20 +41,25 @@ impl SkippedPuts {
         }
     }
 
-    /// Records the outcome of the entry at offset `at`, which `store` has just applied.
-    pub fn record(&mut self, at: Offset, applied: Applied, store: &mut Store) {
-        match applied {
-            Applied::Existed => self.entries.push_back(at),
-            Applied::Done => {
-                let rows = store.take_skipped_rows().into_iter();
-                self.rows.extend(rows.map(|rows| (at, rows.start, rows.end)));
-            }
-            Applied::NotYet | Applied::Partly => return,
-        }
-        let excess = |len: usize| len.checked_sub(MAX_TRACKED_ENTRIES + 1);
-        let of_entries = excess(self.entries.len()).map(|last| self.entries[last]);
-        if let Some(evicted) = of_entries.max(excess(self.rows.len()).map(|last| self.rows[last].0))
-        {
+    /// Records that the entry at `offset` stored nothing.
+    pub(crate) fn record_entry(&mut self, offset: Offset) {
+        self.entries.push_back(offset);
+        self.evict_excess();
+    }
+
+    /// Records the rows that the entry at `offset` skipped while it stored others.
+    pub(crate) fn record_rows(&mut self, offset: Offset, skipped: Vec<Range<u32>>) {
+        self.rows.extend(skipped.into_iter().map(|rows| (offset, rows.start, rows.end)));
+        self.evict_excess();
+    }
+
+    /// Forgets the oldest outcomes, until both lists are within their limit.
+    fn evict_excess(&mut self) {
+        let last_excess = |len: usize| len.checked_sub(MAX_TRACKED_ENTRIES + 1);
+        let by_entries = last_excess(self.entries.len()).map(|last| self.entries[last]);
+        let by_rows = last_excess(self.rows.len()).map(|last| self.rows[last].0);
+
+        if let Some(evicted) = by_entries.max(by_rows) {
             self.forget_up_to(evicted);
         }
     }
@@ -96,7 +99,10 @@ impl SkippedPuts {
 
 #[cfg(test)]
 mod tests {
+    use stela_shard::replica::Applied;
+
     use super::*;
+    use crate::store::Store;
 
     #[test]
     fn the_last_entries_are_remembered() {

@@ -35,35 +35,30 @@
 
 pub mod key_count;
 pub(crate) mod obsolete_runs;
+pub(crate) mod progress;
+pub(crate) mod same_time_rows;
 pub mod size;
 pub(crate) mod size_estimate;
 pub mod unlogged_rules;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
-use stela_types::level::Level;
 use stela_types::schema::{Table, Ttl, TtlKind};
 use stela_types::time_unit::Retention;
 
 use self::key_count::KeyOverlap;
 use self::obsolete_runs::OldRowUse;
+use self::progress::EntryProgress;
+use self::same_time_rows::SameTimeRows;
 use self::size_estimate::SizeEstimate;
 use crate::entry::markers::Markers;
-use crate::entry::{self, Expected, RowSelector};
 use crate::expiry::index_expiry::IndexExpiry;
 use crate::expiry::ttl::ExpiryRules;
-use crate::format::{Format, TIMED_ENTRIES_LEVEL};
 use crate::memtable::table::Index;
 use crate::rows::error::PendingRead;
 use crate::snapshot::{IndexRuns, Snapshot};
-use crate::write::apply::EntryProgress;
-use crate::write::same_time::SameTimeRows;
-use crate::write::validate;
 
 /// The indexes of one replica.
 #[derive(Debug)]
@@ -191,79 +186,6 @@ impl Store {
     pub fn expiry_to_save(&self) -> Vec<IndexExpiry> {
         let last = self.expiry.iter().rposition(|expiry| *expiry != IndexExpiry::default());
         last.map_or_else(Vec::new, |last| self.expiry[..=last].to_vec())
-    }
-
-    /// Returns the table definition whose TTLs go into new entries. It has no TTLs while expiry is disabled.
-    pub(crate) fn effective_table(&self) -> Cow<'_, Table> {
-        if self.expires {
-            return Cow::Borrowed(&self.table);
-        }
-        let mut table = Table::clone(&self.table);
-        table.indexes.iter_mut().for_each(|index| index.ttl = Ttl::default());
-        Cow::Owned(table)
-    }
-
-    /// Returns an empty store that validates and encodes writes as this one does.
-    #[must_use]
-    pub fn without_rows(&self) -> Self {
-        let mut store = Self::new(self.table.clone());
-        store.set_expires(self.expires);
-        store
-    }
-
-    /// Validates a put and returns its encoded entry.
-    ///
-    /// # Errors
-    /// Fails if the request is invalid.
-    pub fn put(
-        &self,
-        request: &pb::PutRequest,
-        expected: Option<&Expected>,
-        format: Format,
-        now: u64,
-        level: Level,
-    ) -> Result<Bytes, Refusal> {
-        let timed = level >= TIMED_ENTRIES_LEVEL;
-        validate::put(
-            &self.effective_table(),
-            &self.ts_columns,
-            request,
-            expected,
-            format,
-            now,
-            timed,
-        )
-    }
-
-    /// Validates a deletion and returns its encoded entry.
-    ///
-    /// # Errors
-    /// Fails if the request is invalid or an index is being backfilled.
-    pub fn delete(
-        &self,
-        request: &pb::DeleteRequest,
-        format: Format,
-        now: u64,
-        level: Level,
-    ) -> Result<Bytes, Refusal> {
-        // A running backfill could bring back the deleted rows.
-        if self.table.filling().is_some() {
-            return Err(Code::IndexFilling.into());
-        }
-        validate::delete(&self.effective_table(), request, format, now, level)
-    }
-
-    /// Returns an entry with the wall-clock time `now` (ms) that removes the rows of deleted indexes, or `None` if they
-    /// are all empty.
-    #[must_use]
-    pub fn purge_deleted_indexes_entry(&self, now: u64) -> Option<Bytes> {
-        let indexes = (0u16..).zip(&self.table.indexes);
-        let left = indexes.filter(|(at, index)| index.deleted && self.rows_in((*at).into()) > 0);
-        let mut left = left.map(|(at, _)| at).peekable();
-        left.peek()?;
-        let mut writer = entry::Writer::delete(0, 0, now, false);
-        left.for_each(|at| writer.deletion(at, RowSelector::ALL, &Retention::default()));
-        Some(writer.finish())
     }
 
     /// Returns the number of rows in an index.

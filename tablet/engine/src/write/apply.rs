@@ -9,15 +9,14 @@ use std::ops::Range;
 use stela_runs::DiskAccess;
 use stela_shard::replica::{Applied, ApplyError};
 use stela_storage::log::{Log, Position, RECORD_HEADER};
-use stela_types::time_unit::Retention;
 
-use super::same_time::ValueMatch;
-use super::secondary_entries::TwinSearch;
-use crate::entry::{Bookmark, Content, Entry, PutCondition, Row, Rows};
+use crate::entry::{Content, Entry, PutCondition, Row, Rows};
 use crate::memtable::list::RowPointer;
 use crate::rows::error::{PendingRead, ReadError};
 use crate::rows::key_rows::{KeyRows, Removal, is_in_run};
 use crate::rows::values::{NO_CHECKSUM, ValueFiles};
+use crate::store::progress::EntryProgress;
+use crate::store::same_time_rows::ValueMatch;
 use crate::store::{Store, size};
 
 /// The maximum number of rows of a put that are applied in one step.
@@ -28,43 +27,6 @@ const LOOKUP_ROWS_PER_STEP: usize = 256;
 const MAX_OVERFULL_KEYS: usize = 1024;
 /// An entry counts as long once it has taken this many steps.
 const LONG_ENTRY_STEPS: usize = 64;
-
-/// The progress of an entry that is applied in several steps.
-#[derive(Debug, Default)]
-pub(crate) struct EntryProgress {
-    /// The number of steps so far.
-    steps: usize,
-    /// The result of an entry that was [applied ahead](Store::apply_step_ahead), which its next step returns.
-    outcome: Option<Applied>,
-    /// Whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
-    is_put_interrupted: bool,
-    /// The number of finished rows of a put, or items of another entry.
-    pub(crate) items: usize,
-    /// The first unfinished row of a put, or item of a deletion.
-    pub(crate) next_item: Option<Bookmark>,
-    /// The number of indexes that the entry refers to, once its body has been validated.
-    indexes: Option<usize>,
-    /// The TTLs that a deletion records for other indexes, once they have been read.
-    pub(crate) recorded_ttls: Option<Vec<(usize, Retention)>>,
-    /// The rows of a put-if-absent that existed already.
-    skipped_rows: Vec<Range<u32>>,
-    /// Whether one of them was skipped because its point has another version.
-    has_conflicts: bool,
-    /// The last finished key of the current item.
-    pub(crate) key: Option<Vec<u8>>,
-    /// The number of newest rows that the current item of a deletion has yet to search for its values.
-    pub(crate) unsearched_rows: Option<usize>,
-    /// The index from which a put is removing the rows of a lifted rule, before it stores its own.
-    pub(crate) cleared_index: Option<usize>,
-    /// The rows of the current key that are being removed from the other indexes.
-    pub(crate) twins: TwinSearch,
-}
-
-impl EntryProgress {
-    pub(crate) fn finish_item(&mut self) {
-        (self.items, self.key, self.twins) = (self.items + 1, None, TwinSearch::default());
-    }
-}
 
 /// The decision about one row of a put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,12 +5,13 @@
 
 use stela_runs::DiskAccess;
 
-use super::apply::{EntryProgress, Step};
+use super::apply::Step;
 use crate::entry::{LoggedRules, Rows};
 use crate::expiry::ttl::ExpiryRules;
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, Removal};
 use crate::store::Store;
+use crate::store::progress::EntryProgress;
 
 /// The number of keys of a memtable that one step of an entry visits.
 const MEMTABLE_KEYS_PER_STEP: usize = 64;

@@ -2,7 +2,9 @@
 //!
 //! The wall-clock time and the TTL come from the log entry, so that all replicas reach the same result.
 
+use stela_shard::replica::Applied;
 use stela_storage::log::{Log, Position, RECORD_HEADER};
+use stela_types::ids::Offset;
 
 use super::apply::Step;
 use crate::entry::{self, Dimension, Expected, Row, Rows};
@@ -13,6 +15,7 @@ use crate::read::view::KeyView;
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::position_in_list;
 use crate::rows::values::IN_SNAPSHOT;
+use crate::snapshot::skipped_puts::SkippedPuts;
 use crate::store::Store;
 
 impl Store {
@@ -88,5 +91,16 @@ impl KeyView {
             }
         }
         Ok(false)
+    }
+}
+
+impl SkippedPuts {
+    /// Records the outcome of the entry at `offset`, which `store` has just applied.
+    pub fn record(&mut self, offset: Offset, applied: Applied, store: &mut Store) {
+        match applied {
+            Applied::Existed => self.record_entry(offset),
+            Applied::Done => self.record_rows(offset, store.take_skipped_rows()),
+            Applied::NotYet | Applied::Partly => {}
+        }
     }
 }

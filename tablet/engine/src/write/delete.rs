@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use stela_types::time_unit::Retention;
 
-use super::apply::{EntryProgress, Step};
+use super::apply::Step;
 use super::secondary_entries::TwinRule;
 use crate::entry::{self, Delete, Deletes, Dimension, RowSelector};
 use crate::memtable::table::{Index, start_hash};
@@ -21,6 +21,7 @@ use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, KeyWalk};
 use crate::snapshot::IndexRuns;
 use crate::store::Store;
+use crate::store::progress::EntryProgress;
 
 /// The number of keys that are looked up in one step, without and with runs.
 const KEYS_PER_STEP: usize = 256;

@@ -8,7 +8,7 @@ use std::ops::{Range, RangeInclusive};
 
 use stela_types::time_unit::Retention;
 
-use super::apply::{EntryProgress, Step};
+use super::apply::Step;
 use crate::entry::{Dimension, Expiry, ExpiryRange};
 use crate::expiry::ttl::{self, ExpiryRule, ExpiryRules};
 use crate::memtable::table::start_hash;
@@ -16,6 +16,7 @@ use crate::read::view::{IndexView, MemtableWindow};
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, KeyWalk, Removal};
 use crate::store::Store;
+use crate::store::progress::EntryProgress;
 
 /// The number of buckets that one step scans in an index without runs.
 pub(crate) const BUCKETS_PER_STEP: usize = 32;

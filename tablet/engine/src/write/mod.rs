@@ -5,6 +5,7 @@ pub(crate) mod apply_rules;
 pub mod bulk;
 pub(crate) mod condition;
 pub(crate) mod delete;
+mod encode;
 pub mod expire;
 pub(crate) mod points;
 pub(crate) mod replace;

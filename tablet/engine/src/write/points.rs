@@ -10,10 +10,10 @@ use stela_proto::tablet::MergeMode;
 use stela_types::point;
 
 use super::apply::{RowOutcome, Step};
-use super::same_time::ValueMatch;
 use crate::entry::{MergeTerms, ReplaceTerms, Row};
 use crate::rows::error::ReadError;
 use crate::store::Store;
+use crate::store::same_time_rows::ValueMatch;
 
 impl Store {
     /// Evaluates the condition of the row at `position` in its put, and removes the version that it replaces. Returns

@@ -19,11 +19,11 @@ use stela_types::row;
 use stela_types::time_unit::Retention;
 
 use super::apply::Step;
-use super::same_time::ValueMatch;
-use super::secondary_entries::Twins;
 use crate::entry::{Dimension, ReplaceTerms, Row};
 use crate::rows::error::ReadError;
 use crate::store::Store;
+use crate::store::progress::Twins;
+use crate::store::same_time_rows::ValueMatch;
 
 /// The index whose key and timestamp identify a row.
 const IDENTITY_INDEX: usize = 0;

@@ -9,17 +9,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 
-use bytes::Bytes;
 use stela_types::row;
 use stela_types::time_unit::Retention;
 
 use super::apply::Step;
-use super::same_time::ValueMatch;
 use crate::entry::{self, Dimension};
 use crate::memtable::list::RowPointer;
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, Removal};
 use crate::store::Store;
+use crate::store::progress::{Twin, TwinSearch, Twins, ValueSearch};
+use crate::store::same_time_rows::ValueMatch;
 
 /// The number of deleted rows that are decoded in one step.
 const ROWS_PER_STEP: usize = 256;
@@ -39,77 +39,6 @@ pub(crate) struct TwinRule<'a> {
     pub(crate) ttls: &'a [Retention],
     pub(crate) now: u64,
     pub(crate) by_value: bool,
-}
-
-/// A deleted row as another index knows it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Twin {
-    /// The position of the deleted row's value.
-    position: u64,
-    /// The row's timestamp in that index, if known.
-    ts: Option<u64>,
-    hash: u64,
-}
-
-/// Twins by their index and key.
-pub(crate) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
-
-/// The search for twins by value under one key.
-#[derive(Debug)]
-struct ValueSearch {
-    /// The number of rows to find for each timestamp and value hash.
-    wanted: BTreeMap<(Option<u64>, u64), usize>,
-    /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
-    times: Vec<Option<u64>>,
-    /// The rows of the current timestamp that have been examined and kept.
-    passed: usize,
-}
-
-impl ValueSearch {
-    fn new(twins: &[Twin]) -> Self {
-        let mut wanted = BTreeMap::new();
-        twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
-        let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
-        let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
-        Self { wanted, times, passed: 0 }
-    }
-
-    fn is_done(&self) -> bool {
-        self.wanted.is_empty() || self.times.is_empty()
-    }
-
-    /// Returns the timestamp that is searched next, unless all rows must be searched.
-    fn next_time(&self) -> Option<u64> {
-        self.times.last().copied().flatten()
-    }
-
-    /// Iterates over the value hashes to find at a timestamp, each with its number of rows.
-    fn wanted_at(&self, ts: u64) -> impl Iterator<Item = (u64, usize)> {
-        let wanted = self.wanted.range((Some(ts), 0)..=(Some(ts), u64::MAX));
-        wanted.map(|((_, hash), count)| (*hash, *count))
-    }
-}
-
-/// The progress of removing the twins of one key's deleted rows. They are collected and removed in batches.
-#[derive(Debug, Default)]
-pub(crate) struct TwinSearch {
-    /// The number of deleted rows whose twins have been collected, in total and in the current batch.
-    collected: usize,
-    in_batch: usize,
-    /// The number of rows by which a batch may exceed one step.
-    batch_growth: usize,
-    is_batch_complete: bool,
-    twins: Twins,
-    /// The search under the first key of `twins`.
-    current: Option<ValueSearch>,
-    /// The work of the current batch, in examined rows.
-    batch_cost: usize,
-}
-
-impl TwinSearch {
-    pub(crate) fn collected_rows(&self) -> usize {
-        self.collected
-    }
 }
 
 impl Store {

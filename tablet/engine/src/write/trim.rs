@@ -13,7 +13,7 @@ use std::sync::Arc;
 use stela_runs::{DiskAccess, key_hash};
 use stela_storage::log::Log;
 
-use super::apply::{EntryProgress, Step};
+use super::apply::Step;
 use super::expire::{BUCKETS_PER_STEP, ExpiryCursor};
 use crate::entry::ExpiryRange;
 use crate::expiry::index_expiry::IndexExpiry;
@@ -22,6 +22,7 @@ use crate::rows::error::ReadError;
 use crate::snapshot::{IndexRuns, Layer, RunFile};
 use crate::store::Store;
 use crate::store::key_count::estimate_keys;
+use crate::store::progress::EntryProgress;
 
 /// A pass begins once one in this many rows of the runs may have expired.
 const ROWS_PER_EXPIRED_ROW: u64 = 8;

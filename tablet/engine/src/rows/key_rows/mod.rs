@@ -24,11 +24,10 @@ use crate::snapshot::Layer;
 pub use self::cursor::{Span, SpanLimit};
 pub use self::removal::{Removal, position_in_list};
 pub use self::walk::KeyWalk;
+pub use crate::snapshot::manifest::MAX_RUNS;
 
 /// The flag of a [`RowPointer`] whose position is `IN_RUN + run * MAX_ROWS + row`.
 const IN_RUN: u64 = 1 << 61;
-/// The limit on the runs of an index. Backpressure keeps their number far lower.
-pub const MAX_RUNS: usize = 1 << 16;
 /// The number of upcoming rows that are examined to decide which rows of a block to decode.
 const DECODE_AHEAD_ROWS: usize = 256;
 
