@@ -7,6 +7,7 @@ pub mod fixtures;
 pub mod flush;
 pub mod format;
 pub mod memtable;
+pub mod merge;
 pub mod read;
 pub mod reaper;
 pub mod recovery;

@@ -30,23 +30,31 @@
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
 //! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
+mod cursor;
+mod delete;
+mod expiry;
 pub mod markers;
 mod merging;
+mod put;
 mod replacing;
 mod rules;
-
-use std::ops::RangeInclusive;
+mod writer;
 
 use bytes::Bytes;
 use stela_types::route::murmur64;
-use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
-use stela_types::time_unit::Retention;
+use stela_types::schema::limits;
 
+use self::cursor::Cursor;
 use self::markers::MarkerEntry;
 
+pub(crate) use self::cursor::Bookmark;
+pub use self::delete::{Delete, Deletes, RowSelector};
+pub use self::expiry::{Expiry, ExpiryRange};
 pub use self::merging::MergeTerms;
+pub use self::put::{Dimension, Dimensions, Expected, PutCondition, Row, Rows};
 pub use self::replacing::ReplaceTerms;
 pub use self::rules::LoggedRules;
+pub use self::writer::Writer;
 
 const PLAIN_PUT: u8 = 1;
 const PLAIN_DELETE: u8 = 2;
@@ -81,215 +89,6 @@ pub const VALUE_HEADER: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed entry: {0}")]
 pub struct Malformed(pub &'static str);
-
-/// Encodes the body of an entry.
-pub struct Writer {
-    bytes: Vec<u8>,
-    count: u32,
-    kind: u8,
-}
-
-impl Writer {
-    /// Starts a put. `bytes` is its expected size.
-    #[must_use]
-    pub fn put(session: u64, seq: u64, bytes: usize) -> Self {
-        Self::new(PUT, session, seq, bytes)
-    }
-
-    /// Starts a put that records the wall-clock time `now` (ms).
-    #[must_use]
-    pub fn put_at(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
-        let mut writer = Self::new(PUT_AT, session, seq, bytes + size_of::<u64>());
-        writer.bytes.extend(now.to_le_bytes());
-        writer
-    }
-
-    /// Starts a put in the format of earlier versions, without checksums.
-    #[must_use]
-    pub fn plain_put(session: u64, seq: u64, bytes: usize) -> Self {
-        Self::new(PLAIN_PUT, session, seq, bytes)
-    }
-
-    /// Starts a put that stores only the rows that are absent at the wall-clock time `now` (ms).
-    #[must_use]
-    pub fn put_if_absent(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
-        let mut writer = Self::new(PUT_IF_ABSENT, session, seq, bytes);
-        writer.bytes.extend(now.to_le_bytes());
-        writer
-    }
-
-    /// Starts a put that is applied only if the newest row of its first key is `expected` at the wall-clock time `now`
-    /// (ms).
-    #[must_use]
-    pub fn put_if_newest(
-        session: u64,
-        seq: u64,
-        bytes: usize,
-        now: u64,
-        expected: &Expected,
-    ) -> Self {
-        let mut writer = Self::new(PUT_IF_NEWEST, session, seq, bytes);
-        writer.bytes.extend(now.to_le_bytes());
-        let (some, ts, hash) = match expected {
-            Expected::Nothing => (0, 0, 0),
-            Expected::Row { ts, hash } => (1, *ts, *hash),
-        };
-        writer.bytes.push(some);
-        writer.bytes.extend(ts.to_le_bytes());
-        writer.bytes.extend(hash.to_le_bytes());
-        writer
-    }
-
-    /// Starts a deletion at the wall-clock time `now` (ms). With `everywhere`, rows are removed from all indexes.
-    #[must_use]
-    pub fn delete(session: u64, seq: u64, now: u64, everywhere: bool) -> Self {
-        let mut writer = Self::new(DELETE, session, seq, 0);
-        writer.bytes.extend(now.to_le_bytes());
-        writer.bytes.push(everywhere.into());
-        writer
-    }
-
-    /// Starts a deletion from all indexes that identifies rows [by value](Deletes::by_value).
-    #[must_use]
-    pub fn delete_by_value(session: u64, seq: u64, now: u64) -> Self {
-        let mut writer = Self::new(DELETE, session, seq, 0);
-        writer.bytes.extend(now.to_le_bytes());
-        writer.bytes.push(EVERYWHERE_BY_VALUE);
-        writer
-    }
-
-    /// Starts a deletion in the format of earlier versions, which can only remove entire keys from one index.
-    #[must_use]
-    pub fn plain_delete(session: u64, seq: u64) -> Self {
-        Self::new(PLAIN_DELETE, session, seq, 0)
-    }
-
-    /// Starts an expiry entry at the wall-clock time `now` (ms).
-    #[must_use]
-    pub fn expiry(now: u64) -> Self {
-        let mut writer = Self::new(EXPIRY, 0, 0, 0);
-        writer.bytes.extend(now.to_le_bytes());
-        writer
-    }
-
-    /// Creates a marker at the wall-clock time `now` (ms). Requires format level 4, or 5 with a nonce.
-    #[must_use]
-    pub fn marker(now: u64, marker: &MarkerEntry) -> Self {
-        let kind = if marker.marker.nonce.is_some() { UNIQUE_MARKER } else { MARKER };
-        let mut writer = Self::new(kind, 0, 0, 0);
-        writer.bytes.extend(now.to_le_bytes());
-        marker.encode(&mut writer.bytes);
-        writer
-    }
-
-    fn new(kind: u8, session: u64, seq: u64, capacity: usize) -> Self {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + capacity);
-        bytes.push(kind);
-        bytes.extend(session.to_le_bytes());
-        bytes.extend(seq.to_le_bytes());
-        bytes.extend(0u32.to_le_bytes());
-        Self { bytes, count: 0, kind }
-    }
-
-    /// Starts a row. The caller must then call [`dimension`](Self::dimension) `dimensions` times, and
-    /// [`value`](Self::value) once. `ttl` belongs to the index of the first dimension.
-    pub fn row(&mut self, dimensions: u16, ttl: &Retention) {
-        self.count += 1;
-        if matches!(self.kind, PUT_IF_ABSENT | PUT_IF_NEWEST) {
-            self.ttl(ttl);
-        }
-        self.bytes.extend(dimensions.to_le_bytes());
-    }
-
-    /// Adds a dimension. A key is at most [`limits::KEY`] long.
-    pub fn dimension(&mut self, index: u16, ts: u64, key: &[u8]) {
-        self.bytes.extend(index.to_le_bytes());
-        self.bytes.extend(ts.to_le_bytes());
-        self.length_prefixed(key);
-    }
-
-    /// Adds the value of the row.
-    pub fn value(&mut self, value: &[u8]) {
-        self.length(value);
-        if self.kind != PLAIN_PUT {
-            self.bytes.extend(stela_storage::log::checksum(value).to_le_bytes());
-        }
-        self.bytes.extend_from_slice(value);
-    }
-
-    /// Adds a selection of rows to delete. The format of earlier versions always deletes the entire key.
-    pub fn deletion(&mut self, index: u16, which: RowSelector<'_>, ttl: &Retention) {
-        self.count += 1;
-        let (what, key, a, b) = match which {
-            RowSelector::Key(key) => (SELECT_KEY, key, 0, 0),
-            RowSelector::Times { key: Some(key), newest, oldest } => {
-                (SELECT_TIMES, key, newest, oldest.unwrap_or(NO_TIMESTAMP))
-            }
-            RowSelector::Times { key: None, newest, oldest } => {
-                (SELECT_ALL_TIMES, &b""[..], newest, oldest.unwrap_or(NO_TIMESTAMP))
-            }
-            RowSelector::Row { key, ts, hash } => {
-                (SELECT_ROW, key, ts.unwrap_or(NO_TIMESTAMP), hash)
-            }
-            RowSelector::Nothing => (SELECT_NOTHING, &b""[..], 0, 0),
-        };
-        if self.kind == PLAIN_DELETE {
-            self.bytes.extend(index.to_le_bytes());
-            return self.length_prefixed(key);
-        }
-        self.bytes.push(what);
-        self.bytes.extend(index.to_le_bytes());
-        self.length_prefixed(key);
-        self.bytes.extend(a.to_le_bytes());
-        self.bytes.extend(b.to_le_bytes());
-        self.ttl(ttl);
-    }
-
-    /// Adds a key range from which expired rows are removed.
-    pub fn expiry_range(&mut self, part: &ExpiryRange) {
-        self.count += 1;
-        self.bytes.extend(part.index.to_le_bytes());
-        self.bytes.extend(part.keys.start().to_le_bytes());
-        self.bytes.extend(part.keys.end().to_le_bytes());
-        self.ttl(&part.ttl);
-    }
-
-    fn ttl(&mut self, Retention { ttl, unit }: &Retention) {
-        let kind = match ttl.kind {
-            TtlKind::Absolute => 0,
-            TtlKind::Latest => 1,
-            TtlKind::AbsAndLat => 2,
-            TtlKind::AbsOrLat => 3,
-        };
-        // The entry includes the unit, because a follower may apply it before it learns of the index (format level 4).
-        let unit = match unit {
-            TimeUnit::Milliseconds => 0,
-            TimeUnit::Seconds => 1,
-            TimeUnit::Microseconds => 2,
-            TimeUnit::Nanoseconds => 3,
-        };
-        self.bytes.push(unit << 4 | kind);
-        self.bytes.extend(ttl.abs.to_le_bytes());
-        self.bytes.extend(ttl.lat.to_le_bytes());
-    }
-
-    fn length_prefixed(&mut self, bytes: &[u8]) {
-        self.length(bytes);
-        self.bytes.extend_from_slice(bytes);
-    }
-
-    fn length(&mut self, bytes: &[u8]) {
-        // `check` limits requests to far less than 4 GiB.
-        self.bytes.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
-    }
-
-    /// Returns the encoded body.
-    #[must_use]
-    pub fn finish(mut self) -> Bytes {
-        self.bytes[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&self.count.to_le_bytes());
-        self.bytes.into()
-    }
-}
 
 /// Returns the wall-clock time (ms) at which the leader admitted an entry, or 0 if the entry does not record it.
 #[must_use]
@@ -336,13 +135,6 @@ pub fn without_request_id(body: &[u8]) -> Bytes {
 
 const TRUNCATED: Malformed = Malformed("shorter than its declared length");
 
-/// The place of an item in a body, from which an iterator can continue without reading the earlier items.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Bookmark {
-    at: usize,
-    remaining: u32,
-}
-
 /// A parsed entry body whose lengths have been validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry<'a> {
@@ -368,161 +160,10 @@ pub enum Content<'a> {
     Marker(MarkerEntry),
 }
 
-/// An iterator over the key ranges of an expiry entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Expiry<'a> {
-    cursor: Cursor<'a>,
-    /// The wall-clock time of admission, in milliseconds.
-    pub now: u64,
-}
-
-/// A key range of an index from which expired rows are removed.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ExpiryRange {
-    /// The index.
-    pub index: u16,
-    /// The range of key hashes.
-    pub keys: RangeInclusive<u64>,
-    /// The time to live.
-    pub ttl: Retention,
-}
-
-/// An iterator over the rows of a put.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Rows<'a> {
-    cursor: Cursor<'a>,
-    checksummed: bool,
-    when: PutCondition,
-    terms: Option<ReplaceTerms<'a>>,
-    merge: Option<MergeTerms<'a>>,
-}
-
-/// The condition under which a put stores its rows. The `u64` is the wall-clock time of admission, in milliseconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PutCondition {
-    /// All rows are stored unconditionally.
-    Always,
-    /// Each row is stored if it is absent.
-    Absent(u64),
-    /// All rows are stored if the newest row of the first key is the expected one.
-    Newest(u64, Expected),
-}
-
-/// The newest row that a key must have.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Expected {
-    /// The key must have no rows.
-    Nothing,
-    /// The newest row must have this timestamp and this value [`hash`].
-    Row {
-        /// The timestamp of the row.
-        ts: u64,
-        /// The hash of the row's value.
-        hash: u64,
-    },
-}
-
-/// An iterator over the items of a deletion.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Deletes<'a> {
-    cursor: Cursor<'a>,
-    plain: bool,
-    /// The wall-clock time of admission in milliseconds, or 0 if unknown.
-    pub now: u64,
-    /// Whether the rows are removed from all indexes.
-    pub everywhere: bool,
-    /// Whether a row is identified in the other indexes by its value, as opposed to the position of its value. Rows in
-    /// runs have no such position.
-    pub by_value: bool,
-}
-
-/// One item of a deletion.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Delete<'a> {
-    /// The index.
-    pub index: usize,
-    /// The rows to delete.
-    pub which: RowSelector<'a>,
-    /// The index's TTL as the leader knew it. Expired rows are not matched.
-    pub ttl: Retention,
-}
-
-/// The rows of an index that a deletion selects.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RowSelector<'a> {
-    /// All rows of a key.
-    Key(&'a [u8]),
-    /// The rows in a time range.
-    Times {
-        /// The key, or `None` for all keys.
-        key: Option<&'a [u8]>,
-        /// The newest timestamp to delete, inclusive.
-        newest: u64,
-        /// The exclusive lower bound, or `None` for no lower bound.
-        oldest: Option<u64>,
-    },
-    /// The rows with a given key, timestamp and value.
-    Row {
-        /// The key.
-        key: &'a [u8],
-        /// The timestamp, or `None` for any.
-        ts: Option<u64>,
-        /// The [`hash`] of the value.
-        hash: u64,
-    },
-    /// No rows. The item only records the TTL of an index from which other items remove rows.
-    Nothing,
-}
-
-impl<'a> RowSelector<'a> {
-    /// All rows of all keys.
-    pub const ALL: Self = Self::Times { key: None, newest: u64::MAX, oldest: None };
-
-    /// Returns the key, if the selector is limited to one.
-    #[must_use]
-    pub fn key(&self) -> Option<&'a [u8]> {
-        match self {
-            Self::Key(key) | Self::Row { key, .. } => Some(key),
-            Self::Nothing => None,
-            Self::Times { key, .. } => *key,
-        }
-    }
-}
-
 /// The hash that identifies a value in a deletion.
 #[must_use]
 pub fn hash(value: &[u8]) -> u64 {
     murmur64(value, 0x0076_a1ce)
-}
-
-/// An iterator over the dimensions of a row.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Dimensions<'a>(Cursor<'a>);
-
-/// A row of a put.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Row<'a> {
-    /// The row's keys in the indexes.
-    pub dimensions: Dimensions<'a>,
-    /// The encoded value.
-    pub value: &'a [u8],
-    /// The byte offset of the value's length field within the body.
-    pub value_offset: usize,
-    /// Whether the checksum of the value follows the length.
-    pub checksummed: bool,
-    /// The TTL of the first dimension's index, if the put is conditional or replaces rows.
-    pub ttl: Option<Retention>,
-}
-
-/// The key of a row in one index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Dimension<'a> {
-    /// The number of the index.
-    pub index: usize,
-    /// The row's timestamp in this index.
-    pub ts: u64,
-    /// The row's key in this index.
-    pub key: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
@@ -678,199 +319,11 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl<'a> Rows<'a> {
-    fn new(cursor: Cursor<'a>, summed: bool, when: PutCondition) -> Self {
-        Self { cursor, checksummed: summed, when, terms: None, merge: None }
-    }
-
-    /// Returns the condition under which the rows are stored.
-    #[must_use]
-    pub fn when(&self) -> PutCondition {
-        self.when
-    }
-
-    /// Returns the place of the next row.
-    pub(crate) fn bookmark(&self) -> Bookmark {
-        self.cursor.bookmark()
-    }
-
-    /// Continues at a bookmark of the same entry, if there is one.
-    pub(crate) fn resume(self, bookmark: Option<Bookmark>) -> Self {
-        Self { cursor: self.cursor.resume(bookmark), ..self }
-    }
-}
-
-impl Deletes<'_> {
-    /// Returns the place of the next item.
-    pub(crate) fn bookmark(&self) -> Bookmark {
-        self.cursor.bookmark()
-    }
-
-    /// Continues at a bookmark of the same entry, if there is one.
-    pub(crate) fn resume(self, bookmark: Option<Bookmark>) -> Self {
-        Self { cursor: self.cursor.resume(bookmark), ..self }
-    }
-}
-
-impl<'a> Iterator for Rows<'a> {
-    type Item = Row<'a>;
-
-    fn next(&mut self) -> Option<Row<'a>> {
-        let mut cursor = self.cursor.item()?;
-        let has_ttl = self.terms.is_none() && self.when != PutCondition::Always;
-        let mut ttl = if has_ttl { Some(cursor.ttl()?) } else { None };
-        let count = cursor.u16()?;
-        let dimensions = Cursor { remaining: count.into(), ..cursor };
-        for _ in 0..dimensions.remaining {
-            cursor.dimension()?;
-        }
-        let position = cursor.at;
-        let len = cursor.u32()? as usize;
-        if self.checksummed {
-            cursor.u32()?;
-        }
-        let value = cursor.take(len)?;
-        self.cursor = cursor;
-        let dimensions = Dimensions(dimensions);
-        if let Some(terms) = &self.terms {
-            ttl = dimensions.clone().next().and_then(|first| terms.ttls().nth(first.index));
-        }
-        Some(Row { dimensions, value, value_offset: position, checksummed: self.checksummed, ttl })
-    }
-}
-
-impl<'a> Iterator for Dimensions<'a> {
-    type Item = Dimension<'a>;
-
-    fn next(&mut self) -> Option<Dimension<'a>> {
-        let mut cursor = self.0.item()?;
-        let dimension = cursor.dimension()?;
-        self.0 = cursor;
-        Some(dimension)
-    }
-}
-
-impl Iterator for Expiry<'_> {
-    type Item = ExpiryRange;
-
-    fn next(&mut self) -> Option<ExpiryRange> {
-        let mut cursor = self.cursor.item()?;
-        let index = cursor.u16()?;
-        let (from, to) = (cursor.u64()?, cursor.u64()?);
-        let part = ExpiryRange { index, keys: from..=to, ttl: cursor.ttl()? };
-        self.cursor = cursor;
-        Some(part)
-    }
-}
-
-impl<'a> Iterator for Deletes<'a> {
-    type Item = Delete<'a>;
-
-    fn next(&mut self) -> Option<Delete<'a>> {
-        let mut cursor = self.cursor.item()?;
-        let [what] = if self.plain { [SELECT_KEY] } else { cursor.array()? };
-        let index = usize::from(cursor.u16()?);
-        let key = cursor.length_prefixed()?;
-        let (mut a, mut b, mut ttl) = (0, 0, Retention::default());
-        if !self.plain {
-            (a, b) = (cursor.u64()?, cursor.u64()?);
-            ttl = cursor.ttl()?;
-        }
-        let oldest = (b != NO_TIMESTAMP).then_some(b);
-        let which = match what {
-            SELECT_KEY => RowSelector::Key(key),
-            SELECT_TIMES => RowSelector::Times { key: Some(key), newest: a, oldest },
-            SELECT_ALL_TIMES => RowSelector::Times { key: None, newest: a, oldest },
-            SELECT_ROW => RowSelector::Row { key, ts: (a != NO_TIMESTAMP).then_some(a), hash: b },
-            SELECT_NOTHING => RowSelector::Nothing,
-            _ => return None,
-        };
-        self.cursor = cursor;
-        Some(Delete { index, which, ttl })
-    }
-}
-
-/// A read position in the body, with the number of remaining items.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Cursor<'a> {
-    body: &'a [u8],
-    at: usize,
-    remaining: u32,
-}
-
-impl<'a> Cursor<'a> {
-    /// Returns a copy of the cursor for reading the next item, or `None` if no items remain.
-    fn item(&self) -> Option<Self> {
-        #[cfg(test)]
-        crate::tests::ITEMS_READ.with(|count| count.set(count.get() + 1));
-        Some(Self { remaining: self.remaining.checked_sub(1)?, ..*self })
-    }
-
-    fn bookmark(&self) -> Bookmark {
-        Bookmark { at: self.at, remaining: self.remaining }
-    }
-
-    fn resume(self, bookmark: Option<Bookmark>) -> Self {
-        bookmark.map_or(self, |Bookmark { at, remaining }| Self { at, remaining, ..self })
-    }
-
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let end = self.at.checked_add(len)?;
-        let bytes = self.body.get(self.at..end)?;
-        self.at = end;
-        Some(bytes)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
-    }
-
-    fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
-        let len = self.u32()? as usize;
-        self.take(len)
-    }
-
-    fn ttl(&mut self) -> Option<Retention> {
-        let [unit_and_kind] = self.array()?;
-        let unit = match unit_and_kind >> 4 {
-            0 => TimeUnit::Milliseconds,
-            1 => TimeUnit::Seconds,
-            2 => TimeUnit::Microseconds,
-            3 => TimeUnit::Nanoseconds,
-            _ => return None,
-        };
-        let kind = match unit_and_kind & 0xf {
-            0 => TtlKind::Absolute,
-            1 => TtlKind::Latest,
-            2 => TtlKind::AbsAndLat,
-            3 => TtlKind::AbsOrLat,
-            _ => return None,
-        };
-        Some(Retention { ttl: Ttl { kind, abs: self.u64()?, lat: self.u64()? }, unit })
-    }
-
-    fn dimension(&mut self) -> Option<Dimension<'a>> {
-        let index = usize::from(self.u16()?);
-        let ts = self.u64()?;
-        Some(Dimension { index, ts, key: self.length_prefixed()? })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use stela_types::schema::{TimeUnit, Ttl, TtlKind};
+    use stela_types::time_unit::Retention;
 
     use super::*;
 

@@ -2,4 +2,5 @@
 
 pub mod error;
 pub mod key_rows;
+pub(crate) mod run_writer;
 pub mod values;

@@ -19,8 +19,8 @@ use stela_types::schema::Replace;
 
 use super::*;
 use crate::expiry::ttl::ExpiryRules;
-use crate::flush::{merge_runs, rows_removed_during_merge};
 use crate::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
+use crate::merge::{merge_runs, rows_removed_during_merge};
 use crate::snapshot::{IndexRuns, Layer, RunFile, RunSink, Snapshot, files, manifest};
 
 const MINUTE_MS: u64 = 60_000;
