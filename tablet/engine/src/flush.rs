@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use stela_storage::log::Log;
 
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::rows::run_writer::write_run;
 use crate::rows::values::ValueFiles;
 use crate::snapshot::{IndexRuns, Layer, RunFile};
@@ -30,7 +30,7 @@ impl Store {
         max_merged_bytes: u64,
         create_run: &mut CreateRun<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
-        let flush_index = |(memtable, runs): (&Index, &IndexRuns)| {
+        let flush_index = |(memtable, runs): (&Memtable, &IndexRuns)| {
             let mut layers = runs.layers().to_vec();
             layers.retain(|layer| layer.live_rows() > 0);
             if memtable.rows() == 0 {
@@ -51,12 +51,12 @@ impl Store {
             layers.splice(..merged, [Layer::new(file)]);
             Ok(IndexRuns::new(layers, runs.keys + new_keys))
         };
-        self.indexes.iter().zip(&self.runs).map(flush_index).collect()
+        self.memtables.iter().zip(&self.runs).map(flush_index).collect()
     }
 
     /// Empties the memtables and continues with `runs`, which a [flush](Self::flush) of this store has just returned.
     pub fn adopt_flushed_runs(&mut self, runs: Vec<IndexRuns>) {
-        self.indexes.fill_with(Index::default);
+        self.memtables.fill_with(Memtable::default);
         self.runs = runs;
         self.same_time_rows = None;
     }

@@ -34,7 +34,7 @@ pub(crate) type Key = SmallVec<[u8; 16]>;
 
 /// A hash table from keys to their rows.
 #[derive(Debug, Default)]
-pub struct Index {
+pub struct Memtable {
     /// Maps hash prefixes to buckets. It is empty until the first insert.
     directory: Vec<u32>,
     depth: u32,
@@ -47,7 +47,7 @@ pub struct Index {
     heap: usize,
 }
 
-impl Drop for Index {
+impl Drop for Memtable {
     fn drop(&mut self) {
         if self.heap > BACKGROUND_FREE_BYTES {
             reaper::free(std::mem::take(&mut self.buckets));
@@ -158,7 +158,7 @@ impl Bucket {
     }
 }
 
-impl Index {
+impl Memtable {
     /// The directory entry of a hash.
     fn entry(&self, hash: u64) -> usize {
         // The result is below `2^MAX_DEPTH`, so the cast is lossless.
@@ -495,7 +495,7 @@ mod tests {
         points
     }
 
-    fn sweep(index: &mut Index, ttl: &Retention, now: u64) {
+    fn sweep(index: &mut Memtable, ttl: &Retention, now: u64) {
         let rules = ExpiryRules::new(ttl, now);
         let mut from = Some(0);
         while let Some(at) = from {
@@ -506,7 +506,7 @@ mod tests {
         assert_eq!(index.find_expired(0, ALL, &rules), (None, None));
     }
 
-    fn check(index: &Index) {
+    fn check(index: &Memtable) {
         let buckets = &index.buckets;
         let heap: usize =
             buckets.iter().map(|b| b.heap() + b.slots.iter().map(Slot::heap).sum::<usize>()).sum();
@@ -522,7 +522,7 @@ mod tests {
             assert!(bucket.slots.len() <= BUCKET_CAPACITY);
         }
         let keys: Vec<&[u8]> = index.iter_from(b"").map(|(key, _)| key).collect();
-        assert!(keys.windows(2).all(|pair| Index::key_precedes(pair[0], pair[1])));
+        assert!(keys.windows(2).all(|pair| Memtable::key_precedes(pair[0], pair[1])));
         assert_eq!(keys.len() as u64, index.keys);
     }
 
@@ -531,7 +531,7 @@ mod tests {
         #[test]
         fn agrees_with_a_map_of_lists(steps in prop_oneof![steps(12), steps(2000)], lat in 1u64..6) {
             let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
-            let mut index = Index::default();
+            let mut index = Memtable::default();
             let mut naive: BTreeMap<Vec<u8>, Vec<RowPointer>> = BTreeMap::new();
             let mut swept = false;
             for (position, step) in (0u64..).zip(steps) {
@@ -577,14 +577,14 @@ mod tests {
     #[test]
     fn key_order_is_independent_of_history() {
         let key = |i: u32| format!("key-{:06}", i * 7919 % 10_007).into_bytes();
-        let mut index = Index::default();
+        let mut index = Memtable::default();
         for i in 0..10_000 {
             index.insert(&key(i), RowPointer { ts: 1, position: i.into() }, ALL);
         }
         check(&index);
         assert!(index.buckets.len() > 80);
         // Another index, which had other keys in between.
-        let mut other = Index::default();
+        let mut other = Memtable::default();
         for i in (0..10_000u32).rev() {
             other.insert(&i.to_le_bytes(), RowPointer { ts: 1, position: 1 }, ALL);
             other.insert(&key(i), RowPointer { ts: 1, position: i.into() }, ALL);
@@ -615,7 +615,7 @@ mod tests {
                 // With many rows per key, the fill factor of the key table hardly matters.
                 let keys = if per_key > 100 { keys / 10 } else { keys };
                 let names: Vec<String> = (0..keys).map(|key| format!("key-{key:010}")).collect();
-                let mut index = Index::default();
+                let mut index = Memtable::default();
                 for ts in 0..per_key {
                     for name in &names {
                         index.insert(name.as_bytes(), RowPointer { ts, position: ts }, ALL);
@@ -630,7 +630,7 @@ mod tests {
     #[test]
     fn expiry_affects_only_its_hash_range() {
         let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat: 2 });
-        let mut index = Index::default();
+        let mut index = Memtable::default();
         for ts in 0..3 {
             for key in 0..3000u32 {
                 index.insert(&key.to_le_bytes(), RowPointer { ts, position: ts }, ALL);
@@ -647,7 +647,7 @@ mod tests {
 
     #[test]
     fn a_long_list_is_copied_only_when_an_eighth_of_it_has_expired() {
-        let mut index = Index::default();
+        let mut index = Memtable::default();
         for ts in 0..1000 {
             index.insert(b"k", RowPointer { ts, position: ts }, ALL);
         }
@@ -661,7 +661,7 @@ mod tests {
     #[test]
     fn sweep_frees_the_memory_of_expired_keys() {
         let ttl = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
-        let mut index = Index::default();
+        let mut index = Memtable::default();
         for key in 0..1000u32 {
             index.insert(&key.to_le_bytes(), RowPointer { ts: 1000, position: 1 }, ALL);
             index.insert(&key.to_le_bytes(), RowPointer { ts: 500_000, position: 2 }, ALL);

@@ -1,6 +1,6 @@
 //! Reads all rows of one index, page by page.
 //!
-//! Keys are returned in the order of [`Index::iter_from`](crate::memtable::table::Index::iter_from), and the rows of each key newest first.
+//! Keys are returned in the order of [`Memtable::iter_from`](crate::memtable::table::Memtable::iter_from), and the rows of each key newest first.
 //! This order is the same on every replica, and does not change when rows are added or removed. A client that reads all
 //! pages therefore gets each row that existed throughout exactly once, even if the leader changes between pages.
 //!

@@ -11,7 +11,7 @@ use stela_types::code::Refusal;
 
 use crate::expiry::ttl::ExpiryRules;
 use crate::memtable::list::{List, RowPointer};
-use crate::memtable::table::{Index, Key};
+use crate::memtable::table::{Key, Memtable};
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, KeyWalk, is_in_run};
 use crate::rows::values::{ValueFiles, ValueReader};
@@ -76,7 +76,7 @@ impl MemtableWindow {
     /// Copies keys from `start` on. For each, `select` returns how many of its newest rows are needed and how much of
     /// `budget` they use. The window ends once the budget is exceeded.
     pub(crate) fn copy(
-        memtable: &Index,
+        memtable: &Memtable,
         start: (u64, &[u8]),
         budget: usize,
         mut select: impl FnMut(&[u8], &List) -> (usize, usize),
@@ -165,14 +165,18 @@ impl RowReader<'_> {
 
 impl Store {
     /// Returns the memtable and the view of a readable index.
-    pub(crate) fn view_index(&self, index: u32, now: u64) -> Result<(&Index, IndexView), Refusal> {
+    pub(crate) fn view_index(
+        &self,
+        index: u32,
+        now: u64,
+    ) -> Result<(&Memtable, IndexView), Refusal> {
         self.check_index(index)?;
         let index = index as usize;
         let mut rules = self.ttl_rules(index, now);
         if let Some(unlogged) = self.unlogged_rules().and_then(|rules| rules.by_index.get(index)) {
             rules.extend(unlogged.iter());
         }
-        Ok((&self.indexes[index], self.view_with(index, rules)))
+        Ok((&self.memtables[index], self.view_with(index, rules)))
     }
 
     pub(crate) fn view_with(&self, index: usize, mut expiry: ExpiryRules) -> IndexView {

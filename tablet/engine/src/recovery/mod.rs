@@ -1,6 +1,6 @@
 //! Rebuilds stores from their snapshots and the log.
 
-pub mod image;
+pub mod load_and_save;
 pub mod loading;
 pub mod log_scan;
 pub mod offset_index;

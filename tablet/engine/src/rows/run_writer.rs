@@ -11,7 +11,7 @@ use super::error::ReadError;
 use super::key_rows::{KeyWalk, Span};
 use super::values::ValueFiles;
 use crate::memtable::list::RowPointer;
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::snapshot::Layer;
 
 /// The number of memtable rows whose values are prefetched together.
@@ -21,7 +21,7 @@ const PREFETCHED_ROWS: usize = 4096;
 pub(crate) fn write_run(
     sink: &mut dyn Write,
     table: &Table,
-    memtable: Option<(&Index, &ValueFiles)>,
+    memtable: Option<(&Memtable, &ValueFiles)>,
     layers: &[Layer],
 ) -> io::Result<()> {
     let mut writer = RunWriter::new(sink, table.columns.iter().map(|c| c.kind).collect())?;

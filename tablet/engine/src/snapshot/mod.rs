@@ -10,7 +10,7 @@
 //! ```
 //!
 //! In version 1, values have no checksum of their own and keys are sorted bytewise. In version 2, keys are in the order
-//! of the in-memory [index](crate::memtable::table::Index), into which they are loaded. A value is stored once, no matter
+//! of the in-memory [index](crate::memtable::table::Memtable), into which they are loaded. A value is stored once, no matter
 //! how many keys refer to it.
 //!
 //! **Invariants**

@@ -86,7 +86,7 @@ pub(crate) fn estimate_keys(runs: &IndexRuns) -> Result<u64, ReadError> {
 
 impl Store {
     fn key_counts(&self) -> Option<SampledState> {
-        self.table.first_index().map(|at| (at, self.indexes[at].keys(), self.runs[at].keys))
+        self.table.first_index().map(|at| (at, self.memtables[at].keys(), self.runs[at].keys))
     }
 
     /// Returns the number of keys in the first index that is not deleted.
@@ -107,7 +107,7 @@ impl Store {
     pub fn sample_keys(&self) -> Option<KeySample> {
         let state = self.key_counts().filter(|_| self.needs_key_sample())?;
         let keys =
-            self.indexes[state.0].sample_keys(SAMPLE_KEYS).map(|(key, _)| Key::from_slice(key));
+            self.memtables[state.0].sample_keys(SAMPLE_KEYS).map(|(key, _)| Key::from_slice(key));
         Some(KeySample { state, keys: keys.collect(), runs: self.runs[state.0].clone() })
     }
 

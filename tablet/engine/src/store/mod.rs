@@ -21,7 +21,7 @@
 //!
 //! **Modules**
 //! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
-//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `twins`,
+//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `secondaries`,
 //!   `expire` and `apply_rules`. [`markers`] tracks the entries that replication between clusters adds.
 //! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
 //!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
@@ -56,7 +56,7 @@ use self::size_estimate::SizeEstimate;
 use crate::entry::markers::Markers;
 use crate::expiry::index_expiry::IndexExpiry;
 use crate::expiry::ttl::ExpiryRules;
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::rows::error::PendingRead;
 use crate::snapshot::{IndexRuns, Snapshot};
 
@@ -67,7 +67,7 @@ pub struct Store {
     /// The timestamp column of each index.
     pub(crate) ts_columns: Vec<Option<usize>>,
     /// The memtable of each index.
-    pub(crate) indexes: Vec<Index>,
+    pub(crate) memtables: Vec<Memtable>,
     /// The runs of each index, which start as those of the snapshot.
     pub(crate) runs: Vec<IndexRuns>,
     /// The state of expiry in each index.
@@ -108,7 +108,7 @@ impl Store {
         let mut store = Self {
             table: table.clone(),
             ts_columns: Vec::new(),
-            indexes: Vec::new(),
+            memtables: Vec::new(),
             sizes: Vec::new(),
             snapshot: None,
             bytes_since_snapshot: 0,
@@ -142,7 +142,7 @@ impl Store {
     pub fn set_table(&mut self, table: Arc<Table>) {
         self.ts_columns =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
-        self.indexes.resize_with(table.indexes.len(), Index::default);
+        self.memtables.resize_with(table.indexes.len(), Memtable::default);
         self.runs.resize_with(table.indexes.len(), IndexRuns::default);
         self.expiry.resize_with(table.indexes.len(), IndexExpiry::default);
         self.old_row_use.resize_with(table.indexes.len(), OldRowUse::default);
@@ -190,7 +190,7 @@ impl Store {
 
     /// Returns the number of rows in an index.
     pub(crate) fn rows_in(&self, index: usize) -> u64 {
-        self.indexes[index].rows() + self.runs[index].rows()
+        self.memtables[index].rows() + self.runs[index].rows()
     }
 
     /// Returns the number of rows in the first index that is not deleted.
@@ -215,7 +215,7 @@ impl Store {
     /// Returns the heap usage of the memtables in bytes.
     #[must_use]
     pub fn memtable_bytes(&self) -> u64 {
-        self.indexes.iter().map(|index| index.heap() as u64).sum()
+        self.memtables.iter().map(|index| index.heap() as u64).sum()
     }
 
     /// Returns the runs of each index.
@@ -233,7 +233,7 @@ impl Store {
     /// Returns whether the memtable of an index has rows.
     #[must_use]
     pub fn has_unflushed_rows(&self, index: usize) -> bool {
-        self.indexes[index].rows() > 0
+        self.memtables[index].rows() > 0
     }
 
     /// Returns whether the snapshot is a full one, as opposed to a manifest.

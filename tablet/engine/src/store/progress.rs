@@ -37,18 +37,19 @@ pub(crate) struct EntryProgress {
     /// The index from which a put is removing the rows of a lifted rule, before it stores its own.
     pub(crate) cleared_index: Option<usize>,
     /// The rows of the current key that are being removed from the other indexes.
-    pub(crate) twins: TwinSearch,
+    pub(crate) secondaries: SecondarySearch,
 }
 
 impl EntryProgress {
     pub(crate) fn finish_item(&mut self) {
-        (self.items, self.key, self.twins) = (self.items + 1, None, TwinSearch::default());
+        (self.items, self.key, self.secondaries) =
+            (self.items + 1, None, SecondarySearch::default());
     }
 }
 
 /// A deleted row as another index knows it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Twin {
+pub(crate) struct SecondaryEntry {
     /// The position of the deleted row's value.
     pub(crate) position: u64,
     /// The row's timestamp in that index, if known.
@@ -56,10 +57,10 @@ pub(crate) struct Twin {
     pub(crate) hash: u64,
 }
 
-/// Twins by their index and key.
-pub(crate) type Twins = BTreeMap<(usize, Bytes), Vec<Twin>>;
+/// Secondary entries by their index and key.
+pub(crate) type SecondaryEntries = BTreeMap<(usize, Bytes), Vec<SecondaryEntry>>;
 
-/// The search for twins by value under one key.
+/// The search for secondary entries by value under one key.
 #[derive(Debug)]
 pub(crate) struct ValueSearch {
     /// The number of rows to find for each timestamp and value hash.
@@ -71,10 +72,13 @@ pub(crate) struct ValueSearch {
 }
 
 impl ValueSearch {
-    pub(crate) fn new(twins: &[Twin]) -> Self {
+    pub(crate) fn new(secondaries: &[SecondaryEntry]) -> Self {
         let mut wanted = BTreeMap::new();
-        twins.iter().for_each(|twin| *wanted.entry((twin.ts, twin.hash)).or_default() += 1);
-        let times: BTreeSet<Option<u64>> = twins.iter().map(|twin| twin.ts).collect();
+        secondaries
+            .iter()
+            .for_each(|secondary| *wanted.entry((secondary.ts, secondary.hash)).or_default() += 1);
+        let times: BTreeSet<Option<u64>> =
+            secondaries.iter().map(|secondary| secondary.ts).collect();
         let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
         Self { wanted, times, passed: 0 }
     }
@@ -95,23 +99,23 @@ impl ValueSearch {
     }
 }
 
-/// The progress of removing the twins of one key's deleted rows. They are collected and removed in batches.
+/// The progress of removing the secondary entries of one key's deleted rows. They are collected and removed in batches.
 #[derive(Debug, Default)]
-pub(crate) struct TwinSearch {
-    /// The number of deleted rows whose twins have been collected, in total and in the current batch.
+pub(crate) struct SecondarySearch {
+    /// The number of deleted rows whose secondary entries have been collected, in total and in the current batch.
     pub(crate) collected: usize,
     pub(crate) in_batch: usize,
     /// The number of rows by which a batch may exceed one step.
     pub(crate) batch_growth: usize,
     pub(crate) is_batch_complete: bool,
-    pub(crate) twins: Twins,
-    /// The search under the first key of `twins`.
+    pub(crate) secondaries: SecondaryEntries,
+    /// The search under the first key of `secondaries`.
     pub(crate) current: Option<ValueSearch>,
     /// The work of the current batch, in examined rows.
     pub(crate) batch_cost: usize,
 }
 
-impl TwinSearch {
+impl SecondarySearch {
     pub(crate) fn collected_rows(&self) -> usize {
         self.collected
     }

@@ -10,7 +10,7 @@ use stela_types::route::murmur64;
 
 use super::Store;
 use crate::memtable::list::RowPointer;
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, run_position};
 use crate::rows::values::ValueFiles;
@@ -99,7 +99,7 @@ impl Store {
     /// Samples the indexes whose estimates need to be checked.
     pub fn sample_rows(&mut self, log: &Log) -> Vec<RowSample> {
         let mut samples = Vec::new();
-        for (at, (index, size)) in self.indexes.iter().zip(&mut self.sizes).enumerate() {
+        for (at, (index, size)) in self.memtables.iter().zip(&mut self.sizes).enumerate() {
             if std::mem::take(&mut size.needs_sample) {
                 let runs = self.runs[at].clone();
                 let total = (index.rows() + runs.rows()).max(1);
@@ -152,7 +152,7 @@ fn picks(total: usize, count: usize) -> impl Iterator<Item = usize> {
 }
 
 /// Picks about `count` rows from some keys of a memtable.
-fn choose_rows(index: &Index, count: usize) -> Vec<(usize, u64)> {
+fn choose_rows(index: &Memtable, count: usize) -> Vec<(usize, u64)> {
     let total: usize = index.sample_keys(SAMPLE_KEYS).map(|(_, list)| list.len()).sum();
     let mut picks = picks(total, count).peekable();
     let (mut rows, mut first) = (Vec::new(), 0);

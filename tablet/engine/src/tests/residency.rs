@@ -29,7 +29,7 @@ fn a_missing_page_counts_only_if_a_value_is_stored_in_it() {
     }
 
     let store = fixture.store(schemaless_table());
-    let rows = store.indexes[0].get(b"key").unwrap().iter_from(0);
+    let rows = store.memtables[0].get(b"key").unwrap().iter_from(0);
     let mut places: Vec<u64> = rows.map(|row| row.position).collect();
     places.sort_unstable();
     let files = ValueFiles::new(&fixture.log, None, places.iter().copied());

@@ -167,7 +167,7 @@ fn a_deletion_of_one_row_does_not_read_the_other_rows() {
     check(Replace::Nothing, 0, delete, |others| others);
 }
 
-/// The search for a twin begins with a scan, which is limited to 1,024 rows.
+/// The search for a secondary entry begins with a scan, which is limited to 1,024 rows.
 #[test]
 fn a_deletion_of_a_key_reads_a_bounded_number_of_other_rows() {
     let delete = |prices: &mut Prices, product| {

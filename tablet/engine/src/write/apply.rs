@@ -150,7 +150,7 @@ impl Store {
     /// Returns whether this replica knows every index that `entry` refers to.
     #[must_use]
     pub fn knows_indexes_of(&self, entry: &Entry<'_>) -> bool {
-        entry.indexes() <= self.indexes.len()
+        entry.indexes() <= self.memtables.len()
     }
 
     /// Applies the next step of an entry whose indexes are known.
@@ -313,7 +313,7 @@ impl Store {
             }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
             if let Some(hash) =
-                self.indexes[index].insert(dimension.key, point, self.row_limits[index])
+                self.memtables[index].insert(dimension.key, point, self.row_limits[index])
                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
             {
                 self.overfull_keys.push((index, hash));
@@ -328,13 +328,13 @@ impl Store {
         index: usize,
         key: &'a [u8],
     ) -> KeyRows<'a> {
-        KeyRows::new(key, self.indexes[index].get(key), self.runs[index].layers(), step.access)
+        KeyRows::new(key, self.memtables[index].get(key), self.runs[index].layers(), step.access)
     }
 
     /// Removes rows of a key, without reading anything.
     pub(crate) fn remove(&mut self, index: usize, key: &[u8], removal: Removal) {
         self.has_removed_rows |= !removal.is_empty();
-        removal.apply(key, &mut self.indexes[index], &mut self.runs[index]);
+        removal.apply(key, &mut self.memtables[index], &mut self.runs[index]);
     }
 
     /// Passes each of `points`, which are rows of `rows`, to the callback with its value.

@@ -25,7 +25,7 @@ impl Store {
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         let mut by_index = logged.by_index();
-        by_index.resize_with(self.indexes.len(), ExpiryRules::default);
+        by_index.resize_with(self.memtables.len(), ExpiryRules::default);
 
         for (index, rules) in by_index.into_iter().enumerate().skip(progress.items) {
             let lifted = self.expiry[index].lifted_by_position(&rules);
@@ -155,7 +155,7 @@ impl Store {
         let layers = if rules.depend_on_position() { self.runs[index].layers() } else { &[] };
         let mut rows = KeyRows::new(&[], None, layers, access);
         let finished = last_key.as_deref();
-        let keys = self.indexes[index].iter_from(finished.unwrap_or_default());
+        let keys = self.memtables[index].iter_from(finished.unwrap_or_default());
 
         let mut removals: Vec<(Vec<u8>, Removal)> = Vec::new();
         let mut visited = 0;

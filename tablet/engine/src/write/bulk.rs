@@ -13,7 +13,7 @@ use stela_storage::log::{Log, Position, RECORD_HEADER};
 use super::apply::Step;
 use crate::entry::{Content, Entry, PutCondition};
 use crate::memtable::list::RowPointer;
-use crate::memtable::table::{Index, PendingRow};
+use crate::memtable::table::{Memtable, PendingRow};
 use crate::rows::values::NO_CHECKSUM;
 use crate::store::Store;
 use crate::store::size::row_bytes;
@@ -87,7 +87,7 @@ impl Store {
     /// Inserts the collected rows into the indexes.
     pub fn flush_batch(&mut self, bulk: &mut InsertBatch) {
         for (at, rows) in bulk.rows.iter_mut().enumerate() {
-            if let Some(index) = self.indexes.get_mut(at) {
+            if let Some(index) = self.memtables.get_mut(at) {
                 sort_by_hash_prefix(rows, &mut bulk.order);
                 insert_in_order(index, rows, &bulk.order);
             }
@@ -97,7 +97,7 @@ impl Store {
     }
 }
 
-fn insert_in_order(index: &mut Index, rows: &[PendingRow], order: &[u32]) {
+fn insert_in_order(index: &mut Memtable, rows: &[PendingRow], order: &[u32]) {
     for at in order {
         index.insert_pending(&rows[*at as usize]);
     }

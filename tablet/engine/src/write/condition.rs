@@ -52,7 +52,7 @@ impl Store {
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
         let point = RowPointer { ts: dimension.ts, position };
-        let list = self.indexes.get(dimension.index).and_then(|index| index.get(dimension.key));
+        let list = self.memtables.get(dimension.index).and_then(|index| index.get(dimension.key));
         list.is_some_and(|list| position_in_list(list, point).is_some())
     }
 
@@ -68,7 +68,7 @@ impl Store {
     }
 
     fn memtable_rows_at(&self, dimension: &Dimension<'_>) -> impl Iterator<Item = RowPointer> {
-        let list = self.indexes.get(dimension.index).and_then(|index| index.get(dimension.key));
+        let list = self.memtables.get(dimension.index).and_then(|index| index.get(dimension.key));
         let ts = dimension.ts;
         let from_ts = list.into_iter().flat_map(move |list| list.iter_from(list.newer_than(ts)));
         from_ts.take_while(move |point| point.ts == ts)

@@ -1,12 +1,12 @@
 //! Applies deletions.
 //!
-//! A deletion selects rows by one index, and may also remove their [twins](super::secondary_entries) from the other indexes.
+//! A deletion selects rows by one index, and may also remove their [secondary entries](super::secondary_entries) from the other indexes.
 //!
 //! **Invariants**
 //! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
 //!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
 //!   beyond the row limit does not reappear when newer rows are deleted.
-//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their twins are gone.
+//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their secondary entries are gone.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -14,9 +14,9 @@ use std::ops::Range;
 use stela_types::time_unit::Retention;
 
 use super::apply::Step;
-use super::secondary_entries::TwinRule;
+use super::secondary_entries::SecondaryTerms;
 use crate::entry::{self, Delete, Deletes, Dimension, RowSelector};
-use crate::memtable::table::{Index, start_hash};
+use crate::memtable::table::{Memtable, start_hash};
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, KeyWalk};
 use crate::snapshot::IndexRuns;
@@ -59,7 +59,7 @@ fn single_row_target<'a>(delete: &Delete<'a>) -> Option<(RowTarget<'a>, u64)> {
     }
 }
 
-/// Returns the TTLs that a deletion records for the indexes from which it removes twins.
+/// Returns the TTLs that a deletion records for the indexes from which it removes secondary entries.
 fn recorded_ttls(deletes: Deletes<'_>) -> Vec<(usize, Retention)> {
     let records = deletes.filter(|delete| delete.which == RowSelector::Nothing);
     records.map(|record| (record.index, record.ttl)).collect()
@@ -94,8 +94,9 @@ impl Store {
             ttls[*index] = *ttl;
         }
         let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
-        let twins = TwinRule { ttls: &ttls, now, by_value };
-        let twins = (deletes.everywhere && self.may_have_twins()).then_some(twins);
+        let secondaries = SecondaryTerms { ttls: &ttls, now, by_value };
+        let secondaries =
+            (deletes.everywhere && self.may_have_secondary_entries()).then_some(secondaries);
         let mut last_item = progress.items + self.keys_per_step();
         let mut remaining = deletes.resume(progress.next_item);
         loop {
@@ -120,19 +121,21 @@ impl Store {
                 last_item = last_item.saturating_sub(searched_rows / SEARCHED_ROWS_PER_KEY);
                 continue;
             }
-            if twins.is_some() {
+            if secondaries.is_some() {
                 self.old_row_use[delete.index].note_search_from(0);
             }
-            let is_done = match (delete.which.key(), twins) {
-                (Some(key), _) => self.delete_key(step, &delete, key, now, twins, progress)?,
+            let is_done = match (delete.which.key(), secondaries) {
+                (Some(key), _) => {
+                    self.delete_key(step, &delete, key, now, secondaries, progress)?
+                }
                 (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
-                    self.indexes[delete.index] = Index::default();
+                    self.memtables[delete.index] = Memtable::default();
                     self.runs[delete.index] = IndexRuns::default();
                     self.same_time_rows = None;
                     true
                 }
-                (None, Some(twins)) => {
-                    self.delete_keys_with_twins(step, &delete, twins, progress)?
+                (None, Some(secondaries)) => {
+                    self.delete_keys_with_secondary_entries(step, &delete, secondaries, progress)?
                 }
                 (None, None) => {
                     let rules = self.rules_for_entry(delete.index, &delete.ttl, now);
@@ -159,15 +162,15 @@ impl Store {
     }
 
     /// Deletes rows from the next batch of keys. Returns whether all keys are done.
-    fn delete_keys_with_twins(
+    fn delete_keys_with_secondary_entries(
         &mut self,
         step: Step<'_>,
         delete: &Delete<'_>,
-        twins: TwinRule<'_>,
+        secondaries: SecondaryTerms<'_>,
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         let (last, mut keys) = (progress.key.as_deref().unwrap_or_default(), Vec::new());
-        let (memtable, runs) = (&self.indexes[delete.index], &self.runs[delete.index]);
+        let (memtable, runs) = (&self.memtables[delete.index], &self.runs[delete.index]);
         let start = (start_hash(last), last);
         let mut walk = KeyWalk::new(memtable.iter_from(last), runs.layers(), start, step.access)?;
         while keys.len() < self.keys_per_step() && walk.advance()? {
@@ -177,7 +180,7 @@ impl Store {
         drop(walk);
         let is_last_batch = keys.len() < self.keys_per_step();
         for key in keys {
-            if !self.delete_key(step, delete, &key, twins.now, Some(twins), progress)? {
+            if !self.delete_key(step, delete, &key, secondaries.now, Some(secondaries), progress)? {
                 return Ok(false);
             }
             progress.key = Some(key);
@@ -192,33 +195,39 @@ impl Store {
         delete: &Delete<'_>,
         key: &[u8],
         now: u64,
-        twins: Option<TwinRule<'_>>,
+        secondaries: Option<SecondaryTerms<'_>>,
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         self.expire_key(step, delete.index, key, &delete.ttl, now)?;
         let mut rows = self.key_rows(step, delete.index, key);
         let selected = positions(&mut rows, &delete.which)?;
-        if twins.is_some() {
-            self.collect_twins(
+        if secondaries.is_some() {
+            self.collect_secondary_entries(
                 step,
                 delete.index,
                 &mut rows,
                 selected.clone(),
-                &mut progress.twins,
+                &mut progress.secondaries,
             )?;
         }
-        // Removing twins does not change this index, so the plan stays valid.
-        let is_collected = twins.is_none() || progress.twins.collected_rows() >= selected.len();
+        // Removing secondary entries does not change this index, so the plan stays valid.
+        let is_collected =
+            secondaries.is_none() || progress.secondaries.collected_rows() >= selected.len();
         let removal = is_collected.then(|| rows.removal_of_ranges(&[selected])).transpose()?;
         drop(rows);
-        if let Some(rule) = twins
-            && !self.remove_twins(step, delete.index, rule, &mut progress.twins)?
+        if let Some(rule) = secondaries
+            && !self.remove_secondary_entries(
+                step,
+                delete.index,
+                rule,
+                &mut progress.secondaries,
+            )?
         {
             return Ok(false);
         }
         let Some(removal) = removal else { return Ok(false) };
         self.remove(delete.index, key, removal);
-        progress.twins = Default::default();
+        progress.secondaries = Default::default();
         Ok(true)
     }
 

@@ -104,7 +104,7 @@ impl Store {
     #[must_use]
     pub fn find_expired(&self, cursor: ExpiryCursor, now: u64) -> ExpiryStep {
         let ExpiryCursor { index: at, key_hash } = cursor;
-        let Some((definition, memtable)) = self.table.indexes.get(at).zip(self.indexes.get(at))
+        let Some((definition, memtable)) = self.table.indexes.get(at).zip(self.memtables.get(at))
         else {
             return ExpiryStep::Scanned(None, None);
         };
@@ -140,7 +140,7 @@ impl Store {
         let Some(oldest) = self.oldest_time(index) else { return false };
 
         // All other keys of the memtable have at least one row.
-        let other_keys = self.indexes[index].keys().saturating_sub(1);
+        let other_keys = self.memtables[index].keys().saturating_sub(1);
         let longest_list = self.rows_in(index) - other_keys;
         rules.cover(ExpiryRule { cutoff: oldest, position: longest_list.saturating_sub(1) })
     }
@@ -149,7 +149,7 @@ impl Store {
     pub(crate) fn oldest_time(&self, index: usize) -> Option<u64> {
         let layers = self.runs[index].layers().iter().filter(|layer| layer.live_rows() > 0);
         let in_runs = layers.map(|layer| *layer.run().times().start());
-        in_runs.chain(self.indexes[index].oldest()).min()
+        in_runs.chain(self.memtables[index].oldest()).min()
     }
 
     /// Removes and returns the keys that have exceeded their row limit since the last call.
@@ -163,7 +163,7 @@ impl Store {
 
     /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no runs.
     pub fn expire(&mut self, range: &ExpiryRange, now: u64) {
-        if let Some(index) = self.indexes.get_mut(usize::from(range.index)) {
+        if let Some(index) = self.memtables.get_mut(usize::from(range.index)) {
             index.expire(&range.keys, &ExpiryRules::new(&range.ttl, now));
         }
         self.account_for_removals();
@@ -249,7 +249,7 @@ impl Store {
         let start = finished.map_or((*hashes.start(), &[][..]), |key| (start_hash(key), key));
         let (mut removals, mut last) = (Vec::<(Vec<u8>, Removal)>::new(), None);
         let mut plan = || {
-            let memtable = self.indexes[index].iter_from_hash(start.0, start.1);
+            let memtable = self.memtables[index].iter_from_hash(start.0, start.1);
             let mut walk = KeyWalk::new(memtable, self.runs[index].layers(), start, step.access)?;
             for _ in 0..REMOVED_KEYS_PER_STEP {
                 if !walk.advance()? || walk.hash() > *hashes.end() {

@@ -22,7 +22,7 @@ use super::apply::Step;
 use crate::entry::{Dimension, ReplaceTerms, Row};
 use crate::rows::error::ReadError;
 use crate::store::Store;
-use crate::store::progress::Twins;
+use crate::store::progress::SecondaryEntries;
 use crate::store::same_time_rows::ValueMatch;
 
 /// The index whose key and timestamp identify a row.
@@ -48,24 +48,32 @@ impl Store {
         if earlier.is_empty() {
             return Ok(Some(true));
         }
-        let mut twins = Twins::new();
-        if self.may_have_twins() {
-            self.add_twins(step, IDENTITY_INDEX, &mut rows, &earlier, &mut twins)?;
+        let mut secondaries = SecondaryEntries::new();
+        if self.may_have_secondary_entries() {
+            self.add_secondary_entries(
+                step,
+                IDENTITY_INDEX,
+                &mut rows,
+                &earlier,
+                &mut secondaries,
+            )?;
         }
         let removal = rows.removal_of_rows(&earlier)?;
         drop(rows);
         // An index that the leader did not know when it wrote the entry has no rows.
         let mut ttls: Vec<Retention> = terms.ttls().collect();
-        ttls.resize(self.indexes.len(), Retention::default());
+        ttls.resize(self.memtables.len(), Retention::default());
         let mut removals = Vec::new();
-        for ((index, key), twins) in &twins {
+        for ((index, key), secondaries) in &secondaries {
             self.expire_key(step, *index, key, &ttls[*index], terms.now)?;
-            let Some(removal) = self.find_all_twins(step, *index, key, twins, values_read)? else {
+            let Some(removal) =
+                self.find_all_secondary_entries(step, *index, key, secondaries, values_read)?
+            else {
                 return Ok(None);
             };
             removals.push(removal);
         }
-        for ((index, key), removal) in twins.keys().zip(removals) {
+        for ((index, key), removal) in secondaries.keys().zip(removals) {
             self.remove(*index, key, removal);
         }
         self.remove(IDENTITY_INDEX, first.key, removal);

@@ -1,10 +1,10 @@
-//! Removes the *twins* of deleted rows: their entries in the partition's other indexes.
+//! Removes the *secondary entries* of deleted rows: their entries in the partition's other indexes.
 //!
-//! Each row is decoded to compute its other keys. Under such a key, the twin is the newest row with the same value, and
+//! Each row is decoded to compute its other keys. Under such a key, the secondary entry is the newest row with the same value, and
 //! with the same timestamp if that is known. Entries from before format level 4 instead match the position of the value,
 //! which gives a different result only for rows whose bytes are identical.
 //!
-//! A missing twin is not an error: it has expired, or is stored in another partition.
+//! A missing secondary entry is not an error: it has expired, or is stored in another partition.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::memtable::list::RowPointer;
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, Removal};
 use crate::store::Store;
-use crate::store::progress::{Twin, TwinSearch, Twins, ValueSearch};
+use crate::store::progress::{SecondaryEntries, SecondaryEntry, SecondarySearch, ValueSearch};
 use crate::store::same_time_rows::ValueMatch;
 
 /// The number of deleted rows that are decoded in one step.
@@ -29,12 +29,12 @@ const CANDIDATES_PER_STEP: usize = 1024;
 const KEY_COST: usize = 8;
 /// The work of finding a key in the runs and decoding its block, in examined rows.
 const RUN_LOOKUP_COST: usize = 64;
-/// If finding a batch of twins examines many keys or other rows, later batches grow up to this size to share that work.
+/// If finding a batch of secondary entries examines many keys or other rows, later batches grow up to this size to share that work.
 const MAX_BATCH_ROWS: usize = 16_384;
 
-/// The terms under which an entry removes twins.
+/// The terms under which an entry removes secondary entries.
 #[derive(Clone, Copy)]
-pub(crate) struct TwinRule<'a> {
+pub(crate) struct SecondaryTerms<'a> {
     /// The TTL of each index, and the wall-clock time at which it applies.
     pub(crate) ttls: &'a [Retention],
     pub(crate) now: u64,
@@ -43,21 +43,21 @@ pub(crate) struct TwinRule<'a> {
 
 impl Store {
     /// Returns whether a row can be in more than one index.
-    pub(crate) fn may_have_twins(&self) -> bool {
-        self.table.has_schema() && self.indexes.len() > 1
+    pub(crate) fn may_have_secondary_entries(&self) -> bool {
+        self.table.has_schema() && self.memtables.len() > 1
     }
 
-    /// Adds the twins of rows of the index `source` to `twins`, including those in deleted indexes that still have rows.
-    /// On an error, `twins` is unchanged.
-    pub(crate) fn add_twins(
+    /// Adds the secondary entries of rows of the index `source` to `secondaries`, including those in deleted indexes that still have rows.
+    /// On an error, `secondaries` is unchanged.
+    pub(crate) fn add_secondary_entries(
         &self,
         step: Step<'_>,
         source: usize,
         rows: &mut KeyRows<'_>,
         points: &[RowPointer],
-        twins: &mut Twins,
+        secondaries: &mut SecondaryEntries,
     ) -> Result<(), ReadError> {
-        let others = (0..self.indexes.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
+        let others = (0..self.memtables.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
         let others: Vec<usize> = others.collect();
         let table = &self.table;
 
@@ -69,31 +69,32 @@ impl Store {
             for &at in &others {
                 let index = &table.indexes[at];
                 let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
-                found.push(((at, table.key(index, &values)), Twin { position, ts, hash }));
+                found
+                    .push(((at, table.key(index, &values)), SecondaryEntry { position, ts, hash }));
             }
         })?;
 
-        for (key, twin) in found {
-            twins.entry(key).or_default().push(twin);
+        for (key, secondary) in found {
+            secondaries.entry(key).or_default().push(secondary);
         }
         Ok(())
     }
 
-    /// Adds the twins of the next rows at the positions `selected` to the current batch, unless it is complete.
-    pub(crate) fn collect_twins(
+    /// Adds the secondary entries of the next rows at the positions `selected` to the current batch, unless it is complete.
+    pub(crate) fn collect_secondary_entries(
         &self,
         step: Step<'_>,
         source: usize,
         rows: &mut KeyRows<'_>,
         selected: Range<usize>,
-        search: &mut TwinSearch,
+        search: &mut SecondarySearch,
     ) -> Result<(), ReadError> {
         if search.is_batch_complete {
             return Ok(());
         }
         let start = selected.start + search.collected;
         let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
-        self.add_twins(step, source, rows, &points, &mut search.twins)?;
+        self.add_secondary_entries(step, source, rows, &points, &mut search.secondaries)?;
         search.collected += points.len();
         search.in_batch += points.len();
         search.is_batch_complete = search.in_batch > search.batch_growth
@@ -102,29 +103,32 @@ impl Store {
         Ok(())
     }
 
-    /// Removes twins of a complete batch. Returns whether none remain.
-    pub(crate) fn remove_twins(
+    /// Removes secondary entries of a complete batch. Returns whether none remain.
+    pub(crate) fn remove_secondary_entries(
         &mut self,
         step: Step<'_>,
         source: usize,
-        rule: TwinRule<'_>,
-        search: &mut TwinSearch,
+        rule: SecondaryTerms<'_>,
+        search: &mut SecondarySearch,
     ) -> Result<bool, ReadError> {
         if !search.is_batch_complete {
             return Ok(false);
         }
         let mut cost = 0;
-        while let Some(first) = search.twins.first_entry() {
+        while let Some(first) = search.secondaries.first_entry() {
             if cost >= CANDIDATES_PER_STEP {
                 return Ok(false);
             }
-            let ((index, key), twins) = (first.key().clone(), first.get());
+            let ((index, key), secondaries) = (first.key().clone(), first.get());
             self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
             let (removal, examined) = if rule.by_value {
-                let current = search.current.get_or_insert_with(|| ValueSearch::new(twins));
-                self.find_next_twins(step, index, &key, current)?
+                let current = search.current.get_or_insert_with(|| ValueSearch::new(secondaries));
+                self.find_next_secondary_entries(step, index, &key, current)?
             } else {
-                (self.find_by_position(step, (source, index), &key, twins)?, twins.len())
+                (
+                    self.find_by_position(step, (source, index), &key, secondaries)?,
+                    secondaries.len(),
+                )
             };
             self.remove(index, &key, removal);
             // A search by position has no runs to read.
@@ -136,23 +140,23 @@ impl Store {
                 first.remove();
             }
         }
-        if search.batch_cost > 4 * search.in_batch * self.indexes.len() {
+        if search.batch_cost > 4 * search.in_batch * self.memtables.len() {
             search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
         }
         (search.in_batch, search.batch_cost, search.is_batch_complete) = (0, 0, false);
         Ok(true)
     }
 
-    /// Returns the removal of all twins of a replaced row under one key, or `None` if that takes another step.
-    pub(crate) fn find_all_twins(
+    /// Returns the removal of all secondary entries of a replaced row under one key, or `None` if that takes another step.
+    pub(crate) fn find_all_secondary_entries(
         &mut self,
         step: Step<'_>,
         index: usize,
         key: &[u8],
-        twins: &[Twin],
+        secondaries: &[SecondaryEntry],
         values_read: &mut usize,
     ) -> Result<Option<Removal>, ReadError> {
-        let mut search = ValueSearch::new(twins);
+        let mut search = ValueSearch::new(secondaries);
         let [Some(ts)] = search.times[..] else {
             let (removal, _) = self.find_by_value(step, index, key, &mut search, usize::MAX)?;
             return Ok(Some(removal));
@@ -185,7 +189,7 @@ impl Store {
     }
 
     /// Continues a search by value for one step. The result is as for [`find_by_value`](Self::find_by_value).
-    fn find_next_twins(
+    fn find_next_secondary_entries(
         &mut self,
         step: Step<'_>,
         index: usize,
@@ -220,7 +224,7 @@ impl Store {
         Ok((removal, values_read + wanted.len()))
     }
 
-    /// Examines up to `limit` more rows of a key. Returns the removal of the twins among them, which the caller must
+    /// Examines up to `limit` more rows of a key. Returns the removal of the secondary entries among them, which the caller must
     /// apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
     fn find_by_value(
         &self,
@@ -268,17 +272,17 @@ impl Store {
         Ok((removal, examined))
     }
 
-    /// Finds twins in the memtable by the position of their value. A row that was backfilled or replaced has its own
-    /// copy of the value, so in such tables the remaining twins match every row with the same hash.
+    /// Finds secondary entries in the memtable by the position of their value. A row that was backfilled or replaced has its own
+    /// copy of the value, so in such tables the remaining secondary entries match every row with the same hash.
     fn find_by_position(
         &self,
         step: Step<'_>,
         (source, index): (usize, usize),
         key: &[u8],
-        twins: &[Twin],
+        secondaries: &[SecondaryEntry],
     ) -> Result<Removal, ReadError> {
         let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
-        match twins.iter().map(|twin| twin.ts).collect::<Option<BTreeSet<u64>>>() {
+        match secondaries.iter().map(|secondary| secondary.ts).collect::<Option<BTreeSet<u64>>>() {
             Some(times) => {
                 for ts in times {
                     rows.collect_at_time(ts, 0, usize::MAX, &mut candidates)?;
@@ -286,15 +290,17 @@ impl Store {
             }
             None => candidates = rows.rows_at(0..usize::MAX)?,
         }
-        let positions: HashSet<u64> = twins.iter().map(|twin| twin.position).collect();
+        let positions: HashSet<u64> =
+            secondaries.iter().map(|secondary| secondary.position).collect();
         let (mut found, others): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|point| positions.contains(&point.position));
         let was_added = |at: usize| self.table.indexes[at].added.version > 0;
         let may_be_copied =
             was_added(source) || was_added(index) || !self.table.options.replace.is_nothing();
-        if may_be_copied && found.len() < twins.len() {
+        if may_be_copied && found.len() < secondaries.len() {
             let matched: HashSet<u64> = found.iter().map(|point| point.position).collect();
-            let missing = twins.iter().filter(|twin| !matched.contains(&twin.position));
+            let missing =
+                secondaries.iter().filter(|secondary| !matched.contains(&secondary.position));
             let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
             self.visit_values(step, &mut rows, &others, |point, value| {
                 let hash = entry::hash(value);

@@ -186,7 +186,7 @@ impl Store {
         let mut rules = rules_of(self, index);
         rules.extend(effective.iter());
 
-        let memtable = &mut self.indexes[index];
+        let memtable = &mut self.memtables[index];
         if !memtable.may_have_expired_rows(&rules) {
             return (false, Some(cursor.continue_at(None)));
         }
@@ -203,7 +203,7 @@ impl Store {
     /// Removes the rows that count as removed from a range of keys in the memtable.
     pub fn sweep_memtable_range(&mut self, range: &ExpiryRange) {
         let index = usize::from(range.index);
-        self.indexes[index].expire(&range.keys, &self.expiry[index].effective());
+        self.memtables[index].expire(&range.keys, &self.expiry[index].effective());
         self.account_for_removals();
     }
 
@@ -213,13 +213,13 @@ impl Store {
     /// # Errors
     /// Fails if rows cannot be [read](ReadError::is_cause_of), or if `must_stop` returns `true`.
     pub fn trim_memtable_keys(&mut self, must_stop: &dyn Fn() -> bool) -> io::Result<()> {
-        for index in 0..self.indexes.len() {
+        for index in 0..self.memtables.len() {
             let rules = self.expiry[index].effective();
             let mut last_key = None;
             let mut is_done = if rules.depend_on_position() {
                 !self.may_have_expired_rows(index, &rules)
             } else {
-                !self.indexes[index].may_have_expired_rows(&rules)
+                !self.memtables[index].may_have_expired_rows(&rules)
             };
             while !is_done {
                 if must_stop() {
@@ -249,7 +249,7 @@ impl Store {
         log: &Log,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<(), ReadError> {
-        for index in 0..self.indexes.len() {
+        for index in 0..self.memtables.len() {
             if !self.needs_trimming(index) {
                 continue;
             }

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::{KeyRows, is_in_run, run_and_row};
 use crate::memtable::list::{List, RowPointer};
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::rows::error::ReadError;
 use crate::rows::values::{IN_SNAPSHOT, NO_CHECKSUM};
 use crate::snapshot::IndexRuns;
@@ -37,7 +37,7 @@ impl Removal {
     }
 
     /// Removes the rows from an index.
-    pub fn apply(self, key: &[u8], memtable: &mut Index, runs: &mut IndexRuns) {
+    pub fn apply(self, key: &[u8], memtable: &mut Memtable, runs: &mut IndexRuns) {
         if !self.memtable.is_empty() {
             let mut ranges = self.memtable.into_iter().rev();
             memtable.change(key, |list| ranges.all(|positions| list.remove(positions)));

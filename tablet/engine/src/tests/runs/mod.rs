@@ -150,7 +150,7 @@ impl<'a> History<'a> {
             create_run(dir, self.rng.random(), fill)
         };
         let runs = self.subject.flush(log, max_merged_bytes, &mut create).unwrap();
-        for (index, (runs, memtable)) in runs.iter().zip(&self.oracle.indexes).enumerate() {
+        for (index, (runs, memtable)) in runs.iter().zip(&self.oracle.memtables).enumerate() {
             if self.is_trimmed(index) {
                 assert_eq!((runs.keys, runs.rows()), (memtable.keys(), memtable.rows()));
             }

@@ -35,7 +35,7 @@ impl History<'_> {
             self.subject.set_key_overlap(sample.measure());
         }
         self.compare(context, |store, _| {
-            let rows: Vec<_> = (0..store.indexes.len()).map(|at| store.rows_in(at)).collect();
+            let rows: Vec<_> = (0..store.memtables.len()).map(|at| store.rows_in(at)).collect();
             (store.records(), store.keys(), rows)
         });
     }

@@ -36,7 +36,7 @@ impl History<'_> {
     }
 
     fn remove_selected_rows_from_oracle(&mut self) {
-        for (memtable, rules) in self.oracle.indexes.iter_mut().zip(self.rules.iter().flatten()) {
+        for (memtable, rules) in self.oracle.memtables.iter_mut().zip(self.rules.iter().flatten()) {
             let is_selected = |position: u64, ts: u64| {
                 rules.iter().any(|rule| ts <= rule.cutoff && position >= rule.position)
             };

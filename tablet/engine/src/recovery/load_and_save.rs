@@ -14,7 +14,7 @@ use stela_types::schema::Table;
 
 use crate::format::Format;
 use crate::memtable::list::{List, RowPointer};
-use crate::memtable::table::Index;
+use crate::memtable::table::Memtable;
 use crate::rows::values::{IN_SNAPSHOT, NO_CHECKSUM, ValueFiles};
 use crate::snapshot::Snapshot;
 use crate::snapshot::checksummed_file::PREAMBLE_BYTES;
@@ -73,13 +73,13 @@ impl Store {
         store.markers = header.markers.clone();
         let plain = snapshot.format() == crate::snapshot::PLAIN;
         let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
-        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Index::key_precedes(a, b) };
+        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Memtable::key_precedes(a, b) };
         let position = |position| (position < header.values_end).then_some(position | flags);
         // The header of a value stands in for the row's timestamp. With several indexes, it is unknown which values
         // belong to which.
         let value_bytes = header.values_end.saturating_sub(PREAMBLE_BYTES as u64);
         let is_shared = header.indexes.len() > 1;
-        if header.index_count() > store.indexes.len() && snapshot.is_manifest() {
+        if header.index_count() > store.memtables.len() && snapshot.is_manifest() {
             return Err(snapshot.invalid("the table does not have all of its indexes"));
         }
         store.expiry.iter_mut().zip(&header.expiry).for_each(|(own, saved)| own.clone_from(saved));
@@ -109,7 +109,7 @@ impl Store {
         invalid: impl Fn(&'static str) -> io::Error,
         mut after_key: impl FnMut(&mut Self) -> io::Result<()>,
     ) -> io::Result<u64> {
-        if at >= self.indexes.len() {
+        if at >= self.memtables.len() {
             return Err(invalid("the table does not have the index"));
         }
         let (mut rows, mut key_bytes) = (0, 0);
@@ -117,7 +117,7 @@ impl Store {
             let (key, list) = key.map_err(&invalid)?;
             rows += list.len() as u64;
             key_bytes += key.len() as u64 * list.len() as u64;
-            self.indexes[at].load(key, list);
+            self.memtables[at].load(key, list);
             after_key(self)?;
         }
         if rows != expected_rows {
@@ -138,15 +138,15 @@ impl Store {
     ) -> io::Result<()> {
         let format = to.format();
         let positions = || {
-            let keys = self.indexes.iter().flat_map(|index| index.iter_from(b""));
+            let keys = self.memtables.iter().flat_map(|index| index.iter_from(b""));
             keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
         };
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
         let mut reader = values.reader().with_read_ahead();
         // Only rows of different indexes can share a value.
-        let may_share = self.indexes.iter().filter(|index| index.rows() > 0).count() > 1;
+        let may_share = self.memtables.iter().filter(|index| index.rows() > 0).count() > 1;
         let mut moved = may_share.then(|| Relocations::new(positions()));
-        let keys = || self.indexes.iter().flat_map(|index| keys_in_file_order(index, format));
+        let keys = || self.memtables.iter().flat_map(|index| keys_in_file_order(index, format));
         for (at, (_, list)) in keys().enumerate() {
             if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
                 return Err(io::ErrorKind::Interrupted.into());
@@ -173,7 +173,7 @@ impl Store {
             }
         };
         let values_end = to.position();
-        for index in &self.indexes {
+        for index in &self.memtables {
             to.index();
             for (key, list) in keys_in_file_order(index, format) {
                 let rows = list.iter_from(0);
@@ -190,7 +190,7 @@ impl Store {
 
 /// Iterates over the keys of an index in the order that a snapshot of this format has.
 fn keys_in_file_order(
-    index: &Index,
+    index: &Memtable,
     format: Format,
 ) -> Box<dyn Iterator<Item = (&[u8], &List)> + '_> {
     if format == Format::Summed {
