@@ -54,6 +54,14 @@ impl Store {
         self.memtables.iter().zip(&self.runs).map(flush_index).collect()
     }
 
+    /// Returns the approximate size of the runs that a flush writes if the rows cannot be compressed.
+    #[must_use]
+    pub fn max_flush_bytes(&self) -> u64 {
+        let unflushed =
+            if self.has_full_snapshot() { self.disk() } else { self.bytes_since_snapshot };
+        unflushed.saturating_mul(self.table.indexes.len() as u64)
+    }
+
     /// Empties the memtables and continues with `runs`, which a [flush](Self::flush) of this store has just returned.
     pub fn adopt_flushed_runs(&mut self, runs: Vec<IndexRuns>) {
         self.memtables.fill_with(Memtable::default);

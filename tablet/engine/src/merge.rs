@@ -1,15 +1,18 @@
 //! Merges runs.
 
 use std::io::{self, Write};
+use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use stela_runs::{DeadRows, DiskAccess};
+use stela_storage::fs::Disk;
 use stela_types::schema::Table;
 
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyWalk, Span};
 use crate::rows::run_writer::write_run;
-use crate::snapshot::Layer;
+use crate::snapshot::{IndexRuns, Layer, RunFile, files};
 
 /// Writes the live rows of neighboring runs as one run.
 ///
@@ -17,6 +20,55 @@ use crate::snapshot::Layer;
 /// Fails on an I/O error, or if rows cannot be [read](ReadError::is_cause_of).
 pub fn merge_runs(sink: &mut dyn Write, table: &Table, layers: &[Layer]) -> io::Result<()> {
     write_run(sink, table, None, layers)
+}
+
+/// The planned replacement of a merge's inputs with its output.
+pub struct Splice<'a> {
+    /// The current runs of each index.
+    runs: &'a [IndexRuns],
+    index: usize,
+    /// The positions of the inputs among the runs of that index.
+    replaced: Range<usize>,
+    /// The rows of the output that were removed during the merge.
+    dead: Arc<DeadRows>,
+}
+
+impl<'a> Splice<'a> {
+    /// Finds the `inputs` of a merge, of which there is at least one, among the current `runs`. Returns `None` if they
+    /// have been replaced meanwhile, which makes the output obsolete.
+    ///
+    /// # Errors
+    /// Fails if rows cannot be [read](ReadError::is_cause_of).
+    pub fn plan(runs: &'a [IndexRuns], index: usize, inputs: &[Layer]) -> io::Result<Option<Self>> {
+        let Some(layers) = runs.get(index).map(IndexRuns::layers) else { return Ok(None) };
+        let are_inputs =
+            |current: &[Layer]| current.iter().zip(inputs).all(|(a, b)| a.file.id() == b.file.id());
+        let Some(start) = layers.windows(inputs.len()).position(are_inputs) else {
+            return Ok(None);
+        };
+
+        let replaced = start..start + inputs.len();
+        let dead = rows_removed_during_merge(inputs, &layers[replaced.clone()])?;
+        Ok(Some(Self { runs, index, replaced, dead }))
+    }
+
+    /// Gives the [output](files::merge_output) in `dir` its final name, and returns the runs for the next manifest.
+    /// They omit the output if all its rows are dead.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the output is corrupt.
+    pub fn apply(self, disk: &Disk, dir: &Path, output_id: u64) -> io::Result<Vec<IndexRuns>> {
+        let path = files::run(dir, output_id);
+        disk.rename(&files::merge_output(dir, output_id), &path)?;
+        let file = Arc::new(RunFile::open(disk, &path, output_id)?);
+        let output = Layer { file, dead: self.dead };
+
+        let mut runs = self.runs.to_vec();
+        let mut layers = runs[self.index].layers().to_vec();
+        layers.splice(self.replaced, (output.live_rows() > 0).then_some(output));
+        runs[self.index] = IndexRuns::new(layers, runs[self.index].keys);
+        Ok(runs)
+    }
 }
 
 /// Returns the dead rows of a merged run: those that have died since the merge read its inputs. `read` are the inputs as

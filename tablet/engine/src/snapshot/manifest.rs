@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stela_runs::DeadRows;
-use stela_storage::fs::Disk;
+use stela_storage::fs::{Disk, SyncReason};
 
 use super::checksummed_file::{self, span};
 use super::skipped_puts::SkippedPuts;
-use super::{Header, IndexRuns, KIND, Layer, MANIFEST, RunFile, SnapshotFile};
+use super::{Header, IndexRuns, KIND, Layer, MANIFEST, RunFile, SnapshotFile, files};
 
 /// The limit on the runs of an index. Backpressure keeps their number far lower.
 pub const MAX_RUNS: usize = 1 << 16;
@@ -53,6 +53,22 @@ impl Manifest {
     pub fn runs(&self) -> impl Iterator<Item = &ManifestRun> {
         self.indexes.iter().flat_map(|index| &index.runs)
     }
+}
+
+/// Makes the names of the runs durable, writes their manifest under the temporary name of `path`, and verifies it.
+/// [`SnapshotFile::publish`] then activates it. No index may have more than [`MAX_RUNS`] runs.
+///
+/// # Errors
+/// Fails on an I/O error, or if the file does not read back as it was written.
+pub fn stage(
+    disk: &Disk,
+    path: &Path,
+    header: &Header,
+    runs: &[IndexRuns],
+) -> io::Result<SnapshotFile> {
+    disk.sync_dir(path.parent().unwrap_or(path), SyncReason::Replace)?;
+    write(disk, &files::temp_path_for(path), header.clone(), runs)?;
+    SnapshotFile::open_staged(disk, path, header)
 }
 
 /// Writes a manifest of these runs to a new file, and syncs it.

@@ -49,7 +49,7 @@ use self::mapped_file::FileKind;
 pub use self::header::Header;
 pub use self::index_runs::{IndexRuns, Layer};
 pub use self::mapped_file::{CHUNKS_PER_READ, MappedFile};
-pub use self::run_file::{RunFile, RunSink};
+pub use self::run_file::{RunFile, RunSink, new_run_id};
 
 const KIND: FileKind =
     FileKind { magic: *b"STELASNP", version: MANIFEST, problem: "is not a complete snapshot" };
@@ -89,6 +89,33 @@ impl SnapshotFile {
         let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
         header.check(header_at as u64, format == MANIFEST).map_err(|e| invalid_header(&e))?;
         Ok(Self { file: Arc::new(file), header, format })
+    }
+
+    /// Opens the file that was just written to the [temporary name](files::temp_path_for) of `path`, and reads it back
+    /// from disk.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, if the file is corrupt, or if it does not have the `expected` header.
+    pub fn open_staged(disk: &Disk, path: &Path, expected: &Header) -> io::Result<Self> {
+        let file = Self::open(disk, &files::temp_path_for(path))?;
+        file.read_back(disk)?;
+
+        let Header { id, offset, dedup, .. } = file.header();
+        if *id != expected.id || *offset != expected.offset || *dedup != expected.dedup {
+            return Err(file.invalid("its header is not the one that was written"));
+        }
+        Ok(file)
+    }
+
+    /// Durably renames a [staged](Self::open_staged) file to `path`, which activates it. The log must be durable up to
+    /// [`Header::replay_from`], so that no entry is appended before that position after a power loss.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn publish(&mut self, disk: &Disk, path: &Path) -> io::Result<()> {
+        files::publish(disk, self.path(), path)?;
+        self.set_path(path.to_owned());
+        Ok(())
     }
 
     /// Returns the header.

@@ -89,7 +89,34 @@ impl RunBytes for Body {
     }
 }
 
+/// Returns a random ID for a new run. It is never 0, which means "no run" in wire messages.
+#[must_use]
+pub fn new_run_id() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
 impl RunFile {
+    /// Writes the run that `fill` produces to a new file, syncs it and reads it back from disk. `on_write` gets the
+    /// size of each write, and can delay or fail it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if a callback fails. The caller must then remove the file.
+    pub fn write(
+        disk: &Disk,
+        path: &Path,
+        id: u64,
+        on_write: &dyn Fn(usize) -> io::Result<()>,
+        fill: &mut dyn FnMut(&mut dyn io::Write) -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let mut sink = RunSink::create(disk, path, on_write)?;
+        fill(&mut sink)?;
+        sink.finish()?;
+
+        let run = Self::open(disk, path, id)?;
+        run.file().read_back(disk)?;
+        Ok(run)
+    }
+
     /// Maps a run and verifies its footer.
     ///
     /// # Errors
