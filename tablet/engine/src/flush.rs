@@ -1,5 +1,9 @@
-//! Writes runs: from a memtable in a flush, and from other runs in a merge. Both omit dead rows. They keep expired
-//! ones, which only the log can remove (R42), unless these have been trimmed (see `trim`).
+//! Writes the memtables of a store to sorted runs.
+//!
+//! 1. [`Store::trim_memtable_keys`] drops the rows that count as removed.
+//! 2. [`Store::flush`] produces a run for each memtable that has rows, and [`RunFile::write`] makes it durable.
+//! 3. [`stage`](crate::snapshot::manifest::stage) writes the manifest, and
+//!    [`publish`](crate::snapshot::SnapshotFile::publish) activates it. Until then, the previous snapshot stays active.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,9 @@
-//! Merges runs.
+//! Merges neighboring runs of an index into one, which omits their dead rows.
+//!
+//! [`merge_runs`] writes the output while writes and flushes continue. A [`Splice`] then replaces the inputs with it in
+//! the current runs, for a new manifest at the same offset.
+//!
+//! **Invariant**: a row that is removed from an input during the merge is dead in the output.
 
 use std::io::{self, Write};
 use std::ops::Range;

@@ -19,6 +19,9 @@
 //!
 //! Integers are little endian. Kinds 1 and 2 come from earlier versions and can still be read.
 //!
+//! [`writer`] encodes a body, and [`Entry::parse`] reads it with a [`cursor`]. Its content is described by [`put`] (with
+//! [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`] or [`markers`].
+//!
 //! **Invariants**
 //! * From format level 2, every entry records when its leader admitted it, which enables point-in-time restore.
 //! * Each dimension contains its timestamp, so a put can be applied without a schema and without decoding rows.

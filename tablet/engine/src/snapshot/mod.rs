@@ -10,7 +10,7 @@
 //! ```
 //!
 //! In version 1, values have no checksum of their own and keys are sorted bytewise. In version 2, keys are in the order
-//! of the in-memory [index](crate::memtable::table::Memtable), into which they are loaded. A value is stored once, no matter
+//! of the [memtable](crate::memtable::table::Memtable), into which they are loaded. A value is stored once, no matter
 //! how many keys refer to it.
 //!
 //! **Invariants**
@@ -22,7 +22,8 @@
 //!   obsolete (R26).
 //!
 //! [`header`] describes a snapshot, and [`files`] names the files. [`keys`] encodes the indexes of a full snapshot, and
-//! [`write`](mod@write) writes one.
+//! [`write`](mod@write) writes one. [`index_runs`] lists the runs of an index, each of which is a [`run_file`].
+//! [`mapped_file`] maps and verifies all these files, and [`skipped_puts`] records the outcomes of conditional puts.
 
 pub mod checksummed_file;
 pub mod files;

@@ -9,7 +9,7 @@
 //!   needs no undo, and all replicas have the same rows in the same order (R28).
 //! * Reads skip expired rows, so a shorter TTL takes effect immediately. While expiry is disabled
 //!   ([`Store::set_expires`]), no further rows expire.
-//! * Rows that the logged [rules](index_expiry) select count as removed, whether or not this replica has freed them.
+//! * Rows that the logged [rules](crate::expiry::index_expiry) select count as removed, whether or not this replica has freed them.
 //! * A deleted index keeps its number but cannot be read. Its rows stay until a log entry removes them
 //!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must find the same rows on every replica
 //!   and on every replay. An added index is empty until it is backfilled.
@@ -20,18 +20,12 @@
 //! * No result depends on whether a row is in the memtable or in a run, so each replica flushes and merges on its own.
 //!
 //! **Modules**
-//! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, and [`offset_index`] locates
-//!   entries in the log. `apply` applies them, with `condition`, `same_time`, `replace`, `delete`, `secondaries`,
-//!   `expire` and `apply_rules`. [`markers`] tracks the entries that replication between clusters adds.
-//! * Rows: [`index`], [`list`] and [`tree`] are the memtable, and [`values`] reads its values. [`key_rows`] combines it
-//!   with the runs. `size` and `key_count` estimate what cannot be counted without reading.
-//! * Expiry: [`ttl`] evaluates a TTL, [`index_expiry`] holds the rules that the log has set, and `trim` frees their rows.
-//!   `obsolete_runs` finds the runs that can be deleted without a flush.
-//! * Reads: [`view`] captures rows under the lock, for [`query`], [`traverse`] and [`aggregate`].
-//! * Startup and snapshots: [`recover`] scans the log, [`image`] converts to and from snapshots, [`flush`] writes runs,
-//!   [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
+//! * [`progress`] and [`same_time_rows`] hold the state that applying entries needs.
+//! * [`size`], [`size_estimate`] and [`key_count`] estimate what cannot be counted without reading.
+//! * [`obsolete_runs`] finds the runs that can be deleted without a flush.
+//! * [`unlogged_rules`] holds expiry rules that a leader has yet to log.
 //!
-//! The node calls the store under its lock. Snapshots are built from a separate store.
+//! The [front page](crate) lists the operations. The tablet calls them under its shard lock. Snapshots are built from a separate store.
 
 pub mod key_count;
 pub(crate) mod obsolete_runs;

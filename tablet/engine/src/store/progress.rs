@@ -14,7 +14,7 @@ use crate::entry::Bookmark;
 pub(crate) struct EntryProgress {
     /// The number of steps so far.
     pub(crate) steps: usize,
-    /// The result of an entry that was [applied ahead](Store::apply_step_ahead), which its next step returns.
+    /// The result of an entry that was [applied ahead](super::Store::apply_step_ahead), which its next step returns.
     pub(crate) outcome: Option<Applied>,
     /// Whether a put has stopped between two of its rows, to wait for the disk or to search for duplicates.
     pub(crate) is_put_interrupted: bool,
@@ -47,7 +47,7 @@ impl EntryProgress {
     }
 }
 
-/// A deleted row as another index knows it.
+/// The entry of a deleted row in another index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SecondaryEntry {
     /// The position of the deleted row's value.

@@ -1,7 +1,7 @@
 //! Computes partial aggregates, one page of rows per request. The client requests the next page with a cursor, so a
 //! large query never blocks other work for long, and stops when its client disappears.
 //!
-//! `page` locates the rows of a page, and `columns` feeds the blocks of runs to the aggregator. Rows are added in the
+//! [`page`] locates the rows of a page, and [`columns`] feeds the blocks of runs to the aggregator, with their [`strings`]. Rows are added in the
 //! order of the index, wherever they are stored.
 
 mod columns;

@@ -4,8 +4,8 @@
 //! in the memtable come first, followed by those of newer runs. That is the order of a memtable that was never flushed,
 //! so nothing that is built on this list depends on where a row is stored.
 //!
-//! Runs are searched lazily: a run whose time range cannot affect a result is not read. `cursor` iterates over the
-//! list, `removal` translates positions into rows to remove, and `walk` visits the keys of an index in order.
+//! Runs are searched lazily: a run whose time range cannot affect a result is not read. [`cursor`] iterates over the
+//! list, [`removal`] translates positions into rows to remove, and [`walk`] visits the keys of an index in order.
 
 mod cursor;
 mod removal;
