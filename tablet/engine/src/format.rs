@@ -16,7 +16,7 @@ pub enum Format {
 pub const LOGGED_EXPIRY_LEVEL: Level = Level(2);
 
 /// The format level from which every entry records its admission time.
-pub const TIMED_ENTRIES_LEVEL: Level = Level(2);
+pub(crate) const TIMED_ENTRIES_LEVEL: Level = Level(2);
 
 /// The format level from which a put can use a single-request session.
 pub const SINGLE_REQUEST_LEVEL: Level = Level(2);

@@ -100,7 +100,7 @@ impl Markers {
 
     /// Returns whether the markers are in order, and all within the first `last` entries.
     #[must_use]
-    pub fn are_within(&self, last: Offset) -> bool {
+    pub(crate) fn are_within(&self, last: Offset) -> bool {
         let offsets = [Offset(0)].into_iter().chain(self.list.iter().map(|(at, _)| *at));
         offsets.is_sorted_by(|a, b| a < b) && self.list.last().is_none_or(|(at, _)| *at <= last)
     }

@@ -85,9 +85,6 @@ const SELECT_NOTHING: u8 = 4;
 /// Encodes an absent timestamp. No timestamp column can have this value.
 const NO_TIMESTAMP: u64 = u64::MAX;
 
-/// The size of the length and checksum that precede a value.
-pub const VALUE_HEADER: usize = 8;
-
 /// The error for bytes that are not a valid entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed entry: {0}")]
@@ -329,6 +326,9 @@ mod tests {
     use stela_types::time_unit::Retention;
 
     use super::*;
+
+    /// The size of the length and checksum that precede a value.
+    const VALUE_HEADER: usize = 8;
 
     type Owned = Vec<(Vec<(u16, u64, Vec<u8>)>, Vec<u8>)>;
 

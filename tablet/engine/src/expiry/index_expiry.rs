@@ -51,7 +51,7 @@ impl IndexExpiry {
     /// Returns the rules that select the rows which are stored but count as removed.
     #[inline]
     #[must_use]
-    pub fn effective(&self) -> ExpiryRules {
+    pub(crate) fn effective(&self) -> ExpiryRules {
         let mut rules = self.in_force.clone();
         rules.extend(self.lifted_cutoff.map(ExpiryRule::by_age));
         rules

@@ -78,7 +78,7 @@ impl ExpiryRules {
     /// Returns whether the expiry of a row depends on the number of newer rows.
     #[inline]
     #[must_use]
-    pub fn depend_on_position(&self) -> bool {
+    pub(crate) fn depend_on_position(&self) -> bool {
         self.iter().any(|rule| rule.position > 0)
     }
 
@@ -98,7 +98,7 @@ impl ExpiryRules {
 
     /// Returns the rules by which a row expires if it does so both by these and by `other`.
     #[must_use]
-    pub fn intersection(&self, other: &Self) -> Self {
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
         let both = |a: ExpiryRule, b: ExpiryRule| ExpiryRule {
             cutoff: a.cutoff.min(b.cutoff),
             position: a.position.max(b.position),
@@ -108,7 +108,7 @@ impl ExpiryRules {
 
     /// Returns the newest timestamp up to which rows expire regardless of their position.
     #[must_use]
-    pub fn age_cutoff(&self) -> Option<u64> {
+    pub(crate) fn age_cutoff(&self) -> Option<u64> {
         self.iter().find(|rule| rule.position == 0).map(|rule| rule.cutoff)
     }
 

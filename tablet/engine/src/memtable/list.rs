@@ -16,7 +16,7 @@ pub use crate::snapshot::keys::RowPointer;
 
 /// The rows of one key. A list is never empty.
 #[derive(Clone, Debug)]
-pub struct List {
+pub(crate) struct List {
     newest: RowPointer,
     older: Tree,
 }
@@ -24,14 +24,14 @@ pub struct List {
 impl List {
     /// Creates a list with one row.
     #[must_use]
-    pub fn new(point: RowPointer) -> Self {
+    pub(crate) fn new(point: RowPointer) -> Self {
         Self { newest: point, older: Tree::default() }
     }
 
     /// Builds a list, without spare capacity, from rows ordered newest first. Returns `None` if `rows` is empty or out
     /// of order.
     #[must_use]
-    pub fn ordered(
+    pub(crate) fn ordered(
         mut rows: impl DoubleEndedIterator<Item = RowPointer> + ExactSizeIterator,
     ) -> Option<Self> {
         let newest = rows.next()?;
@@ -45,7 +45,7 @@ impl List {
     }
 
     /// Adds a row.
-    pub fn insert(&mut self, point: RowPointer) {
+    pub(crate) fn insert(&mut self, point: RowPointer) {
         let older = if point.ts >= self.newest.ts {
             std::mem::replace(&mut self.newest, point)
         } else {
@@ -56,20 +56,19 @@ impl List {
 
     /// Returns the number of rows.
     #[must_use]
-    #[allow(clippy::len_without_is_empty)] // never empty
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         1 + self.older.len()
     }
 
     /// The newest row.
-    #[must_use]
-    pub fn newest(&self) -> RowPointer {
+    #[cfg(test)]
+    pub(super) fn newest(&self) -> RowPointer {
         self.newest
     }
 
     /// Returns the number of rows newer than `ts`, which is also the position of the first other row.
     #[must_use]
-    pub fn newer_than(&self, ts: u64) -> usize {
+    pub(crate) fn newer_than(&self, ts: u64) -> usize {
         if self.newest.ts <= ts {
             return 0;
         }
@@ -78,19 +77,19 @@ impl List {
 
     /// Returns the number of rows with a timestamp of at least `ts`.
     #[must_use]
-    pub fn not_older_than(&self, ts: u64) -> usize {
+    pub(crate) fn not_older_than(&self, ts: u64) -> usize {
         ts.checked_sub(1).map_or(self.len(), |before| self.newer_than(before))
     }
 
     /// Returns the number of rows that have not expired. These are the newest ones.
     #[must_use]
-    pub fn count_live(&self, rules: &ExpiryRules) -> usize {
+    pub(crate) fn count_live(&self, rules: &ExpiryRules) -> usize {
         let Ok(live) = rules.count_live(self.len(), |ts| Ok::<_, Infallible>(self.newer_than(ts)));
         live
     }
 
     /// Iterates from `position` to the oldest row.
-    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = RowPointer> + '_ {
+    pub(crate) fn iter_from(&self, position: usize) -> impl Iterator<Item = RowPointer> + '_ {
         let newest = (position == 0).then_some(self.newest);
         let skip = position.saturating_sub(1);
         newest.into_iter().chain(self.older.descend(self.older.len().saturating_sub(skip)))
@@ -98,7 +97,7 @@ impl List {
 
     /// Returns a list that has at least the `count` newest rows, and the number of points that were copied for it.
     #[must_use]
-    pub fn copy_newest(&self, count: usize) -> (Self, usize) {
+    pub(crate) fn copy_newest(&self, count: usize) -> (Self, usize) {
         if count > LEAF_CAPACITY {
             return (self.clone(), LEAF_CAPACITY);
         }
@@ -115,14 +114,14 @@ impl List {
     }
 
     /// Keeps the `count` newest rows, at least one. Returns how many were removed.
-    pub fn keep(&mut self, count: usize) -> usize {
+    pub(crate) fn keep(&mut self, count: usize) -> usize {
         let gone = self.len().saturating_sub(count.max(1));
         self.older.remove(0..gone);
         gone
     }
 
     /// Removes the rows at these positions. If that would empty the list, it removes nothing and returns `false`.
-    pub fn remove(&mut self, positions: Range<usize>) -> bool {
+    pub(crate) fn remove(&mut self, positions: Range<usize>) -> bool {
         let positions = positions.start..positions.end.min(self.len());
         if positions.len() == self.len() {
             return false;
@@ -140,7 +139,7 @@ impl List {
 
     /// Returns the heap usage in bytes.
     #[must_use]
-    pub fn heap(&self) -> usize {
+    pub(crate) fn heap(&self) -> usize {
         self.older.heap_bytes()
     }
 }

@@ -7,5 +7,5 @@
 //! * [`tree`] is the counted B+ tree in which a list keeps all but its newest row.
 
 pub mod list;
-pub mod table;
-pub mod tree;
+pub(crate) mod table;
+mod tree;

@@ -34,7 +34,7 @@ pub(crate) type Key = SmallVec<[u8; 16]>;
 
 /// A hash table from keys to their rows.
 #[derive(Debug, Default)]
-pub struct Memtable {
+pub(crate) struct Memtable {
     /// Maps hash prefixes to buckets. It is empty until the first insert.
     directory: Vec<u32>,
     depth: u32,
@@ -71,7 +71,7 @@ struct Slot {
 
 /// A row that is waiting for a batched insert.
 #[derive(Debug)]
-pub struct PendingRow {
+pub(crate) struct PendingRow {
     hash: u64,
     key: Key,
     point: RowPointer,
@@ -80,13 +80,13 @@ pub struct PendingRow {
 impl PendingRow {
     /// Creates a pending row and hashes its key.
     #[must_use]
-    pub fn new(key: &[u8], point: RowPointer) -> Self {
+    pub(crate) fn new(key: &[u8], point: RowPointer) -> Self {
         Self { hash: hash(key), key: Key::from_slice(key), point }
     }
 
     /// Returns the hash of the row's key.
     #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 }
@@ -180,13 +180,18 @@ impl Memtable {
     }
 
     /// Inserts a row of a batch.
-    pub fn insert_pending(&mut self, row: &PendingRow) {
+    pub(crate) fn insert_pending(&mut self, row: &PendingRow) {
         self.insert_hashed(row.hash, &row.key, row.point);
     }
 
     /// Inserts a row. Returns the key's hash if the key now has clearly more than `row_limit` rows, and should be
     /// trimmed before the next periodic sweep.
-    pub fn insert(&mut self, key: &[u8], point: RowPointer, row_limit: usize) -> Option<u64> {
+    pub(crate) fn insert(
+        &mut self,
+        key: &[u8],
+        point: RowPointer,
+        row_limit: usize,
+    ) -> Option<u64> {
         let hash = hash(key);
         let rows = self.insert_hashed(hash, key, point);
         (rows == row_limit.saturating_add(row_limit / 8 + SURPLUS_ROWS)).then_some(hash)
@@ -209,7 +214,7 @@ impl Memtable {
     }
 
     /// Adds a key with all its rows. The key must not exist yet.
-    pub fn load(&mut self, key: &[u8], list: List) {
+    pub(crate) fn load(&mut self, key: &[u8], list: List) {
         self.rows += list.len() as u64;
         self.note_timestamp(list.iter_from(list.len() - 1).next().map_or(0, |oldest| oldest.ts));
         self.add(hash(key), Slot { key: Key::from_slice(key), list });
@@ -221,13 +226,13 @@ impl Memtable {
 
     /// Returns a lower bound of all timestamps, or `None` if the index is empty.
     #[must_use]
-    pub fn oldest(&self) -> Option<u64> {
+    pub(crate) fn oldest(&self) -> Option<u64> {
         self.oldest
     }
 
     /// Returns `false` if the oldest timestamp and the number of rows prove that none has expired.
     #[must_use]
-    pub fn may_have_expired_rows(&self, rules: &ExpiryRules) -> bool {
+    pub(crate) fn may_have_expired_rows(&self, rules: &ExpiryRules) -> bool {
         let last_position = self.rows - self.keys;
         self.oldest.is_some_and(|oldest| rules.is_expired(oldest, last_position))
     }
@@ -287,14 +292,14 @@ impl Memtable {
 
     /// The rows of a key.
     #[must_use]
-    pub fn get(&self, key: &[u8]) -> Option<&List> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&List> {
         let hash = hash(key);
         let bucket = self.bucket(hash)?;
         bucket.find(tag(hash), key).map(|at| &bucket.slots[at].list)
     }
 
     /// Changes the rows of a key. If `change` returns `false`, the key is removed.
-    pub fn change(&mut self, key: &[u8], change: impl FnOnce(&mut List) -> bool) {
+    pub(crate) fn change(&mut self, key: &[u8], change: impl FnOnce(&mut List) -> bool) {
         let hash = hash(key);
         let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else { return };
         let entry = self.entry(hash);
@@ -303,7 +308,8 @@ impl Memtable {
     }
 
     /// Removes a key with all its rows.
-    pub fn remove(&mut self, key: &[u8]) {
+    #[cfg(test)]
+    fn remove(&mut self, key: &[u8]) {
         self.change(key, |_| false);
     }
 
@@ -333,12 +339,12 @@ impl Memtable {
 
     /// Iterates over the keys and their rows in key order, starting at `key` or its successor. An empty `key` starts at
     /// the first key.
-    pub fn iter_from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> + use<'_> {
+    pub(crate) fn iter_from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> + use<'_> {
         self.iter_from_hash(start_hash(key), key)
     }
 
     /// Like [`iter_from`](Self::iter_from), but starts at the first key that is not before this hash and key.
-    pub fn iter_from_hash(
+    pub(crate) fn iter_from_hash(
         &self,
         first: u64,
         key: &[u8],
@@ -359,7 +365,7 @@ impl Memtable {
 
     /// Iterates over about `count` keys and their rows, or over all keys if there are fewer. The choice depends only on
     /// the hashes of the keys.
-    pub fn sample_keys(&self, count: usize) -> impl Iterator<Item = (&[u8], &List)> {
+    pub(crate) fn sample_keys(&self, count: usize) -> impl Iterator<Item = (&[u8], &List)> {
         let stride = (self.keys as usize).div_ceil(count).max(1);
         let slots = self.buckets.iter().step_by(stride).flat_map(|bucket| &bucket.slots);
         slots.map(|slot| (slot.key.as_slice(), &slot.list))
@@ -367,25 +373,25 @@ impl Memtable {
 
     /// Returns whether `one` precedes `other` in key order.
     #[must_use]
-    pub fn key_precedes(one: &[u8], other: &[u8]) -> bool {
+    pub(crate) fn key_precedes(one: &[u8], other: &[u8]) -> bool {
         (hash(one), one) < (hash(other), other)
     }
 
     /// Returns the total number of rows.
     #[must_use]
-    pub fn rows(&self) -> u64 {
+    pub(crate) fn rows(&self) -> u64 {
         self.rows
     }
 
     /// Returns the number of keys.
     #[must_use]
-    pub fn keys(&self) -> u64 {
+    pub(crate) fn keys(&self) -> u64 {
         self.keys
     }
 
     /// Returns the heap usage of the index in bytes.
     #[must_use]
-    pub fn heap(&self) -> usize {
+    pub(crate) fn heap(&self) -> usize {
         self.heap
             + self.directory.capacity() * size_of::<u32>()
             + self.buckets.capacity() * size_of::<Bucket>()
@@ -401,7 +407,7 @@ impl Memtable {
     /// Scans `count` buckets for expired rows, starting at the hash `from`. Returns the hash range of the buckets that
     /// have some, and the hash at which to continue, which is `None` at the end.
     #[must_use]
-    pub fn find_expired(
+    pub(crate) fn find_expired(
         &self,
         from: u64,
         count: usize,
@@ -423,7 +429,7 @@ impl Memtable {
 
     /// Removes the expired rows of the keys in a hash range. The result depends only on the rows and the arguments.
     /// Readers see no change, because they skip expired rows.
-    pub fn expire(&mut self, keys: &RangeInclusive<u64>, rules: &ExpiryRules) {
+    pub(crate) fn expire(&mut self, keys: &RangeInclusive<u64>, rules: &ExpiryRules) {
         let mut next = Some(*keys.start());
         while let Some((bucket, last)) =
             next.filter(|at| keys.contains(at)).and_then(|at| self.covering(at))

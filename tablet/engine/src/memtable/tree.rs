@@ -24,7 +24,7 @@ const MAX_CHILDREN: usize = 64;
 
 /// A tree of points. A clone copies at most one leaf, and shares the nodes until either tree changes them.
 #[derive(Clone, Debug)]
-pub enum Tree {
+pub(crate) enum Tree {
     /// All points in one array.
     Leaf(Vec<RowPointer>),
     /// Points in several subtrees.
@@ -33,7 +33,7 @@ pub enum Tree {
 
 /// An internal node of the tree.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub(crate) struct Node {
     len: usize,
     heap_bytes: usize,
     children: Vec<Child>,
@@ -71,7 +71,7 @@ fn insertion_index(points: &[RowPointer], ts: u64) -> usize {
 impl Tree {
     /// Builds a tree from sorted points, without spare capacity.
     #[must_use]
-    pub fn new(mut points: Vec<RowPointer>) -> Self {
+    pub(crate) fn new(mut points: Vec<RowPointer>) -> Self {
         if points.len() <= LEAF_CAPACITY {
             points.shrink_to_fit();
             return Self::Leaf(points);
@@ -106,7 +106,7 @@ impl Tree {
 
     /// Returns the number of points.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         match self {
             Self::Leaf(points) => points.len(),
             Self::Node(node) => node.len,
@@ -115,13 +115,13 @@ impl Tree {
 
     /// Returns whether the tree has no points.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the heap memory that the tree uses, in bytes.
     #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         match self {
             Self::Leaf(points) => points.capacity() * size_of::<RowPointer>(),
             Self::Node(node) => node.heap_bytes,
@@ -129,7 +129,7 @@ impl Tree {
     }
 
     /// Inserts a point after all points that are not newer.
-    pub fn insert(&mut self, point: RowPointer) {
+    pub(crate) fn insert(&mut self, point: RowPointer) {
         if let Some(right) = self.insert_or_split(point) {
             let left = std::mem::take(self);
             *self = Self::from_children(vec![left, right]);
@@ -165,7 +165,7 @@ impl Tree {
 
     /// Returns the number of points with a timestamp of at most `ts`.
     #[must_use]
-    pub fn count_up_to(&self, ts: u64) -> usize {
+    pub(crate) fn count_up_to(&self, ts: u64) -> usize {
         match self {
             Self::Leaf(points) => insertion_index(points, ts),
             Self::Node(node) => {
@@ -195,12 +195,12 @@ impl Tree {
 
     /// Iterates over the `count` oldest points, newest first.
     #[must_use]
-    pub fn descend(&self, count: usize) -> DescendingIter<'_> {
+    pub(crate) fn descend(&self, count: usize) -> DescendingIter<'_> {
         DescendingIter { tree: self, leaf: [].iter(), remaining: count.min(self.len()) }
     }
 
     /// Removes the newest point.
-    pub fn pop(&mut self) -> Option<RowPointer> {
+    pub(crate) fn pop(&mut self) -> Option<RowPointer> {
         let last = self.descend(self.len()).next();
         let len = self.len();
         self.remove(len.saturating_sub(1)..len);
@@ -208,7 +208,7 @@ impl Tree {
     }
 
     /// Removes the points with these ranks, and frees their memory.
-    pub fn remove(&mut self, ranks: Range<usize>) {
+    pub(crate) fn remove(&mut self, ranks: Range<usize>) {
         if ranks.is_empty() {
             return;
         }
@@ -285,7 +285,7 @@ impl Node {
 }
 
 /// An iterator over the points below a rank, newest first.
-pub struct DescendingIter<'a> {
+pub(crate) struct DescendingIter<'a> {
     tree: &'a Tree,
     leaf: std::slice::Iter<'a, RowPointer>,
     /// The number of points before those in `leaf`.

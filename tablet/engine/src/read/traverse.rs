@@ -23,7 +23,7 @@ use crate::rows::key_rows::KeyRows;
 use crate::store::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows in a page.
-pub const MAX_PAGE_ROWS: usize = 1000;
+pub(crate) const MAX_PAGE_ROWS: usize = 1000;
 /// The approximate maximum size of a page.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The first byte of a cursor. Cursors of earlier versions start with a different byte.

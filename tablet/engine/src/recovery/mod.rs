@@ -7,7 +7,7 @@
 //! * [`replay`] applies a range of entries again.
 //! * [`replica_log`] locates the entries of one replica, and uses the sparse [`offset_index`] for older ones.
 
-pub mod load_and_save;
+mod load_and_save;
 pub mod loading;
 pub mod log_scan;
 pub mod offset_index;

@@ -119,7 +119,7 @@ impl ReplaySource<'_> {
     ///
     /// # Errors
     /// Fails for the same reasons as [`replay`](Self::replay).
-    pub fn replay_with(
+    pub(crate) fn replay_with(
         self,
         entries: RangeInclusive<Offset>,
         store: &mut Store,

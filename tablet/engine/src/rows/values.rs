@@ -19,7 +19,7 @@ use crate::memtable::list::RowPointer;
 use crate::snapshot::Snapshot;
 
 /// The location flag for a value in the snapshot. Log positions are never this large.
-pub const IN_SNAPSHOT: u64 = 1 << 63;
+pub(crate) const IN_SNAPSHOT: u64 = 1 << 63;
 /// The location flag for a value without its own checksum, as written by earlier versions.
 pub const NO_CHECKSUM: u64 = 1 << 62;
 
@@ -128,7 +128,7 @@ impl ValueFiles {
 
     /// Returns whether the values at all `places` can be read without waiting for the disk.
     #[must_use]
-    pub fn are_resident(&self, mut places: impl Iterator<Item = u64> + Clone) -> bool {
+    pub(crate) fn are_resident(&self, mut places: impl Iterator<Item = u64> + Clone) -> bool {
         self.are_close_and_resident(places.clone()) || places.all(|place| self.is_resident(place))
     }
 
@@ -191,7 +191,7 @@ impl ValueFiles {
     ///
     /// # Errors
     /// Fails if the value is corrupt.
-    pub fn with_value<R>(
+    pub(crate) fn with_value<R>(
         &self,
         position: u64,
         see: impl FnOnce(&[u8]) -> R,
@@ -229,7 +229,7 @@ impl ValueFiles {
 
     /// Returns the length of the value at `position` without reading or verifying the value.
     #[must_use]
-    pub fn value_len(&self, position: u64) -> Option<usize> {
+    pub(crate) fn value_len(&self, position: u64) -> Option<usize> {
         let (len, rest) = self.bytes_from(position)?.split_first_chunk()?;
         Some(u32::from_le_bytes(*len) as usize).filter(|len| *len <= rest.len())
     }
@@ -262,7 +262,7 @@ pub struct ValueReader<'a> {
 impl<'a> ValueReader<'a> {
     /// Enables read-ahead in the snapshot, for a read that follows the order of an index.
     #[must_use]
-    pub fn with_read_ahead(self) -> Self {
+    pub(crate) fn with_read_ahead(self) -> Self {
         Self { snapshot_read_to: Some(0), ..self }
     }
 
@@ -299,7 +299,7 @@ impl<'a> ValueReader<'a> {
 
     /// Prefetches the start of the value at `position`. The CPU itself prefetches the rest of a long value.
     #[inline(always)]
-    pub fn prefetch_head(&self, position: u64) {
+    pub(crate) fn prefetch_head(&self, position: u64) {
         self.prefetch::<PREFETCH_BYTES>(position);
     }
 
@@ -308,7 +308,7 @@ impl<'a> ValueReader<'a> {
     /// # Errors
     /// Fails if the value is corrupt.
     #[inline(always)]
-    pub fn with_value<R>(
+    pub(crate) fn with_value<R>(
         &mut self,
         position: u64,
         see: impl FnOnce(&[u8]) -> R,
@@ -323,7 +323,7 @@ impl<'a> ValueReader<'a> {
     /// # Errors
     /// Fails if a value is corrupt.
     #[inline(never)]
-    pub fn with_batch<R>(
+    pub(crate) fn with_batch<R>(
         &mut self,
         points: &[RowPointer],
         max_rows: usize,

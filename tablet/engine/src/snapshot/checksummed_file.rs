@@ -86,7 +86,7 @@ impl Writer {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn append_length_prefixed(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn append_length_prefixed(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.extend(&len.to_le_bytes());
         self.extend(bytes);
@@ -97,7 +97,7 @@ impl Writer {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn flush_if_full(&mut self) -> io::Result<()> {
+    pub(crate) fn flush_if_full(&mut self) -> io::Result<()> {
         if self.buffer.len() < WRITE_BUFFER_BYTES {
             return Ok(());
         }
@@ -160,7 +160,7 @@ pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<VerifiedFile<'_
 ///
 /// # Errors
 /// Returns the first corruption found.
-pub fn check_frame(
+pub(crate) fn check_frame(
     file: &[u8],
     magic: [u8; 8],
     newest: u32,
@@ -282,7 +282,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 
 /// Reads a little-endian `u64` at byte offset `at`.
 #[must_use]
-pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     bytes.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b))
 }
 

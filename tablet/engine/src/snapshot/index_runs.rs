@@ -94,7 +94,7 @@ impl IndexRuns {
 
     /// Returns the heap usage in bytes.
     #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         let heap_bytes = |layer: &Layer| {
             let copied_file = layer.file.file().map().heap_bytes();
             layer.run().heap_bytes() + layer.dead.heap_bytes() + copied_file
@@ -104,7 +104,7 @@ impl IndexRuns {
 
     /// Returns whether this is an unchanged clone of `other`.
     #[must_use]
-    pub fn is_clone_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
         self.layers.as_ref().map(Arc::as_ptr) == other.layers.as_ref().map(Arc::as_ptr)
     }
 

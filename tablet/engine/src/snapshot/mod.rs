@@ -27,7 +27,7 @@
 
 pub mod checksummed_file;
 pub mod files;
-pub mod header;
+mod header;
 mod index_runs;
 pub mod keys;
 pub mod manifest;
@@ -162,13 +162,13 @@ impl SnapshotFile {
 
     /// Returns the file offset and the bytes of the entire value section.
     #[must_use]
-    pub fn value_section(&self) -> Option<(u64, &[u8])> {
+    pub(crate) fn value_section(&self) -> Option<(u64, &[u8])> {
         Some((PREAMBLE_BYTES as u64, self.values_from(PREAMBLE_BYTES as u64)?))
     }
 
     /// Returns whether a disk error occurred in this range of the mapping. Call this after reading the bytes.
     #[must_use]
-    pub fn is_unreadable(&self, position: u64, len: usize) -> bool {
+    pub(crate) fn is_unreadable(&self, position: u64, len: usize) -> bool {
         // The offset came from the mapping, so the cast cannot truncate.
         self.map().is_unreadable(position as usize..(position as usize).saturating_add(len))
     }

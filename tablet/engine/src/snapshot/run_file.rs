@@ -42,13 +42,17 @@ pub struct TimeSample {
 
 impl TimeSample {
     /// Estimates the share of the run's rows that a predicate of their number and timestamp selects.
-    pub fn share_of_rows(&self, is_selected: impl Fn(u64, u64) -> bool) -> f64 {
+    pub(crate) fn share_of_rows(&self, is_selected: impl Fn(u64, u64) -> bool) -> f64 {
         share(&self.by_rows, is_selected)
     }
 
     /// Returns the share of the run's bytes that the selected rows have, if it is clearly higher than `share_of_rows`,
     /// and otherwise that more precise figure.
-    pub fn weighted(&self, share_of_rows: f64, is_selected: impl Fn(u64, u64) -> bool) -> f64 {
+    pub(crate) fn weighted(
+        &self,
+        share_of_rows: f64,
+        is_selected: impl Fn(u64, u64) -> bool,
+    ) -> f64 {
         let share_of_bytes = share(&self.by_bytes, is_selected);
         let are_larger = share_of_bytes > 1.5 * share_of_rows + MIN_SIGNIFICANT_SHARE;
         if are_larger { share_of_bytes } else { share_of_rows }
@@ -164,7 +168,7 @@ impl RunFile {
 
     /// Returns the sample of timestamps, if it has been [taken](Self::sample_times).
     #[must_use]
-    pub fn time_sample(&self) -> Option<&TimeSample> {
+    pub(crate) fn time_sample(&self) -> Option<&TimeSample> {
         self.time_sample.get()
     }
 

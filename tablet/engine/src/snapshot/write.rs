@@ -85,7 +85,7 @@ impl Writer {
 
     /// Returns the number of bytes that a value of length `len` takes in a file of this format.
     #[must_use]
-    pub fn stored_len(format: Format, len: usize) -> u64 {
+    pub(crate) fn stored_len(format: Format, len: usize) -> u64 {
         len as u64 + if format == Format::Plain { 4 } else { 8 }
     }
 

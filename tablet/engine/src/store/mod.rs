@@ -28,7 +28,7 @@
 //! The [front page](crate) lists the operations. The tablet calls them under its shard lock. Snapshots are built from a separate store.
 
 pub mod key_count;
-pub(crate) mod obsolete_runs;
+mod obsolete_runs;
 pub(crate) mod progress;
 pub(crate) mod same_time_rows;
 pub mod size;

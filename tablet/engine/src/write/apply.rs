@@ -143,7 +143,7 @@ impl Store {
     }
 
     /// Returns the rows that the last entry skipped, if it was a put-if-absent that stored others.
-    pub fn take_skipped_rows(&mut self) -> Vec<Range<u32>> {
+    pub(crate) fn take_skipped_rows(&mut self) -> Vec<Range<u32>> {
         std::mem::take(&mut self.skipped_rows)
     }
 

@@ -25,7 +25,7 @@ const GROUP_BITS: u32 = 12;
 
 /// Collected rows, by index.
 #[derive(Default)]
-pub struct InsertBatch {
+pub(crate) struct InsertBatch {
     rows: Vec<Vec<PendingRow>>,
     count: usize,
     order: Vec<u32>,
@@ -37,7 +37,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails for the same reasons as [`apply`](Self::apply).
-    pub fn apply_batched(
+    pub(crate) fn apply_batched(
         &mut self,
         log: &Log,
         bulk: &mut InsertBatch,
@@ -85,7 +85,7 @@ impl Store {
     }
 
     /// Inserts the collected rows into the indexes.
-    pub fn flush_batch(&mut self, bulk: &mut InsertBatch) {
+    pub(crate) fn flush_batch(&mut self, bulk: &mut InsertBatch) {
         for (at, rows) in bulk.rows.iter_mut().enumerate() {
             if let Some(index) = self.memtables.get_mut(at) {
                 sort_by_hash_prefix(rows, &mut bulk.order);

@@ -8,16 +8,16 @@
 //! * Deletions: [`delete`] removes rows from one index, and [`secondary_entries`] from the others.
 //! * Expiry: [`apply_rules`] sets the rules, and [`trim`] frees the rows that they select. [`expire`] works key by key.
 
-pub(crate) mod apply;
-pub(crate) mod apply_rules;
-pub mod bulk;
-pub(crate) mod condition;
-pub(crate) mod delete;
+mod apply;
+mod apply_rules;
+pub(crate) mod bulk;
+mod condition;
+mod delete;
 mod encode;
 pub mod expire;
-pub(crate) mod points;
-pub(crate) mod replace;
-pub(crate) mod same_time;
-pub(crate) mod secondary_entries;
-pub(crate) mod trim;
-pub mod validate;
+mod points;
+mod replace;
+mod same_time;
+mod secondary_entries;
+mod trim;
+mod validate;

@@ -22,7 +22,7 @@ use crate::format::{Format, LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
 ///
 /// # Errors
 /// Fails if the request is invalid.
-pub fn put(
+pub(crate) fn put(
     table: &Table,
     times: &[Option<usize>],
     request: &pb::PutRequest,
@@ -181,7 +181,7 @@ fn start_merging_put(
 ///
 /// # Errors
 /// Fails if the request is invalid.
-pub fn delete(
+pub(crate) fn delete(
     table: &Table,
     request: &pb::DeleteRequest,
     format: Format,

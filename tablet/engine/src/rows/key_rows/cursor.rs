@@ -13,7 +13,7 @@ const VISITED_ROWS_PER_SPAN: usize = 256;
 
 /// Consecutive rows of a key that are stored together.
 #[derive(Clone, Debug)]
-pub enum Span<'a> {
+pub(crate) enum Span<'a> {
     /// Positions in the key's list in the memtable.
     Memtable(&'a List, Range<usize>),
     /// The number of a run, and live rows of it.
@@ -23,7 +23,7 @@ pub enum Span<'a> {
 impl Span<'_> {
     /// Returns the number of rows, which is at least 1.
     #[must_use]
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         match self {
             Self::Memtable(_, positions) => positions.len(),
             Self::Run(_, rows) => (rows.end - rows.start) as usize,
@@ -33,7 +33,7 @@ impl Span<'_> {
 
 /// The maximum number of rows in a [`Span`] of each kind. Both must be positive.
 #[derive(Clone, Copy, Debug)]
-pub struct SpanLimit {
+pub(crate) struct SpanLimit {
     /// The limit for rows in the memtable.
     pub memtable: usize,
     /// The limit for rows in a run.
@@ -77,11 +77,10 @@ impl RunRows<'_> {
     }
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl<'a> KeyRows<'a> {
     /// Places the cursor at the first row with a timestamp of at most `ts`.
     #[inline]
-    pub fn seek(&mut self, ts: u64) {
+    pub(crate) fn seek(&mut self, ts: u64) {
         self.cursor_ts = ts;
         self.memtable_position = self.memtable.map_or(0, |list| list.newer_than(ts));
         self.runs.iter_mut().for_each(|run| run.remaining = None);
@@ -89,7 +88,7 @@ impl<'a> KeyRows<'a> {
 
     /// Places the cursor at a position, or at the end if there are fewer rows.
     #[inline]
-    pub fn seek_position(&mut self, position: usize) -> Result<(), ReadError> {
+    pub(crate) fn seek_position(&mut self, position: usize) -> Result<(), ReadError> {
         let before = self.anchors.iter().filter(|(_, newer)| *newer <= position);
         let (ts, newer) = before.max_by_key(|(_, newer)| *newer).copied().unwrap_or((u64::MAX, 0));
         self.seek(ts);
@@ -97,7 +96,7 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Advances the cursor by `count` rows, or to the end.
-    pub fn skip(&mut self, mut count: usize) -> Result<(), ReadError> {
+    pub(crate) fn skip(&mut self, mut count: usize) -> Result<(), ReadError> {
         for _ in 0..MAX_SKIPPED_SPANS {
             if count == 0 {
                 return Ok(());
@@ -173,7 +172,7 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the rows at the cursor and advances it, or returns `None` at the end.
     #[inline]
-    pub fn next_span(&mut self, limit: SpanLimit) -> Result<Option<Span<'a>>, ReadError> {
+    pub(crate) fn next_span(&mut self, limit: SpanLimit) -> Result<Option<Span<'a>>, ReadError> {
         let (Some(first), second) = self.first_heads()? else { return Ok(None) };
         // The span ends at its first row with a timestamp of at most this.
         let end_ts = second.and_then(|second| {
@@ -200,7 +199,7 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Returns the row at the cursor and advances it, or returns `None` at the end.
-    pub fn next_row(&mut self) -> Result<Option<RowPointer>, ReadError> {
+    pub(crate) fn next_row(&mut self) -> Result<Option<RowPointer>, ReadError> {
         let mut row = None;
         self.visit(1, |point| row.replace(point).is_none())?;
         Ok(row)
@@ -209,7 +208,7 @@ impl<'a> KeyRows<'a> {
     /// Passes up to `limit` rows from the cursor on to `visit`, for as long as it returns `true`. If it returns `false`,
     /// the cursor must be placed again before its next use.
     #[inline]
-    pub fn visit(
+    pub(crate) fn visit(
         &mut self,
         mut limit: usize,
         mut visit: impl FnMut(RowPointer) -> bool,
@@ -252,7 +251,10 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Returns the rows at a range of positions.
-    pub fn rows_at(&mut self, positions: Range<usize>) -> Result<Vec<RowPointer>, ReadError> {
+    pub(crate) fn rows_at(
+        &mut self,
+        positions: Range<usize>,
+    ) -> Result<Vec<RowPointer>, ReadError> {
         let mut points = Vec::new();
         if !positions.is_empty() {
             self.seek_position(positions.start)?;
@@ -265,7 +267,7 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Appends up to `limit` rows with the timestamp `ts` to `points`, after skipping the first `skipped` of them.
-    pub fn collect_at_time(
+    pub(crate) fn collect_at_time(
         &mut self,
         ts: u64,
         skipped: usize,

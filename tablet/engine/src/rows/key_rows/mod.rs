@@ -21,9 +21,9 @@ use crate::expiry::ttl::ExpiryRules;
 use crate::memtable::list::{List, RowPointer};
 use crate::snapshot::Layer;
 
-pub use self::cursor::{Span, SpanLimit};
-pub use self::removal::{Removal, position_in_list};
-pub use self::walk::KeyWalk;
+pub(crate) use self::cursor::{Span, SpanLimit};
+pub(crate) use self::removal::{Removal, position_in_list};
+pub(crate) use self::walk::KeyWalk;
 pub use crate::snapshot::manifest::MAX_RUNS;
 
 /// The flag of a [`RowPointer`] whose position is `IN_RUN + run * MAX_ROWS + row`.
@@ -34,7 +34,7 @@ const DECODE_AHEAD_ROWS: usize = 256;
 /// Returns whether a row pointer's position refers to a run.
 #[inline]
 #[must_use]
-pub fn is_in_run(position: u64) -> bool {
+pub(crate) fn is_in_run(position: u64) -> bool {
     position >> 61 == 1
 }
 
@@ -124,7 +124,7 @@ impl<'a> RunRows<'a> {
 /// The rows of the selected key.
 ///
 /// Methods fail if a run is corrupt, or if data is not in memory and [`DiskAccess::NoWait`] is in effect.
-pub struct KeyRows<'a> {
+pub(crate) struct KeyRows<'a> {
     key: &'a [u8],
     memtable: Option<&'a List>,
     runs: Vec<RunRows<'a>>,
@@ -135,11 +135,10 @@ pub struct KeyRows<'a> {
     anchors: SmallVec<[(u64, usize); 4]>,
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl<'a> KeyRows<'a> {
     /// Creates the list of a key whose rows in the memtable are `memtable`. Nothing is read yet.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         key: &'a [u8],
         memtable: Option<&'a List>,
         layers: &'a [Layer],
@@ -158,7 +157,7 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Selects another key, and keeps the blocks that have been read.
-    pub fn select(&mut self, key: &'a [u8], memtable: Option<&'a List>) {
+    pub(crate) fn select(&mut self, key: &'a [u8], memtable: Option<&'a List>) {
         self.runs.iter_mut().for_each(|run| run.presence = Presence::Unknown);
         self.reset(key, memtable);
     }
@@ -172,13 +171,13 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the selected key.
     #[must_use]
-    pub fn key(&self) -> &'a [u8] {
+    pub(crate) fn key(&self) -> &'a [u8] {
         self.key
     }
 
     /// Returns the number of rows with a timestamp in this range.
     #[inline]
-    pub fn count_between(&mut self, times: RangeInclusive<u64>) -> Result<usize, ReadError> {
+    pub(crate) fn count_between(&mut self, times: RangeInclusive<u64>) -> Result<usize, ReadError> {
         if times.is_empty() {
             return Ok(0);
         }
@@ -193,7 +192,7 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the number of rows.
     #[inline]
-    pub fn count(&mut self) -> Result<usize, ReadError> {
+    pub(crate) fn count(&mut self) -> Result<usize, ReadError> {
         let mut count = self.memtable.map_or(0, List::len);
         for run in &mut self.runs {
             let rows = run.locate(self.key)?;
@@ -204,7 +203,7 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the number of rows newer than `ts`, which is also the position of the first other row.
     #[inline]
-    pub fn newer_than(&mut self, ts: u64) -> Result<usize, ReadError> {
+    pub(crate) fn newer_than(&mut self, ts: u64) -> Result<usize, ReadError> {
         let Some(next) = ts.checked_add(1) else { return Ok(0) };
         let count = self.count_between(next..=u64::MAX)?;
         if self.anchors.len() < self.anchors.inline_size() {
@@ -215,7 +214,7 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the number of rows with a timestamp of at least `ts`.
     #[inline]
-    pub fn not_older_than(&mut self, ts: u64) -> Result<usize, ReadError> {
+    pub(crate) fn not_older_than(&mut self, ts: u64) -> Result<usize, ReadError> {
         match ts.checked_sub(1) {
             Some(before) => self.newer_than(before),
             None => self.count(),
@@ -223,14 +222,18 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Returns the number of rows that have not expired. These are the newest ones.
-    pub fn count_live(&mut self, rules: &ExpiryRules) -> Result<usize, ReadError> {
+    pub(crate) fn count_live(&mut self, rules: &ExpiryRules) -> Result<usize, ReadError> {
         rules.count_live(self.count()?, |ts| self.newer_than(ts))
     }
 
     /// Like [`not_older_than`](Self::not_older_than), but omits the rows that `removed` selects. Cursors count back from
     /// this position, so it must not depend on whether a replica has freed those rows.
     #[inline]
-    pub fn end_of_time(&mut self, ts: u64, removed: &ExpiryRules) -> Result<usize, ReadError> {
+    pub(crate) fn end_of_time(
+        &mut self,
+        ts: u64,
+        removed: &ExpiryRules,
+    ) -> Result<usize, ReadError> {
         let end = self.not_older_than(ts)?;
         if removed.is_empty() {
             return Ok(end);
@@ -240,7 +243,7 @@ impl<'a> KeyRows<'a> {
 
     /// Returns whether the runs have more than `count` live rows of the key. Runs that have been searched already are
     /// considered first.
-    pub fn has_more_in_runs(&mut self, count: u64) -> Result<bool, ReadError> {
+    pub(crate) fn has_more_in_runs(&mut self, count: u64) -> Result<bool, ReadError> {
         let known =
             |run: &RunRows<'_>| Some(run.layer.dead.count_live(run.present()?.rows.clone()));
         let mut found: u64 = self.runs.iter().filter_map(known).sum();
@@ -257,7 +260,7 @@ impl<'a> KeyRows<'a> {
     /// Returns all rows of the key, if they are known to be consecutive live rows of a single run.
     #[inline]
     #[must_use]
-    pub fn as_single_span(&self) -> Option<Span<'a>> {
+    pub(crate) fn as_single_span(&self) -> Option<Span<'a>> {
         let mut holders =
             self.runs.iter().enumerate().filter(|(_, run)| run.presence != Presence::Absent);
         let (number, run) = holders.next().filter(|_| self.memtable.is_none())?;
@@ -269,7 +272,7 @@ impl<'a> KeyRows<'a> {
 
     /// Calls `read` with the reader of a run.
     #[inline]
-    pub fn read_run<R>(
+    pub(crate) fn read_run<R>(
         &mut self,
         run: usize,
         read: impl FnOnce(&mut RunReader<'a>) -> Result<R, RunError>,
@@ -278,7 +281,7 @@ impl<'a> KeyRows<'a> {
     }
 
     /// Decodes the leading rows of a non-empty range of a run. Returns their timestamps and values.
-    pub fn read_run_rows(
+    pub(crate) fn read_run_rows(
         &mut self,
         run: usize,
         rows: Range<u64>,
@@ -303,7 +306,7 @@ impl<'a> KeyRows<'a> {
     /// Returns the value of the first of `points`, which must be [in a run](is_in_run). It may belong to any key. The
     /// other points tell which rows to decode along with it.
     #[inline]
-    pub fn run_value(&mut self, points: &[RowPointer]) -> Result<&[u8], ReadError> {
+    pub(crate) fn run_value(&mut self, points: &[RowPointer]) -> Result<&[u8], ReadError> {
         let (number, row) = run_and_row(points[0].position);
         let missing = || ReadError::Corrupt("a row refers to a run that does not exist".into());
         let RunRows { layer, reader, values, .. } =

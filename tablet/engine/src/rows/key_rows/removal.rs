@@ -20,7 +20,7 @@ const SEARCH_COST_ROWS: usize = 128;
 
 /// Rows to remove from one key. It is valid until the key changes.
 #[derive(Debug, Default)]
-pub struct Removal {
+pub(crate) struct Removal {
     /// Positions in the memtable's list, ascending.
     memtable: SmallVec<[Range<usize>; 1]>,
     /// The numbers of runs, and rows of them.
@@ -32,12 +32,12 @@ pub struct Removal {
 impl Removal {
     /// Returns whether no row is removed.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.memtable.is_empty() && self.runs.is_empty()
     }
 
     /// Removes the rows from an index.
-    pub fn apply(self, key: &[u8], memtable: &mut Memtable, runs: &mut IndexRuns) {
+    pub(crate) fn apply(self, key: &[u8], memtable: &mut Memtable, runs: &mut IndexRuns) {
         if !self.memtable.is_empty() {
             let mut ranges = self.memtable.into_iter().rev();
             memtable.change(key, |list| ranges.all(|positions| list.remove(positions)));
@@ -47,10 +47,12 @@ impl Removal {
     }
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl KeyRows<'_> {
     /// Plans the removal of ranges of positions, which must be ascending and disjoint.
-    pub fn removal_of_ranges(&mut self, ranges: &[Range<usize>]) -> Result<Removal, ReadError> {
+    pub(crate) fn removal_of_ranges(
+        &mut self,
+        ranges: &[Range<usize>],
+    ) -> Result<Removal, ReadError> {
         let mut removal = Removal::default();
         for range in ranges.iter().filter(|range| !range.is_empty()) {
             let (first, starts) = self.split_at(range.start)?;
@@ -85,7 +87,7 @@ impl KeyRows<'_> {
 
     /// Returns whether a row that the key once had has not been removed.
     #[must_use]
-    pub fn contains(&self, point: RowPointer) -> bool {
+    pub(crate) fn contains(&self, point: RowPointer) -> bool {
         if !is_in_run(point.position) {
             return self.memtable.is_some_and(|list| position_in_list(list, point).is_some());
         }
@@ -94,7 +96,7 @@ impl KeyRows<'_> {
     }
 
     /// Plans the removal of distinct rows of the key.
-    pub fn removal_of_rows(&mut self, points: &[RowPointer]) -> Result<Removal, ReadError> {
+    pub(crate) fn removal_of_rows(&mut self, points: &[RowPointer]) -> Result<Removal, ReadError> {
         let mut removal = Removal::default();
         let (in_runs, mut in_memtable): (Vec<RowPointer>, Vec<_>) =
             points.iter().partition(|point| is_in_run(point.position));
@@ -143,7 +145,7 @@ fn positions_in_list(list: &List, points: &[RowPointer]) -> SmallVec<[usize; 4]>
 
 /// Returns the position of a row in a list, or `None` if the list does not have it.
 #[must_use]
-pub fn position_in_list(list: &List, point: RowPointer) -> Option<usize> {
+pub(crate) fn position_in_list(list: &List, point: RowPointer) -> Option<usize> {
     // Among equal timestamps, the rows in the log come first, from its end backwards. Those of a full snapshot follow.
     let order = |position: u64| match position & IN_SNAPSHOT {
         0 => (false, !(position & !NO_CHECKSUM)),

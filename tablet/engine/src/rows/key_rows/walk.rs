@@ -10,7 +10,7 @@ use crate::rows::error::ReadError;
 use crate::snapshot::Layer;
 
 /// An iteration over the keys of an index. It also yields keys whose rows are all dead.
-pub struct KeyWalk<'a, I> {
+pub(crate) struct KeyWalk<'a, I> {
     rows: KeyRows<'a>,
     memtable: I,
     /// The next key of the memtable, with its hash.
@@ -23,7 +23,7 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
     ///
     /// # Errors
     /// Fails if a run cannot be read.
-    pub fn new(
+    pub(crate) fn new(
         mut memtable: I,
         layers: &'a [Layer],
         start: (u64, &[u8]),
@@ -43,7 +43,7 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
     /// # Errors
     /// Fails if a run cannot be read.
     #[inline]
-    pub fn advance(&mut self) -> Result<bool, ReadError> {
+    pub(crate) fn advance(&mut self) -> Result<bool, ReadError> {
         let mut next = self.next_in_memtable.map(|(hash, key, _)| (hash, key));
         for run in &mut self.rows.runs {
             if let Some(entry) = run.present().cloned() {
@@ -80,7 +80,7 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
     ///
     /// # Errors
     /// Fails if the run cannot be read.
-    pub fn skip_keys_of(
+    pub(crate) fn skip_keys_of(
         &mut self,
         run: usize,
         hash_limit: u64,
@@ -109,12 +109,12 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
 
     /// Returns the hash of the selected key.
     #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
     /// Returns the rows of the selected key.
-    pub fn rows(&mut self) -> &mut KeyRows<'a> {
+    pub(crate) fn rows(&mut self) -> &mut KeyRows<'a> {
         &mut self.rows
     }
 }
