@@ -104,7 +104,7 @@ def main():
         shutil.rmtree(directory, ignore_errors=True)
     print(f"Redis, {records} records: {from_log:.2f} s from the append-only file, {from_rdb:.2f} s from the RDB file")
     bench = subprocess.run(
-        ["cargo", "bench", "-q", "-p", "stela-tablet", "--bench", "engine", "--", str(records)],
+        ["cargo", "bench", "-q", "-p", "stela-engine", "--bench", "engine", "--", str(records)],
         check=True,
         capture_output=True,
         text=True,

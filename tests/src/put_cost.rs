@@ -16,7 +16,7 @@ use stela_types::level::Level;
 
 use self::parts::{PARTITIONS, Partitions, PutCosts, Shape, open, table};
 
-#[path = "../../tablet/benches/engine/workload.rs"]
+#[path = "../../tablet/engine/benches/engine/workload.rs"]
 #[allow(dead_code, clippy::unwrap_used)]
 // The benchmark uses the whole module, and may panic on a failure.
 mod parts;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use stela_common::log::Log;
 use stela_engine::read::query::Get;
 use stela_proto::tablet as pb;
+use stela_storage::log::Log;
 use stela_types::route::partition_of;
 
 use super::scramble;

@@ -1,7 +1,7 @@
 //! Measures the index memory per row in a tablet, both as the allocator counts it and as the index reports it.
 //!
 //! ```text
-//! cargo bench -p stela-tablet --bench memory
+//! cargo bench -p stela-engine --bench memory
 //! ```
 
 #![allow(clippy::unwrap_used)] // any failure should abort the benchmark

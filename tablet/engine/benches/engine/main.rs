@@ -2,7 +2,7 @@
 //! scans, the speedup from a second thread, and the recovery time after a restart.
 //!
 //! ```text
-//! cargo bench -p stela-tablet --bench engine [-- RECORDS]
+//! cargo bench -p stela-engine --bench engine [-- RECORDS]
 //! ```
 //!
 //! The benchmark writes `RECORDS` rows (default 1 million) of 100 bytes to 8 partitions that share one log.
@@ -17,8 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_common::fs::Disk;
-use stela_common::log::Log;
 use stela_engine::format::Format;
 use stela_engine::read::query::{Get, Range};
 use stela_engine::recovery::loading::{self, PendingLoad};
@@ -28,6 +26,8 @@ use stela_engine::snapshot::write::Writer;
 use stela_engine::snapshot::{Header, Snapshot};
 use stela_engine::store::Store;
 use stela_shard::dedup::Dedup;
+use stela_storage::fs::Disk;
+use stela_storage::log::Log;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::route::partition_of;
 
@@ -125,7 +125,7 @@ fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -
 /// Measures recovery time, first from snapshots and then from the log alone.
 fn bench_restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     let snapshot_dir = dir.join("snapshots");
-    stela_common::fs::create_dir_all(&Disk::real(), &snapshot_dir).unwrap();
+    stela_storage::fs::create_dir_all(&Disk::real(), &snapshot_dir).unwrap();
     let start = Instant::now();
     parallel_map((0u32..).zip(&stores).collect(), |(pid, store)| {
         write_snapshot(&log, store, pid, &snapshot_dir, Offset(store.records()));

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use stela_common::fs::Disk;
-use stela_common::log::{BatchRecord, Kind, Log, NewRecord, Options, Position, Recovery};
 use stela_engine::format::Format;
 use stela_engine::store::Store;
 use stela_proto::tablet as pb;
 use stela_shard::dedup::Dedup;
+use stela_storage::fs::Disk;
+use stela_storage::log::{BatchRecord, Kind, Log, NewRecord, Options, Position, Recovery};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
 use stela_types::route::partition_of;
