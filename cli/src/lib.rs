@@ -15,7 +15,6 @@
 
 mod admin;
 mod bench;
-mod completions;
 mod default_cluster;
 mod demo;
 mod environment;

@@ -56,7 +56,7 @@ fn spellings(name: &str) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::flags::{self, Role};
-    use crate::invocation::{COMMANDS, parser_of};
+    use crate::invocation::{COMMANDS, help, parser_of};
 
     /// Returns all commands that clap parses, with their subcommands.
     fn all_commands() -> Vec<Command> {
@@ -121,8 +121,8 @@ mod tests {
 
     #[test]
     fn help_uses_one_spelling() {
-        let mut pages = vec![flags::overview()];
-        pages.extend(Role::ALL.map(flags::role_help));
+        let mut pages = vec![help::overview()];
+        pages.extend(Role::ALL.map(help::role));
         pages.extend(
             all_commands().iter_mut().map(|command| command.render_long_help().to_string()),
         );

@@ -1,4 +1,4 @@
-//! Flags in the format of gflags: one table of definitions, one parser, and help that is generated from the table.
+//! Flags in the format of gflags: one table of definitions, and one parser.
 //!
 //! A value comes from the command line (including the files of `--flagfile`), otherwise from the environment (`STELA_`
 //! and the name of the flag in capitals), otherwise from the table. On the command line the last value wins.
@@ -6,13 +6,11 @@
 mod foreign;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-mod help;
 mod parse;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use help::{overview, role as role_help};
 pub(crate) use parse::{FlagError, Parsed, parse};
 pub(crate) use table::{FLAGS, Flag, Kind, Role, parse_bool};
 

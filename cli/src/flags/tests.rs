@@ -1,6 +1,7 @@
 use stela_golden as golden;
 
 use super::*;
+use crate::invocation::help;
 
 fn parsed(args: &[&str]) -> Parsed {
     parse(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>(), |_| None)
@@ -169,7 +170,7 @@ fn cluster_name_comes_from_either_flag() {
 #[test]
 fn help_fits_a_terminal_and_names_every_flag_of_the_role() {
     for role in Role::ALL {
-        let text = role_help(role);
+        let text = help::role(role);
         assert!(text.lines().all(|l| l.len() <= 110), "{text}");
         for flag in FLAGS.iter().filter(|f| f.roles.contains(&role) && f.name != "role") {
             assert!(
@@ -180,7 +181,7 @@ fn help_fits_a_terminal_and_names_every_flag_of_the_role() {
         }
         assert_eq!(Role::parse(role.word()), Some(role));
         assert_eq!(Role::parse(role.command()), Some(role));
-        assert!(overview().contains(role.command()));
+        assert!(help::overview().contains(role.command()));
     }
 }
 
@@ -234,7 +235,7 @@ fn former_flag_names_are_hidden_aliases() {
         assert!(
             Role::ALL
                 .into_iter()
-                .all(|role| !role_help(role).contains(&crate::spelling::displayed(former))),
+                .all(|role| !help::role(role).contains(&crate::spelling::displayed(former))),
             "{former}"
         );
         let (old, new) = (format!("--{former}=1"), format!("--{current}=2"));

@@ -1,7 +1,7 @@
 //! The help, generated from the tables of flags and commands.
 
-use super::table::{FLAGS, Kind, Role};
-use crate::invocation::{COMMANDS, Command, CommandKind};
+use super::{COMMANDS, Command, CommandKind};
+use crate::flags::{FLAGS, Kind, Role};
 use crate::spelling;
 use crate::sql::STATEMENTS;
 

@@ -1,4 +1,9 @@
 //! Dispatches the command line to a subcommand with its own arguments, or to a role with gflags-style flags.
+//!
+//! [`mod@help`] and [`completions`] describe the command line to users and to their shells.
+
+mod completions;
+pub(crate) mod help;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -13,8 +18,8 @@ use stela_openmldb::migrate as openmldb;
 
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, EXIT_USAGE, VERSION, admin, bench, completions, credentials, default_cluster, demo,
-    environment, eprint_status, fail, ns, print_stdout, server, spelling, sql, tablet,
+    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, default_cluster, demo, environment,
+    eprint_status, fail, ns, print_stdout, server, spelling, sql, tablet,
 };
 
 /// A command of `stela`.
@@ -212,7 +217,7 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     stela_common::version::set_commit(COMMIT);
     let Some(first) = args.first() else {
         // A closed standard error is ignored.
-        let _ = std::io::stderr().write_all(flags::overview().as_bytes());
+        let _ = std::io::stderr().write_all(help::overview().as_bytes());
         return ExitCode::from(EXIT_USAGE);
     };
     let own = |name: &str| COMMANDS.iter().any(|c| c.name == name && c.takes_credentials());
@@ -330,7 +335,7 @@ fn build_details(commit: &str) -> String {
 
 fn help(about: Option<&str>) -> ExitCode {
     let Some(word) = about else {
-        print_stdout(&flags::overview());
+        print_stdout(&help::overview());
         return ExitCode::SUCCESS;
     };
     if let Some(status) = run_clap_command(word, &[word.into(), "--help".into()]) {
@@ -339,7 +344,7 @@ fn help(about: Option<&str>) -> ExitCode {
     let Some(role) = Role::parse(word) else {
         return fail(&format!("no help for '{word}'; stela --help lists the commands"), EXIT_USAGE);
     };
-    print_stdout(&flags::role_help(role));
+    print_stdout(&help::role(role));
     ExitCode::SUCCESS
 }
 

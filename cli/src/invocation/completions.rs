@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, Command, ValueHint};
 
+use super::{COMMANDS, CommandKind, build_parser};
 use crate::flags::{FLAGS, Flag, Kind, Role};
-use crate::invocation::{COMMANDS, CommandKind, build_parser};
 use crate::{credentials, print_stdout, spelling};
 
 /// Wraps the generated function, which does not understand `--flag=value` and offers flags in place of files.
