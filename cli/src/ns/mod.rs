@@ -20,7 +20,6 @@ mod servers;
 mod table;
 #[cfg(test)]
 mod tests;
-mod text;
 mod view;
 
 use std::collections::HashMap;

@@ -5,9 +5,9 @@
 use std::fmt::Write as _;
 
 use stela_common::fs;
+use stela_openmldb::text::{Message, Value};
 use stela_proto::nameserver as pb;
 
-use super::text::{self, Message, Value};
 use super::{Session, view};
 use crate::print::Answer;
 use crate::shell::unsigned;
@@ -57,7 +57,7 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
             return Answer::failed(format!("can not open file {path}")).because(e.to_string());
         }
     };
-    let Some((pid, rows)) = text::parse(&read).as_ref().and_then(partition) else {
+    let Some((pid, rows)) = Message::parse_shell_file(&read).as_ref().and_then(partition) else {
         return Answer::failed("table partition file format error");
     };
     if let Some(error) = find_error(&rows) {
@@ -139,14 +139,17 @@ mod tests {
             replicas: vec![replica("a:1", true, true), replica("b:1", false, false)],
             ..Default::default()
         };
-        let (pid, rows) = partition(&text::parse(&format_partition(&row)).unwrap()).unwrap();
+        let (pid, rows) =
+            partition(&Message::parse_shell_file(&format_partition(&row)).unwrap()).unwrap();
         let rows: Vec<_> = rows.iter().map(|r| (r.endpoint.as_str(), r.leader, r.alive)).collect();
         assert_eq!((pid, rows), (3, vec![("a:1", true, true), ("b:1", false, false)]));
     }
 
     #[test]
     fn invalid_files_get_openmldb_messages() {
-        let read = |text: &str| partition(&text::parse(text)?).map(|(_, rows)| find_error(&rows));
+        let read = |text: &str| {
+            partition(&Message::parse_shell_file(text)?).map(|(_, rows)| find_error(&rows))
+        };
         let one = |endpoint: &str, leader: bool| {
             format!("partition_meta {{ endpoint: \"{endpoint}\" is_leader: {leader} }} ")
         };

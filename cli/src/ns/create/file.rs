@@ -12,11 +12,10 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use stela_common::fs;
+use stela_openmldb::text::{Message, Value};
 use stela_types::defaults::{self, Unspecified};
 use stela_types::options::TableOption;
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
-
-use crate::ns::text::{self, Message, Value};
 
 /// OpenMLDB's defaults.
 const DEFAULT_PARTITIONS: u32 = 8;
@@ -29,7 +28,8 @@ pub(super) fn read(path: &str, unspecified: &mut Unspecified) -> Result<Table> {
     let text =
         fs::read_to_string(Path::new(path)).map_err(|_| anyhow!("can not open file {path}"))?;
     // Editors on Windows begin a file with a byte-order mark.
-    let message = text::parse(text.trim_start_matches('\u{feff}')).ok_or_else(malformed)?;
+    let message =
+        Message::parse_shell_file(text.trim_start_matches('\u{feff}')).ok_or_else(malformed)?;
     let table = build(&message)?;
     check(&table)?;
     remove_specified(&message, unspecified);
