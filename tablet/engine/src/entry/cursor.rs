@@ -9,7 +9,7 @@ use super::Dimension;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Cursor<'a> {
     pub(super) body: &'a [u8],
-    pub(super) at: usize,
+    pub(super) position: usize,
     pub(super) remaining: u32,
 }
 
@@ -22,17 +22,21 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn bookmark(&self) -> Bookmark {
-        Bookmark { at: self.at, remaining: self.remaining }
+        Bookmark { position: self.position, remaining: self.remaining }
     }
 
     pub(super) fn resume(self, bookmark: Option<Bookmark>) -> Self {
-        bookmark.map_or(self, |Bookmark { at, remaining }| Self { at, remaining, ..self })
+        bookmark.map_or(self, |Bookmark { position, remaining }| Self {
+            position,
+            remaining,
+            ..self
+        })
     }
 
     pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let end = self.at.checked_add(len)?;
-        let bytes = self.body.get(self.at..end)?;
-        self.at = end;
+        let end = self.position.checked_add(len)?;
+        let bytes = self.body.get(self.position..end)?;
+        self.position = end;
         Some(bytes)
     }
 
@@ -73,6 +77,7 @@ impl<'a> Cursor<'a> {
             3 => TtlKind::AbsOrLat,
             _ => return None,
         };
+
         Some(Retention { ttl: Ttl { kind, abs: self.u64()?, lat: self.u64()? }, unit })
     }
 
@@ -86,6 +91,6 @@ impl<'a> Cursor<'a> {
 /// The place of an item in a body, from which an iterator can continue without reading the earlier items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Bookmark {
-    at: usize,
+    position: usize,
     remaining: u32,
 }

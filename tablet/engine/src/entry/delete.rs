@@ -91,23 +91,34 @@ impl<'a> Iterator for Deletes<'a> {
 
     fn next(&mut self) -> Option<Delete<'a>> {
         let mut cursor = self.cursor.item()?;
-        let [what] = if self.plain { [SELECT_KEY] } else { cursor.array()? };
+        let [tag] = if self.plain { [SELECT_KEY] } else { cursor.array()? };
         let index = usize::from(cursor.u16()?);
         let key = cursor.length_prefixed()?;
-        let (mut a, mut b, mut ttl) = (0, 0, Retention::default());
+
+        // The meaning of the operands depends on the tag. The plain format has none.
+        let mut first_operand = 0;
+        let mut second_operand = 0;
+        let mut ttl = Retention::default();
         if !self.plain {
-            (a, b) = (cursor.u64()?, cursor.u64()?);
+            first_operand = cursor.u64()?;
+            second_operand = cursor.u64()?;
             ttl = cursor.ttl()?;
         }
-        let oldest = (b != NO_TIMESTAMP).then_some(b);
-        let which = match what {
+
+        let oldest = (second_operand != NO_TIMESTAMP).then_some(second_operand);
+        let which = match tag {
             SELECT_KEY => RowSelector::Key(key),
-            SELECT_TIMES => RowSelector::Times { key: Some(key), newest: a, oldest },
-            SELECT_ALL_TIMES => RowSelector::Times { key: None, newest: a, oldest },
-            SELECT_ROW => RowSelector::Row { key, ts: (a != NO_TIMESTAMP).then_some(a), hash: b },
+            SELECT_TIMES => RowSelector::Times { key: Some(key), newest: first_operand, oldest },
+            SELECT_ALL_TIMES => RowSelector::Times { key: None, newest: first_operand, oldest },
+            SELECT_ROW => RowSelector::Row {
+                key,
+                ts: (first_operand != NO_TIMESTAMP).then_some(first_operand),
+                hash: second_operand,
+            },
             SELECT_NOTHING => RowSelector::Nothing,
             _ => return None,
         };
+
         self.cursor = cursor;
         Some(Delete { index, which, ttl })
     }

@@ -31,9 +31,10 @@ impl Iterator for Expiry<'_> {
     fn next(&mut self) -> Option<ExpiryRange> {
         let mut cursor = self.cursor.item()?;
         let index = cursor.u16()?;
-        let (from, to) = (cursor.u64()?, cursor.u64()?);
-        let part = ExpiryRange { index, keys: from..=to, ttl: cursor.ttl()? };
+        let from = cursor.u64()?;
+        let to = cursor.u64()?;
+        let range = ExpiryRange { index, keys: from..=to, ttl: cursor.ttl()? };
         self.cursor = cursor;
-        Some(part)
+        Some(range)
     }
 }

@@ -28,7 +28,7 @@ impl MarkerEntry {
     /// The encoded length, without the entry's header, its time and the nonce.
     pub(crate) const BYTES: usize = 7 * 8 + 1;
 
-    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, body: &mut Vec<u8>) {
         let Marker { generation, epoch, is_seal, nonce } = self.marker;
         let Generation { lineage: Lineage { failovers, first_primary }, switchovers, primary } =
             generation;
@@ -41,15 +41,17 @@ impl MarkerEntry {
             primary.0,
             epoch.0,
         ];
-        to.extend(words.map(u64::to_le_bytes).as_flattened());
-        to.push(is_seal.into());
-        to.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
+
+        body.extend(words.map(u64::to_le_bytes).as_flattened());
+        body.push(is_seal.into());
+        body.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
     }
 
     pub(crate) fn decode(bytes: [u8; Self::BYTES], nonce: Option<NonZeroU64>) -> Option<Self> {
         let (words, &[seal @ (0 | 1)]) = bytes.as_chunks() else { return None };
         let [stream, offset, failovers, first_primary, switchovers, primary, epoch] =
             <[[u8; 8]; 7]>::try_from(words).ok()?.map(u64::from_le_bytes);
+
         let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
         let generation = Generation { lineage, switchovers, primary: ClusterId(primary) };
         let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1, nonce };
@@ -77,13 +79,14 @@ impl Markers {
         if std::mem::replace(&mut self.stream, entry.stream) != entry.stream {
             self.list.clear();
         }
+
         self.truncate(Offset(entry.offset.0.saturating_sub(1)));
         self.list.push((entry.offset, entry.marker));
     }
 
     /// Removes the markers after `to`.
     pub fn truncate(&mut self, to: Offset) {
-        self.list.truncate(self.list.partition_point(|(at, _)| *at <= to));
+        self.list.truncate(self.list.partition_point(|(offset, _)| *offset <= to));
     }
 
     /// Returns the markers of a stream with their offsets, in log order.
@@ -101,7 +104,8 @@ impl Markers {
     /// Returns whether the markers are in order, and all within the first `last` entries.
     #[must_use]
     pub(crate) fn are_within(&self, last: Offset) -> bool {
-        let offsets = [Offset(0)].into_iter().chain(self.list.iter().map(|(at, _)| *at));
-        offsets.is_sorted_by(|a, b| a < b) && self.list.last().is_none_or(|(at, _)| *at <= last)
+        let offsets = [Offset(0)].into_iter().chain(self.list.iter().map(|(offset, _)| *offset));
+        offsets.is_sorted_by(|a, b| a < b)
+            && self.list.last().is_none_or(|(offset, _)| *offset <= last)
     }
 }

@@ -60,6 +60,7 @@ impl Writer {
 pub(super) fn parse(cursor: Cursor<'_>) -> Option<Rows<'_>> {
     let mut rows =
         replacing::parse(cursor).filter(|rows| matches!(rows.when, PutCondition::Absent(_)))?;
+
     let [mode, replaces] = rows.cursor.array()?;
     rows.merge = Some(MergeTerms {
         mode: MergeMode::try_from(i32::from(mode)).ok()?,

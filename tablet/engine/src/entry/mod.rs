@@ -184,11 +184,12 @@ impl<'a> Entry<'a> {
 
     /// Returns an entry whose items have not been read, and a cursor with their declared number.
     fn parse_header(body: &'a [u8]) -> Result<(Self, Cursor<'a>), Malformed> {
-        let mut cursor = Cursor { body, at: 0, remaining: 0 };
+        let mut cursor = Cursor { body, position: 0, remaining: 0 };
         let [kind] = cursor.array().ok_or(TRUNCATED)?;
         let session = cursor.u64().ok_or(TRUNCATED)?;
         let seq = cursor.u64().ok_or(TRUNCATED)?;
         cursor.remaining = cursor.u32().ok_or(TRUNCATED)?;
+
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
         let content = match kind {
             PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, PutCondition::Always)),
@@ -202,9 +203,10 @@ impl<'a> Entry<'a> {
             }
             PUT_IF_NEWEST => {
                 let now = cursor.u64().ok_or(TRUNCATED)?;
-                let [some] = cursor.array().ok_or(TRUNCATED)?;
-                let (ts, hash) = (cursor.u64().ok_or(TRUNCATED)?, cursor.u64().ok_or(TRUNCATED)?);
-                let expected = match some {
+                let [has_row] = cursor.array().ok_or(TRUNCATED)?;
+                let ts = cursor.u64().ok_or(TRUNCATED)?;
+                let hash = cursor.u64().ok_or(TRUNCATED)?;
+                let expected = match has_row {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
@@ -213,7 +215,8 @@ impl<'a> Entry<'a> {
             REPLACING => Content::Rows(replacing::parse(cursor).ok_or(TRUNCATED)?),
             MERGING => Content::Rows(merging::parse(cursor).ok_or(TRUNCATED)?),
             DELETE | PLAIN_DELETE => {
-                let (mut now, mut scope) = (0, 0);
+                let mut now = 0;
+                let mut scope = 0;
                 if !plain {
                     now = cursor.u64().ok_or(TRUNCATED)?;
                     [scope] = cursor.array().ok_or(TRUNCATED)?;
@@ -239,17 +242,22 @@ impl<'a> Entry<'a> {
             }
             _ => return Err(Malformed("of a kind that this version does not know")),
         };
+
         Ok((Self { session, seq, bytes: body.len(), indexes: 0, content }, cursor))
     }
 
     /// Reads all items, checks them against the header, and records the indexes that they refer to.
     fn validate(self, cursor: Cursor<'a>) -> Result<Self, Malformed> {
-        let (mut count, mut indexes) = (0, 0);
+        // An iterator ends early at a malformed item, which the count then reveals.
+        let mut count = 0;
+        let mut indexes = 0;
         let rest = match self.content {
             Content::Rows(mut rows) => {
                 for row in rows.by_ref() {
                     count += 1;
-                    indexes = row.dimensions.fold(indexes, |limit, d| limit.max(d.index + 1));
+                    indexes = row
+                        .dimensions
+                        .fold(indexes, |limit, dimension| limit.max(dimension.index + 1));
                 }
                 rows.cursor
             }
@@ -261,9 +269,9 @@ impl<'a> Entry<'a> {
                 deletes.cursor
             }
             Content::Expiry(mut expiry) => {
-                for part in expiry.by_ref() {
+                for range in expiry.by_ref() {
                     count += 1;
-                    indexes = indexes.max(usize::from(part.index) + 1);
+                    indexes = indexes.max(usize::from(range.index) + 1);
                 }
                 expiry.cursor
             }
@@ -276,13 +284,14 @@ impl<'a> Entry<'a> {
             }
             Content::Marker(_) => cursor,
         };
+
         if count != cursor.remaining {
             return Err(TRUNCATED);
         }
         if indexes > limits::INDEXES {
             return Err(Malformed("of an index that no table can have"));
         }
-        if rest.at != self.bytes {
+        if rest.position != self.bytes {
             return Err(Malformed("longer than its declared length"));
         }
         Ok(Self { indexes, ..self })
@@ -389,7 +398,8 @@ mod tests {
             let Content::Rows(mut rows) = entry.content() else { panic!("not a put") };
             assert_eq!(rows.next().map(|row| row.value), Some(&b"v"[..]));
         }
-        let (deletion, expiry) = (Writer::delete(1, 2, 80, true), Writer::expiry(81));
+        let deletion = Writer::delete(1, 2, 80, true);
+        let expiry = Writer::expiry(81);
         assert_eq!(admitted_at(&deletion.finish()), 80);
         assert_eq!(admitted_at(&expiry.finish()), 81);
     }
@@ -445,7 +455,9 @@ mod tests {
             (1, RowSelector::Row { key: b"b", ts: Some(5), hash: hash(b"value") }, ttl),
             (4, RowSelector::Nothing, ttl),
         ];
-        some.iter().for_each(|(index, which, ttl)| writer.deletion(*index, *which, ttl));
+        for (index, which, ttl) in some.iter() {
+            writer.deletion(*index, *which, ttl);
+        }
         let body = writer.finish();
         let Content::Deletes(deletes) = Entry::parse(&body).unwrap().content() else {
             panic!("not a deletion")

@@ -70,8 +70,8 @@ pub struct Dimension<'a> {
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(cursor: Cursor<'a>, summed: bool, when: PutCondition) -> Self {
-        Self { cursor, checksummed: summed, when, terms: None, merge: None }
+    pub(super) fn new(cursor: Cursor<'a>, checksummed: bool, when: PutCondition) -> Self {
+        Self { cursor, checksummed, when, terms: None, merge: None }
     }
 
     /// Returns the condition under which the rows are stored.
@@ -98,18 +98,23 @@ impl<'a> Iterator for Rows<'a> {
         let mut cursor = self.cursor.item()?;
         let has_ttl = self.terms.is_none() && self.when != PutCondition::Always;
         let mut ttl = if has_ttl { Some(cursor.ttl()?) } else { None };
+
+        // The dimensions are only skipped here, and the row keeps a cursor to them.
         let count = cursor.u16()?;
         let dimensions = Cursor { remaining: count.into(), ..cursor };
         for _ in 0..dimensions.remaining {
             cursor.dimension()?;
         }
-        let position = cursor.at;
+
+        let position = cursor.position;
         let len = cursor.u32()? as usize;
         if self.checksummed {
             cursor.u32()?;
         }
         let value = cursor.take(len)?;
         self.cursor = cursor;
+
+        // A put that replaces rows records one TTL per index instead of one per row.
         let dimensions = Dimensions(dimensions);
         if let Some(terms) = &self.terms {
             ttl = dimensions.clone().next().and_then(|first| terms.ttls().nth(first.index));

@@ -42,19 +42,24 @@ impl Writer {
         ttls: impl ExactSizeIterator<Item = Retention>,
     ) -> Self {
         let mut writer = Self::new(REPLACING, session, seq, bytes);
+
         let (when, ts, hash) = match *when {
             PutCondition::Always => (0, 0, 0),
             PutCondition::Absent(_) => (1, 0, 0),
             PutCondition::Newest(_, Expected::Nothing) => (2, 0, 0),
             PutCondition::Newest(_, Expected::Row { ts, hash }) => (3, ts, hash),
         };
+
         writer.bytes.extend(now.to_le_bytes());
         writer.bytes.push(when);
         writer.bytes.extend(ts.to_le_bytes());
         writer.bytes.extend(hash.to_le_bytes());
+
         // A table has at most 200 indexes.
         writer.bytes.extend(u16::try_from(ttls.len()).unwrap_or(u16::MAX).to_le_bytes());
-        ttls.for_each(|ttl| writer.ttl(&ttl));
+        for ttl in ttls {
+            writer.ttl(&ttl);
+        }
         writer
     }
 }
@@ -63,7 +68,8 @@ impl Writer {
 pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
     let now = cursor.u64()?;
     let [when] = cursor.array()?;
-    let (ts, hash) = (cursor.u64()?, cursor.u64()?);
+    let ts = cursor.u64()?;
+    let hash = cursor.u64()?;
     let when = match when {
         0 => PutCondition::Always,
         1 => PutCondition::Absent(now),
@@ -71,11 +77,13 @@ pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
         3 => PutCondition::Newest(now, Expected::Row { ts, hash }),
         _ => return None,
     };
+
     let count = cursor.u16()?;
     let ttls = Cursor { remaining: count.into(), ..cursor };
     for _ in 0..count {
         cursor.ttl()?;
     }
+
     Some(Rows {
         cursor,
         checksummed: true,

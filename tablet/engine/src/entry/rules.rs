@@ -59,6 +59,7 @@ impl Writer {
     pub fn expiry_rules(now: u64, by_index: &[ExpiryRules]) -> Bytes {
         let mut writer = Self::new(EXPIRY_RULES, 0, 0, 0);
         writer.bytes.extend(now.to_le_bytes());
+
         for (index, rules) in (0u16..).zip(by_index) {
             for rule in rules.iter() {
                 writer.count += 1;

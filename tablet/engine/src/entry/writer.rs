@@ -59,11 +59,12 @@ impl Writer {
     ) -> Self {
         let mut writer = Self::new(PUT_IF_NEWEST, session, seq, bytes);
         writer.bytes.extend(now.to_le_bytes());
-        let (some, ts, hash) = match expected {
+
+        let (has_row, ts, hash) = match expected {
             Expected::Nothing => (0, 0, 0),
             Expected::Row { ts, hash } => (1, *ts, *hash),
         };
-        writer.bytes.push(some);
+        writer.bytes.push(has_row);
         writer.bytes.extend(ts.to_le_bytes());
         writer.bytes.extend(hash.to_le_bytes());
         writer
@@ -147,9 +148,9 @@ impl Writer {
     }
 
     /// Adds a selection of rows to delete. The format of earlier versions always deletes the entire key.
-    pub fn deletion(&mut self, index: u16, which: RowSelector<'_>, ttl: &Retention) {
+    pub fn deletion(&mut self, index: u16, selector: RowSelector<'_>, ttl: &Retention) {
         self.count += 1;
-        let (what, key, a, b) = match which {
+        let (tag, key, first_operand, second_operand) = match selector {
             RowSelector::Key(key) => (SELECT_KEY, key, 0, 0),
             RowSelector::Times { key: Some(key), newest, oldest } => {
                 (SELECT_TIMES, key, newest, oldest.unwrap_or(NO_TIMESTAMP))
@@ -162,25 +163,27 @@ impl Writer {
             }
             RowSelector::Nothing => (SELECT_NOTHING, &b""[..], 0, 0),
         };
+
         if self.kind == PLAIN_DELETE {
             self.bytes.extend(index.to_le_bytes());
             return self.length_prefixed(key);
         }
-        self.bytes.push(what);
+
+        self.bytes.push(tag);
         self.bytes.extend(index.to_le_bytes());
         self.length_prefixed(key);
-        self.bytes.extend(a.to_le_bytes());
-        self.bytes.extend(b.to_le_bytes());
+        self.bytes.extend(first_operand.to_le_bytes());
+        self.bytes.extend(second_operand.to_le_bytes());
         self.ttl(ttl);
     }
 
     /// Adds a key range from which expired rows are removed.
-    pub fn expiry_range(&mut self, part: &ExpiryRange) {
+    pub fn expiry_range(&mut self, range: &ExpiryRange) {
         self.count += 1;
-        self.bytes.extend(part.index.to_le_bytes());
-        self.bytes.extend(part.keys.start().to_le_bytes());
-        self.bytes.extend(part.keys.end().to_le_bytes());
-        self.ttl(&part.ttl);
+        self.bytes.extend(range.index.to_le_bytes());
+        self.bytes.extend(range.keys.start().to_le_bytes());
+        self.bytes.extend(range.keys.end().to_le_bytes());
+        self.ttl(&range.ttl);
     }
 
     pub(super) fn ttl(&mut self, Retention { ttl, unit }: &Retention) {
@@ -190,6 +193,7 @@ impl Writer {
             TtlKind::AbsAndLat => 2,
             TtlKind::AbsOrLat => 3,
         };
+
         // The entry includes the unit, because a follower may apply it before it learns of the index (format level 4).
         let unit = match unit {
             TimeUnit::Milliseconds => 0,
@@ -197,6 +201,7 @@ impl Writer {
             TimeUnit::Microseconds => 2,
             TimeUnit::Nanoseconds => 3,
         };
+
         self.bytes.push(unit << 4 | kind);
         self.bytes.extend(ttl.abs.to_le_bytes());
         self.bytes.extend(ttl.lat.to_le_bytes());
@@ -208,7 +213,7 @@ impl Writer {
     }
 
     fn length(&mut self, bytes: &[u8]) {
-        // `check` limits requests to far less than 4 GiB.
+        // Validation limits requests to far less than 4 GiB.
         self.bytes.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
     }
 

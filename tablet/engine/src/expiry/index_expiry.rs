@@ -63,19 +63,20 @@ impl IndexExpiry {
         self.lifted_cutoff.map(ExpiryRule::by_age)
     }
 
-    /// Returns the rules by position that `new` lifts.
-    pub(crate) fn lifted_by_position(&self, new: &ExpiryRules) -> ExpiryRules {
-        self.in_force.iter().filter(|rule| rule.position > 0 && !new.cover(*rule)).collect()
+    /// Returns the rules by position that `new_rules` lifts.
+    pub(crate) fn lifted_by_position(&self, new_rules: &ExpiryRules) -> ExpiryRules {
+        self.in_force.iter().filter(|rule| rule.position > 0 && !new_rules.cover(*rule)).collect()
     }
 
     /// Puts new rules in force. The rows of the [rules by position that they lift](Self::lifted_by_position) must be
     /// gone. `oldest` is a lower bound of the timestamps in the index.
-    pub(crate) fn set_rules(&mut self, new: ExpiryRules, oldest: Option<u64>) {
+    pub(crate) fn set_rules(&mut self, new_rules: ExpiryRules, oldest: Option<u64>) {
         let is_still_needed = |cutoff: &u64| {
-            !new.cover(ExpiryRule::by_age(*cutoff)) && oldest.is_some_and(|ts| ts <= *cutoff)
+            !new_rules.cover(ExpiryRule::by_age(*cutoff)) && oldest.is_some_and(|ts| ts <= *cutoff)
         };
         self.lifted_cutoff = self.effective().age_cutoff().filter(is_still_needed);
-        self.in_force = new;
+
+        self.in_force = new_rules;
         self.restrict_to_effective_rules();
     }
 
@@ -85,7 +86,7 @@ impl IndexExpiry {
         self.restrict_to_effective_rules();
     }
 
-    /// Later puts may break any rule that is no longer in effect.
+    /// Limits what counts as trimmed to the effective rules, because later puts may break any other rule.
     fn restrict_to_effective_rules(&mut self) {
         let effective = self.effective();
         self.trimmed = self.trimmed.intersection(&effective);

@@ -143,8 +143,8 @@ impl Extend<ExpiryRule> for ExpiryRules {
         for rule in rules {
             if !self.cover(rule) {
                 self.0.retain(|own| !rule.covers(*own));
-                let at = self.0.partition_point(|own| *own < rule);
-                self.0.insert(at, rule);
+                let slot = self.0.partition_point(|own| *own < rule);
+                self.0.insert(slot, rule);
             }
         }
     }
@@ -152,9 +152,9 @@ impl Extend<ExpiryRule> for ExpiryRules {
 
 impl FromIterator<ExpiryRule> for ExpiryRules {
     fn from_iter<I: IntoIterator<Item = ExpiryRule>>(rules: I) -> Self {
-        let mut all = Self::default();
-        all.extend(rules);
-        all
+        let mut set = Self::default();
+        set.extend(rules);
+        set
     }
 }
 
@@ -195,7 +195,8 @@ mod tests {
                 list.insert(RowPointer { ts: minute * 60_000, position: 0 });
             }
             for kind in [TtlKind::Absolute, TtlKind::Latest, TtlKind::AbsAndLat, TtlKind::AbsOrLat] {
-                let (ttl, now) = (Retention::from(Ttl { kind, abs, lat }), now * 60_000);
+                let ttl = Retention::from(Ttl { kind, abs, lat });
+                let now = now * 60_000;
                 let expired: Vec<bool> =
                     (0u64..).zip(list.iter_from(0)).map(|(position, p)| ttl.expired(p.ts, position, now)).collect();
                 let rules = ExpiryRules::new(&ttl, now);

@@ -42,8 +42,8 @@ impl FileCorruption {
     }
 }
 
-fn corruption<T>(what: impl Into<String>) -> Result<T, FileCorruption> {
-    Err(FileCorruption(what.into()))
+fn corruption<T>(description: impl Into<String>) -> Result<T, FileCorruption> {
+    Err(FileCorruption(description.into()))
 }
 
 /// A file that is being written.
@@ -110,6 +110,7 @@ impl Writer {
         for chunk in self.buffer[..len].chunks(CHECKSUM_CHUNK_BYTES) {
             self.sums.extend(crc32c::crc32c(chunk).to_le_bytes());
         }
+
         self.buffer.drain(..len);
         self.file_offset += len as u64;
         Ok(())
@@ -123,15 +124,17 @@ impl Writer {
         let header_at = self.position();
         serde_json::to_writer(&mut self.buffer, header)?;
         self.write_buffered(self.buffer.len())?;
-        let mut foot = [0; FILE_FOOTER_BYTES];
-        foot[..8].copy_from_slice(&self.magic);
-        foot[8..12].copy_from_slice(&self.version.to_le_bytes());
-        foot[16..24].copy_from_slice(&header_at.to_le_bytes());
-        foot[24..32].copy_from_slice(&self.file_offset.to_le_bytes());
-        foot[32..36].copy_from_slice(&crc32c::crc32c(&self.sums).to_le_bytes());
-        let crc = foot_crc(&foot);
-        foot[12..16].copy_from_slice(&crc.to_le_bytes());
-        self.file.write_at(&[&self.sums[..], &foot].concat(), self.file_offset)?;
+
+        let mut footer = [0; FILE_FOOTER_BYTES];
+        footer[..8].copy_from_slice(&self.magic);
+        footer[8..12].copy_from_slice(&self.version.to_le_bytes());
+        footer[16..24].copy_from_slice(&header_at.to_le_bytes());
+        footer[24..32].copy_from_slice(&self.file_offset.to_le_bytes());
+        footer[32..36].copy_from_slice(&crc32c::crc32c(&self.sums).to_le_bytes());
+        let crc = foot_crc(&footer);
+        footer[12..16].copy_from_slice(&crc.to_le_bytes());
+
+        self.file.write_at(&[&self.sums[..], &footer].concat(), self.file_offset)?;
         self.file.sync(SyncReason::Replace)
     }
 }
@@ -165,34 +168,43 @@ pub(crate) fn check_frame(
     magic: [u8; 8],
     newest: u32,
 ) -> Result<VerifiedFile<'_>, FileCorruption> {
+    // The footer has its own checksum, and locates everything else.
     let truncated = || FileCorruption(format!("it ends after {} bytes", file.len()));
-    let (body, foot) = file.split_last_chunk::<FILE_FOOTER_BYTES>().ok_or_else(truncated)?;
-    let version = u32_at(foot, 8).ok_or_else(truncated)?;
-    if foot[..8] != magic || u32_at(foot, 12) != Some(foot_crc(foot)) {
+    let (body, footer) = file.split_last_chunk::<FILE_FOOTER_BYTES>().ok_or_else(truncated)?;
+    let version = u32_at(footer, 8).ok_or_else(truncated)?;
+    if footer[..8] != magic || u32_at(footer, 12) != Some(foot_crc(footer)) {
         return corruption(format!("no foot at byte {}", body.len()));
     }
     if version > newest {
         return corruption(format!("it has format {version}, newer than {newest}"));
     }
-    let at =
-        |at: usize| u64_at(foot, at).and_then(|at| usize::try_from(at).ok()).ok_or_else(truncated);
-    let (header_at, sums_at) = (at(16)?, at(24)?);
-    let (sealed, sums) = body
+
+    let read_offset = |field: usize| {
+        u64_at(footer, field).and_then(|offset| usize::try_from(offset).ok()).ok_or_else(truncated)
+    };
+    let header_at = read_offset(16)?;
+    let sums_at = read_offset(24)?;
+    let (data, sums) = body
         .split_at_checked(sums_at)
         .ok_or_else(|| FileCorruption("the footer does not match the file size".into()))?;
+
+    // There must be one checksum per chunk, and the footer has the checksum of them all.
     let Some(sums_crc) =
-        u32_at(foot, 32).filter(|_| sums.len() == sealed.len().div_ceil(CHECKSUM_CHUNK_BYTES) * 4)
+        u32_at(footer, 32).filter(|_| sums.len() == data.len().div_ceil(CHECKSUM_CHUNK_BYTES) * 4)
     else {
         return corruption(format!("it has {} bytes of checksums at byte {sums_at}", sums.len()));
     };
     if crc32c::crc32c(sums) != sums_crc {
         return corruption(format!("the checksums at byte {sums_at} are corrupt"));
     }
-    if sealed.get(..12) != file.get(body.len()..body.len() + 12) {
+
+    // A corrupt first chunk is the more precise explanation of a mismatch, so it is reported first.
+    if data.get(..12) != file.get(body.len()..body.len() + 12) {
         verified(file, 0..chunks(file).min(1))?;
         return corruption("the preamble does not match the footer");
     }
-    let header = sealed.get(header_at..).unwrap_or_default();
+
+    let header = data.get(header_at..).unwrap_or_default();
     Ok(VerifiedFile { version, header, header_at })
 }
 
@@ -200,18 +212,17 @@ pub(crate) fn check_frame(
 /// not match.
 #[must_use]
 pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
-    let foot = tail.last_chunk::<FILE_FOOTER_BYTES>()?;
-    if u32_at(foot, 12) != Some(foot_crc(foot)) || u64_at(foot, 16) != Some(header_at) {
+    let footer = tail.last_chunk::<FILE_FOOTER_BYTES>()?;
+    if u32_at(footer, 12) != Some(foot_crc(footer)) || u64_at(footer, 16) != Some(header_at) {
         return None;
     }
-    tail.get(..usize::try_from(u64_at(foot, 24)?.checked_sub(header_at)?).ok()?)
+    tail.get(..usize::try_from(u64_at(footer, 24)?.checked_sub(header_at)?).ok()?)
 }
 
 /// Returns the number of checksummed chunks in a verified file.
 #[must_use]
 pub fn chunks(file: &[u8]) -> usize {
-    split_data_and_checksums(file)
-        .map_or(0, |(sealed, _)| sealed.len().div_ceil(CHECKSUM_CHUNK_BYTES))
+    split_data_and_checksums(file).map_or(0, |(data, _)| data.len().div_ceil(CHECKSUM_CHUNK_BYTES))
 }
 
 /// Re-verifies a range of chunks of an already verified file and returns their bytes. If the range includes the last
@@ -220,23 +231,23 @@ pub fn chunks(file: &[u8]) -> usize {
 /// # Errors
 /// Returns the first corrupt chunk.
 pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], FileCorruption> {
-    let (sealed, sums) = split_data_and_checksums(file).unwrap_or_default();
-    let (from, to) = (
-        chunks.start * CHECKSUM_CHUNK_BYTES,
-        (chunks.end * CHECKSUM_CHUNK_BYTES).min(sealed.len()),
-    );
-    let Some(bytes) = sealed.get(from..to) else { return corruption("the footer is corrupt") };
-    for (n, chunk) in (chunks.start..).zip(bytes.chunks(CHECKSUM_CHUNK_BYTES)) {
-        let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
+    let (data, sums) = split_data_and_checksums(file).unwrap_or_default();
+    let from = chunks.start * CHECKSUM_CHUNK_BYTES;
+    let to = (chunks.end * CHECKSUM_CHUNK_BYTES).min(data.len());
+    let Some(bytes) = data.get(from..to) else { return corruption("the footer is corrupt") };
+
+    for (number, chunk) in (chunks.start..).zip(bytes.chunks(CHECKSUM_CHUNK_BYTES)) {
+        let sum = sums.as_chunks().0.get(number).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
             return corruption(format!(
                 "{} bytes at byte {} are corrupt",
                 chunk.len(),
-                n * CHECKSUM_CHUNK_BYTES
+                number * CHECKSUM_CHUNK_BYTES
             ));
         }
     }
-    Ok(if to == sealed.len() { &file[from..] } else { &file[from..to] })
+
+    Ok(if to == data.len() { &file[from..] } else { &file[from..to] })
 }
 
 /// Re-verifies a range of chunks by reading from disk instead of the page cache. `map` is the same file, verified when
@@ -245,45 +256,46 @@ pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], FileCorrupti
 /// # Errors
 /// Returns `InvalidData` for corruption. Other errors do not imply that the data is corrupt.
 pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Result<()> {
-    let corrupt = |len: usize, at: usize| {
-        let text = format!("{len} bytes at byte {at} are corrupt");
+    let corrupt = |len: usize, offset: usize| {
+        let text = format!("{len} bytes at byte {offset} are corrupt");
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     };
-    let (sealed, sums) = split_data_and_checksums(map).unwrap_or_default();
-    let (from, to) = (
-        chunks.start * CHECKSUM_CHUNK_BYTES,
-        (chunks.end * CHECKSUM_CHUNK_BYTES).min(sealed.len()),
-    );
-    let trailer = if to == sealed.len() { &map[to..] } else { &[] };
-    let read = file.read_from_disk(from as u64..(to + trailer.len()) as u64)?;
-    let (read, read_trailer) = read.split_at(to - from);
-    for (n, chunk) in (chunks.start..).zip(read.chunks(CHECKSUM_CHUNK_BYTES)) {
-        let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
+
+    let (data, sums) = split_data_and_checksums(map).unwrap_or_default();
+    let from = chunks.start * CHECKSUM_CHUNK_BYTES;
+    let to = (chunks.end * CHECKSUM_CHUNK_BYTES).min(data.len());
+
+    let trailer = if to == data.len() { &map[to..] } else { &[] };
+    let disk_bytes = file.read_from_disk(from as u64..(to + trailer.len()) as u64)?;
+    let (disk_bytes, disk_trailer) = disk_bytes.split_at(to - from);
+
+    for (number, chunk) in (chunks.start..).zip(disk_bytes.chunks(CHECKSUM_CHUNK_BYTES)) {
+        let sum = sums.as_chunks().0.get(number).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
-            return corrupt(chunk.len(), n * CHECKSUM_CHUNK_BYTES);
+            return corrupt(chunk.len(), number * CHECKSUM_CHUNK_BYTES);
         }
     }
-    if read_trailer == trailer { Ok(()) } else { corrupt(trailer.len(), to) }
+    if disk_trailer == trailer { Ok(()) } else { corrupt(trailer.len(), to) }
 }
 
 /// Splits a file into its checksummed data and the checksums.
 fn split_data_and_checksums(file: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (body, foot) = file.split_last_chunk::<FILE_FOOTER_BYTES>()?;
-    body.split_at_checked(usize::try_from(u64_at(foot, 24)?).ok()?)
+    let (body, footer) = file.split_last_chunk::<FILE_FOOTER_BYTES>()?;
+    body.split_at_checked(usize::try_from(u64_at(footer, 24)?).ok()?)
 }
 
-pub(crate) fn foot_crc(foot: &[u8; FILE_FOOTER_BYTES]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&foot[..12]), &foot[16..])
+pub(crate) fn foot_crc(footer: &[u8; FILE_FOOTER_BYTES]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&footer[..12]), &footer[16..])
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().map(|b| u32::from_le_bytes(*b))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    bytes.get(offset..)?.first_chunk().map(|field| u32::from_le_bytes(*field))
 }
 
-/// Reads a little-endian `u64` at byte offset `at`.
+/// Reads a little-endian `u64` at byte offset `offset`.
 #[must_use]
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b))
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    bytes.get(offset..)?.first_chunk().map(|field| u64::from_le_bytes(*field))
 }
 
 /// Converts two file offsets into a slice range.

@@ -32,7 +32,8 @@ const MERGING: &str = "merging";
 pub fn local(dir: &Path, header: &Header) -> PathBuf {
     // A manifest must not replace its predecessor, which stays active if the manifest is abandoned.
     let sequence = header.manifest.as_ref().map(|manifest| format!("_{:010}", manifest.sequence));
-    let (position, offset) = (header.replay_from.0, header.offset);
+    let position = header.replay_from.0;
+    let offset = header.offset;
     dir.join(format!("{position:020}_{offset}{}.{LOCAL}", sequence.unwrap_or_default()))
 }
 
@@ -124,47 +125,54 @@ pub struct FoundSnapshots {
 /// # Errors
 /// A directory cannot be read.
 pub fn list(dir: &Path) -> io::Result<BTreeMap<PartitionKey, Vec<PathBuf>>> {
-    let mut found = BTreeMap::new();
+    let mut by_partition = BTreeMap::new();
     if !fs::exists(dir) {
-        return Ok(found);
+        return Ok(by_partition);
     }
+
     for path in fs::read_dir(dir)? {
-        let name = path.file_name().and_then(|n| n.to_str()).and_then(|n| n.split_once('_'));
+        let name =
+            path.file_name().and_then(|name| name.to_str()).and_then(|name| name.split_once('_'));
         let Some((Ok(tid), Ok(pid))) = name.map(|(tid, pid)| (tid.parse(), pid.parse())) else {
             continue;
         };
-        found.insert(PartitionKey::new(tid, pid), fs::read_dir(&path)?);
+        by_partition.insert(PartitionKey::new(tid, pid), fs::read_dir(&path)?);
     }
-    Ok(found)
+    Ok(by_partition)
 }
 
 impl FoundSnapshots {
     /// Opens a partition's newest usable local snapshot, and all installed ones.
     #[must_use]
     pub fn open(disk: &Disk, key: PartitionKey, files: &[PathBuf]) -> Self {
-        let mut found = Self::default();
-        let with = |extension: &'static str| {
-            files.iter().filter(move |p| p.extension().is_some_and(|e| e == extension))
+        let mut snapshots = Self::default();
+        let with_extension = |extension: &'static str| {
+            files
+                .iter()
+                .filter(move |path| path.extension().is_some_and(|actual| actual == extension))
         };
-        for path in with(LOCAL).rev() {
+
+        // The names sort by log position, so the newest snapshot is tried first.
+        for path in with_extension(LOCAL).rev() {
             match open(disk, key, path) {
                 Ok(snapshot) => {
-                    found.local = Some(snapshot);
+                    snapshots.local = Some(snapshot);
                     break;
                 }
                 Err(reason) => {
                     tracing::error!(%key, why = %reason, "a snapshot cannot be used");
-                    found.local_error.get_or_insert_with(|| reason.to_string());
+                    snapshots.local_error.get_or_insert_with(|| reason.to_string());
                 }
             }
         }
-        for path in with(INSTALLED) {
-            let id = path.file_stem().and_then(|s| s.to_str());
+
+        for path in with_extension(INSTALLED) {
+            let id = path.file_stem().and_then(|stem| stem.to_str());
             if let Some(Ok(id)) = id.map(|id| u64::from_str_radix(id, 16)) {
-                found.installed.insert(id, open(disk, key, path));
+                snapshots.installed.insert(id, open(disk, key, path));
             }
         }
-        found
+        snapshots
     }
 }
 
@@ -178,7 +186,7 @@ fn open(disk: &Disk, key: PartitionKey, path: &Path) -> Result<Arc<Snapshot>, Op
 
 /// Returns whether the path names a finished or temporary snapshot file.
 fn is_snapshot_file(path: &Path) -> bool {
-    let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let name = name.strip_suffix(".tmp").unwrap_or(name);
     name.rsplit_once('.').is_some_and(|(_, extension)| [LOCAL, INSTALLED].contains(&extension))
 }
@@ -193,7 +201,8 @@ pub fn list_except(
     keep: Option<&Snapshot>,
 ) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
     let mut paths = if fs::exists(dir) { fs::read_dir(dir)? } else { Vec::new() };
-    let kept: BTreeSet<&Path> = keep.iter().flat_map(|s| s.files()).map(|f| f.path()).collect();
+    let kept: BTreeSet<&Path> =
+        keep.iter().flat_map(|snapshot| snapshot.files()).map(|file| file.path()).collect();
     paths.retain(|path| (is_snapshot_file(path) || is_run(path)) && !kept.contains(path.as_path()));
     Ok(paths.into_iter().partition(|path| !is_run(path)))
 }

@@ -75,6 +75,8 @@ impl Header {
         if self.manifest.is_some() != is_manifest || (is_manifest && !self.indexes.is_empty()) {
             return Err("it does not match the format version");
         }
+
+        // The values, the indexes and the header must follow each other without gaps.
         let mut end = self.values_end;
         if end < PREAMBLE_BYTES as u64 {
             return Err("the values end before they begin");
@@ -85,6 +87,8 @@ impl Header {
         if end != header_at {
             return Err("it does not begin where the indexes end");
         }
+
+        // The replica's state must be that of the last entry.
         if self.offset == Offset(0) || self.epochs.epoch_at(self.offset) != self.last_epoch {
             return Err("the last entry has another epoch than the header says");
         }
@@ -93,6 +97,7 @@ impl Header {
         {
             return Err("the epoch history extends past the last entry");
         }
+
         if self.expiry.len() > self.index_count() {
             return Err("it has expiry rules for an index that it does not have");
         }
@@ -110,12 +115,17 @@ mod starts {
 
     use super::{Epoch, Epochs, Offset};
 
-    pub(super) fn serialize<S: Serializer>(epochs: &Epochs, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(epochs.iter())
+    pub(super) fn serialize<S: Serializer>(
+        epochs: &Epochs,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(epochs.iter())
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Epochs, D::Error> {
-        let starts = Vec::<(Epoch, Offset)>::deserialize(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Epochs, D::Error> {
+        let starts = Vec::<(Epoch, Offset)>::deserialize(deserializer)?;
         let ascend = |a: &(Epoch, Offset), b: &(Epoch, Offset)| a.0 < b.0 && a.1 < b.1;
         if starts.is_sorted_by(ascend) && starts.first().is_none_or(|(_, first)| first.0 > 0) {
             Ok(starts.into_iter().collect())

@@ -1,7 +1,7 @@
 //! The file encoding of an index, in key order:
 //!
 //! ```text
-//! key length u32, key, rows u32, rows x (time u64, place u64), newest first
+//! key length u32, key, rows u32, rows x (time u64, position u64), newest first
 //! ```
 
 use std::io;
@@ -36,9 +36,9 @@ pub struct Section {
 impl Section {
     /// Starts an empty section at the writer's position.
     #[must_use]
-    pub fn begin(to: &Writer) -> Self {
-        let at = to.position();
-        Self { from: at, to: at, keys: 0, rows: 0 }
+    pub fn begin(writer: &Writer) -> Self {
+        let position = writer.position();
+        Self { from: position, to: position, keys: 0, rows: 0 }
     }
 
     /// Appends a key with `count` rows (at least one), newest first. Keys must be added in order.
@@ -47,20 +47,22 @@ impl Section {
     /// Fails on an I/O error.
     pub fn key(
         &mut self,
-        to: &mut Writer,
+        writer: &mut Writer,
         key: &[u8],
         count: usize,
         rows: impl Iterator<Item = RowPointer>,
     ) -> io::Result<()> {
-        to.append_length_prefixed(key)?;
+        writer.append_length_prefixed(key)?;
         let count = u32::try_from(count).map_err(io::Error::other)?;
-        to.extend(&count.to_le_bytes());
+        writer.extend(&count.to_le_bytes());
+
         for RowPointer { ts, position } in rows {
-            to.extend(&ts.to_le_bytes());
-            to.extend(&position.to_le_bytes());
-            to.flush_if_full()?;
+            writer.extend(&ts.to_le_bytes());
+            writer.extend(&position.to_le_bytes());
+            writer.flush_if_full()?;
         }
-        self.to = to.position();
+
+        self.to = writer.position();
         self.keys += 1;
         self.rows += u64::from(count);
         Ok(())
@@ -75,6 +77,7 @@ impl Section {
         if self.from != begin || self.to < begin {
             return Err("an index does not begin where the one before ends");
         }
+
         // The counts determine how much memory is reserved, so they must be plausible.
         let min_bytes = self.keys.saturating_mul(8).saturating_add(self.rows.saturating_mul(16));
         if min_bytes > self.to - self.from {
@@ -138,12 +141,13 @@ impl<'a> Keys<'a> {
     }
 
     fn key(&mut self) -> Option<(&'a [u8], Rows<'a>)> {
-        let sized = |bytes: &'a [u8], unit: usize| {
+        let split_counted = |bytes: &'a [u8], item_bytes: usize| {
             let (len, rest) = bytes.split_first_chunk()?;
-            rest.split_at_checked((u32::from_le_bytes(*len) as usize).checked_mul(unit)?)
+            rest.split_at_checked((u32::from_le_bytes(*len) as usize).checked_mul(item_bytes)?)
         };
-        let (key, rest) = sized(self.rest, 1)?;
-        let (rows, rest) = sized(rest, size_of::<[u8; 16]>())?;
+
+        let (key, rest) = split_counted(self.rest, 1)?;
+        let (rows, rest) = split_counted(rest, size_of::<[u8; 16]>())?;
         self.rest = rest;
         Some((key, Rows(rows.as_chunks().0)))
     }
@@ -157,6 +161,7 @@ impl<'a> Iterator for Keys<'a> {
         if self.rest.is_empty() {
             return None;
         }
+
         let key = self.key();
         if key.is_none() {
             self.rest = &[];

@@ -78,20 +78,26 @@ pub fn stage(
 pub fn write(disk: &Disk, path: &Path, header: Header, runs: &[IndexRuns]) -> io::Result<()> {
     let mut file = checksummed_file::Writer::create(disk, path, KIND.magic, MANIFEST)?;
     let mut manifest = Manifest { indexes: Vec::new(), ..header.manifest.unwrap_or_default() };
+
+    // The dead rows form the body, and the header records where those of each run are.
     for index in runs {
         let mut listed = Vec::new();
         for Layer { file: run, dead } in index.layers() {
             let start = file.position();
             file.extend(&dead.encode());
             file.flush_if_full()?;
-            let (id, bytes) = (run.id(), run.file().bytes());
+            let id = run.id();
+            let bytes = run.file().bytes();
             listed.push(ManifestRun { id, bytes, dead: (start, file.position()) });
         }
+
         // The number of keys can be an estimate.
         let keys = index.keys.min(index.rows());
         manifest.indexes.push(ManifestIndex { keys, runs: listed });
     }
-    let (values_end, manifest) = (file.position(), Some(manifest));
+
+    let values_end = file.position();
+    let manifest = Some(manifest);
     file.finish(&Header { values_end, indexes: Vec::new(), manifest, ..header })
 }
 
@@ -110,15 +116,18 @@ impl SnapshotFile {
             if file.file().bytes() != listed.bytes {
                 return Err(file.file().invalid("its length differs from that in the manifest"));
             }
+
             let encoded = self.map().get(span(listed.dead.0, listed.dead.1));
             let dead = encoded.and_then(|encoded| DeadRows::decode(encoded, file.run().rows()));
             let dead = dead.ok_or_else(|| self.invalid("the dead rows of a run are malformed"))?;
             Ok(Layer { file: Arc::new(file), dead: Arc::new(dead) })
         };
+
         let open_index = |index: &ManifestIndex| {
             if index.runs.len() > MAX_RUNS {
                 return Err(self.invalid("an index has too many runs"));
             }
+
             let layers = index.runs.iter().map(open_layer).collect::<io::Result<_>>()?;
             let runs = IndexRuns::new(layers, index.keys);
             if runs.keys > runs.rows() {
@@ -126,6 +135,12 @@ impl SnapshotFile {
             }
             Ok(runs)
         };
-        self.header().manifest.iter().flat_map(|m| &m.indexes).map(open_index).collect()
+
+        self.header()
+            .manifest
+            .iter()
+            .flat_map(|manifest| &manifest.indexes)
+            .map(open_index)
+            .collect()
     }
 }

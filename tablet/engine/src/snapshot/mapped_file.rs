@@ -35,7 +35,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 impl MappedFile {
     pub(super) fn open(disk: &Disk, path: &Path, kind: &'static FileKind) -> io::Result<Self> {
         let map = disk.open(path).and_then(|file| Map::of_immutable(&file));
-        Ok(Self { path: path.to_owned(), map: map.map_err(|e| with_path(path, &e))?, kind })
+        Ok(Self { path: path.to_owned(), map: map.map_err(|error| with_path(path, &error))?, kind })
     }
 
     /// Verifies the entire file.
@@ -75,7 +75,7 @@ impl MappedFile {
     pub fn verify_on_disk(&self, disk: &Disk, chunks: Range<usize>) -> io::Result<()> {
         disk.open(&self.path)
             .and_then(|file| checksummed_file::verify_on_disk(&file, self.map.all(), chunks))
-            .map_err(|e| with_path(&self.path, &e))
+            .map_err(|error| with_path(&self.path, &error))
     }
 
     /// Verifies a range of chunks and returns their bytes. If the range includes the last chunk, the checksums and
@@ -107,10 +107,10 @@ impl MappedFile {
     /// See [`verify_on_disk`](Self::verify_on_disk).
     pub fn read_back(&self, disk: &Disk) -> io::Result<()> {
         let chunks = self.chunks();
-        let mut steps = (0..chunks).step_by(CHUNKS_PER_READ);
-        steps.try_for_each(|from| {
-            self.verify_on_disk(disk, from..chunks.min(from + CHUNKS_PER_READ))
-        })
+        for from in (0..chunks).step_by(CHUNKS_PER_READ) {
+            self.verify_on_disk(disk, from..chunks.min(from + CHUNKS_PER_READ))?;
+        }
+        Ok(())
     }
 
     /// Returns the map of the file.

@@ -84,11 +84,15 @@ impl SnapshotFile {
     pub fn open(disk: &Disk, path: &Path) -> io::Result<Self> {
         let file = MappedFile::open(disk, path, &KIND)?;
         let VerifiedFile { version: format, header, header_at } = file.check()?;
-        let invalid_header = |e: &dyn std::fmt::Display| {
-            file.invalid(&format!("the header at byte {header_at}: {e}"))
+
+        let invalid_header = |error: &dyn std::fmt::Display| {
+            file.invalid(&format!("the header at byte {header_at}: {error}"))
         };
-        let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
-        header.check(header_at as u64, format == MANIFEST).map_err(|e| invalid_header(&e))?;
+        let header: Header =
+            serde_json::from_slice(header).map_err(|error| invalid_header(&error))?;
+        header
+            .check(header_at as u64, format == MANIFEST)
+            .map_err(|error| invalid_header(&error))?;
         Ok(Self { file: Arc::new(file), header, format })
     }
 
@@ -154,10 +158,10 @@ impl SnapshotFile {
     /// Returns the value section from the file offset `position` onwards.
     #[must_use]
     pub fn values_from(&self, position: u64) -> Option<&[u8]> {
-        let at = usize::try_from(position).ok()?;
+        let offset = usize::try_from(position).ok()?;
         let values =
             self.map().get(PREAMBLE_BYTES..usize::try_from(self.header.values_end).ok()?)?;
-        values.get(at.checked_sub(PREAMBLE_BYTES)?..)
+        values.get(offset.checked_sub(PREAMBLE_BYTES)?..)
     }
 
     /// Returns the file offset and the bytes of the entire value section.
@@ -177,7 +181,7 @@ impl SnapshotFile {
     #[must_use]
     pub fn keys(&self, index: usize) -> Keys<'_> {
         let section = self.header.indexes.get(index);
-        Keys::new(section.and_then(|s| self.map().get(s.range())).unwrap_or_default())
+        Keys::new(section.and_then(|section| self.map().get(section.range())).unwrap_or_default())
     }
 }
 
@@ -201,7 +205,8 @@ impl Snapshot {
     /// # Errors
     /// Fails on an I/O error or if a file is corrupt. The message names the file and the position.
     pub fn open(disk: &Disk, path: &Path) -> io::Result<Self> {
-        let (file, dir) = (SnapshotFile::open(disk, path)?, path.parent().unwrap_or(path));
+        let file = SnapshotFile::open(disk, path)?;
+        let dir = path.parent().unwrap_or(path);
         let runs = file.open_runs(disk, |id| files::run(dir, id))?;
         Ok(Self { file, runs })
     }

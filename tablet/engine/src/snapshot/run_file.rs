@@ -201,8 +201,8 @@ impl RunFile {
         let mut values = RowBuffer::default();
 
         let sample = |range: u64| {
-            let place = murmur64(&range.to_le_bytes(), self.id) as f64 / u64::MAX as f64;
-            let fraction = (range as f64 + place) / TIME_SAMPLE_ROWS as f64;
+            let jitter = murmur64(&range.to_le_bytes(), self.id) as f64 / u64::MAX as f64;
+            let fraction = (range as f64 + jitter) / TIME_SAMPLE_ROWS as f64;
             let row = reader.row_at_fraction(fraction, &mut values).ok()?;
             Some((row, reader.time_of(row).ok()?))
         };

@@ -67,33 +67,33 @@ impl SkippedPuts {
     /// Forgets the outcomes of the entries up to `offset`.
     pub fn forget_up_to(&mut self, offset: Offset) {
         self.since = self.since.max(offset);
-        self.entries.drain(..self.entries.partition_point(|at| *at <= offset));
-        self.rows.drain(..self.rows.partition_point(|(at, ..)| *at <= offset));
+        self.entries.drain(..self.entries.partition_point(|entry| *entry <= offset));
+        self.rows.drain(..self.rows.partition_point(|(entry, ..)| *entry <= offset));
     }
 
     /// Forgets the outcomes of the entries after `offset`, which are not applied any more.
     pub fn truncate(&mut self, offset: Offset) {
         self.since = self.since.min(offset);
-        self.entries.truncate(self.entries.partition_point(|at| *at <= offset));
-        self.rows.truncate(self.rows.partition_point(|(at, ..)| *at <= offset));
+        self.entries.truncate(self.entries.partition_point(|entry| *entry <= offset));
+        self.rows.truncate(self.rows.partition_point(|(entry, ..)| *entry <= offset));
     }
 
     /// Returns whether an entry stored nothing, or `None` if its outcome is no longer known.
     #[must_use]
-    pub fn was_skipped(&self, at: Offset) -> Option<bool> {
-        (at > self.since).then(|| self.entries.binary_search(&at).is_ok())
+    pub fn was_skipped(&self, entry: Offset) -> Option<bool> {
+        (entry > self.since).then(|| self.entries.binary_search(&entry).is_ok())
     }
 
     /// Returns the skipped rows of an entry that stored others.
-    pub fn skipped_rows(&self, at: Offset) -> impl Iterator<Item = Range<u32>> {
-        let later = self.rows.range(self.rows.partition_point(|(offset, ..)| *offset < at)..);
-        later.take_while(move |(offset, ..)| *offset == at).map(|(_, start, end)| *start..*end)
+    pub fn skipped_rows(&self, entry: Offset) -> impl Iterator<Item = Range<u32>> {
+        let later = self.rows.range(self.rows.partition_point(|(offset, ..)| *offset < entry)..);
+        later.take_while(move |(offset, ..)| *offset == entry).map(|(_, start, end)| *start..*end)
     }
 
     /// Returns the start and the end of each range of [`skipped_rows`](Self::skipped_rows), as a reply lists them.
     #[must_use]
-    pub fn bounds_of_skipped_rows(&self, at: Offset) -> Vec<u32> {
-        self.skipped_rows(at).flat_map(|rows| [rows.start, rows.end]).collect()
+    pub fn bounds_of_skipped_rows(&self, entry: Offset) -> Vec<u32> {
+        self.skipped_rows(entry).flat_map(|rows| [rows.start, rows.end]).collect()
     }
 }
 

@@ -13,7 +13,7 @@ use crate::format::Format;
 
 const COPY_BLOCK_BYTES: usize = 1 << 20;
 
-/// Copies the snapshot read from `from` to a new, synced file, transforming its header with `header`. `body` is the
+/// Copies the snapshot read from `source` to a new, synced file, transforming its header with `header`. `header_at` is the
 /// offset at which the source's header starts.
 ///
 /// # Errors
@@ -21,32 +21,38 @@ const COPY_BLOCK_BYTES: usize = 1 << 20;
 pub fn copy(
     disk: &Disk,
     path: &Path,
-    body: u64,
-    from: &mut dyn Read,
+    header_at: u64,
+    source: &mut dyn Read,
     header: impl FnOnce(Header) -> Header,
 ) -> io::Result<()> {
-    let foreign = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
-    let mut head = [0; PREAMBLE_BYTES];
-    from.read_exact(&mut head)?;
-    let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
-    if head[..8] != KIND.magic || !(PLAIN..=KIND.version).contains(&version) {
-        return Err(foreign("the data is not a snapshot in a format that this version supports"));
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+
+    let mut preamble = [0; PREAMBLE_BYTES];
+    source.read_exact(&mut preamble)?;
+    let version = preamble[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
+    if preamble[..8] != KIND.magic || !(PLAIN..=KIND.version).contains(&version) {
+        return Err(invalid("the data is not a snapshot in a format that this version supports"));
     }
+
+    // The body is copied unchanged, so the positions in the header stay valid.
     let mut file = checksummed_file::Writer::create(disk, path, KIND.magic, version)?;
-    let mut left =
-        body.checked_sub(PREAMBLE_BYTES as u64).ok_or_else(|| foreign("it has no body"))?;
+    let mut remaining_bytes =
+        header_at.checked_sub(PREAMBLE_BYTES as u64).ok_or_else(|| invalid("it has no body"))?;
     let mut block = vec![0; COPY_BLOCK_BYTES];
-    while left > 0 {
-        let len = usize::try_from(left).unwrap_or(COPY_BLOCK_BYTES).min(COPY_BLOCK_BYTES);
-        from.read_exact(&mut block[..len])?;
+    while remaining_bytes > 0 {
+        let len =
+            usize::try_from(remaining_bytes).unwrap_or(COPY_BLOCK_BYTES).min(COPY_BLOCK_BYTES);
+        source.read_exact(&mut block[..len])?;
         file.extend(&block[..len]);
         file.flush_if_full()?;
-        left -= len as u64;
+        remaining_bytes -= len as u64;
     }
+
     let mut tail = Vec::new();
-    from.read_to_end(&mut tail)?;
-    let old = checksummed_file::header(&tail, body).ok_or_else(|| foreign("it has no header"))?;
-    file.finish(&header(serde_json::from_slice(old)?))
+    source.read_to_end(&mut tail)?;
+    let old_header =
+        checksummed_file::header(&tail, header_at).ok_or_else(|| invalid("it has no header"))?;
+    file.finish(&header(serde_json::from_slice(old_header)?))
 }
 
 /// A snapshot that is being written: values first, then the indexes, one after the other.
@@ -63,11 +69,11 @@ impl Writer {
     /// # Errors
     /// Fails if the file cannot be created.
     pub fn create(disk: &Disk, path: &Path, format: Format) -> io::Result<Self> {
-        let number = match format {
+        let version = match format {
             Format::Plain => PLAIN,
             Format::Summed => SUMMED,
         };
-        let file = checksummed_file::Writer::create(disk, path, KIND.magic, number)?;
+        let file = checksummed_file::Writer::create(disk, path, KIND.magic, version)?;
         Ok(Self { format, file, values_end: None, indexes: Vec::new() })
     }
 
@@ -101,6 +107,7 @@ impl Writer {
             self.file.extend(&stela_storage::log::checksum(value).to_le_bytes());
         }
         self.file.extend(value);
+
         self.file.flush_if_full()?;
         Ok(position)
     }
