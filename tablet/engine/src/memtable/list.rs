@@ -37,8 +37,9 @@ impl List {
         let newest = rows.next()?;
         let mut points = Vec::with_capacity(rows.len());
         points.extend(rows.rev());
-        let last = points.last().map_or(0, |p: &RowPointer| p.ts);
-        if last > newest.ts || !points.is_sorted_by_key(|p| p.ts) {
+
+        let second_newest_ts = points.last().map_or(0, |point: &RowPointer| point.ts);
+        if second_newest_ts > newest.ts || !points.is_sorted_by_key(|point| point.ts) {
             return None;
         }
         Some(Self { newest, older: Tree::new(points) })
@@ -101,6 +102,7 @@ impl List {
         if count > LEAF_CAPACITY {
             return (self.clone(), LEAF_CAPACITY);
         }
+
         let count = count.clamp(1, self.len());
         let older = match &self.older {
             Tree::Leaf(points) => points[points.len() - (count - 1)..].to_vec(),
@@ -115,9 +117,9 @@ impl List {
 
     /// Keeps the `count` newest rows, at least one. Returns how many were removed.
     pub(crate) fn keep(&mut self, count: usize) -> usize {
-        let gone = self.len().saturating_sub(count.max(1));
-        self.older.remove(0..gone);
-        gone
+        let removed_rows = self.len().saturating_sub(count.max(1));
+        self.older.remove(0..removed_rows);
+        removed_rows
     }
 
     /// Removes the rows at these positions. If that would empty the list, it removes nothing and returns `false`.
@@ -126,9 +128,12 @@ impl List {
         if positions.len() == self.len() {
             return false;
         }
+
+        // The tree ranks its rows from the oldest, whereas positions count from the newest.
         let older = self.older.len();
         let rank = |position: usize| older - (position.max(1) - 1).min(older);
         self.older.remove(rank(positions.end)..rank(positions.start));
+
         if positions.contains(&0)
             && let Some(next) = self.older.pop()
         {

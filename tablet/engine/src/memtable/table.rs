@@ -112,16 +112,17 @@ impl Slot {
 impl Bucket {
     fn find(&self, tag: u32, key: &[u8]) -> Option<usize> {
         const LANES: usize = 8;
-        for (at, tags) in self.tags.chunks(LANES).enumerate() {
-            // Without an early exit the compiler can vectorize it.
-            if !tags.iter().fold(false, |any, t| any | (*t == tag)) {
+        for (chunk, tags) in self.tags.chunks(LANES).enumerate() {
+            // Without an early exit, the compiler can vectorize this comparison.
+            if !tags.iter().fold(false, |any, other| any | (*other == tag)) {
                 continue;
             }
-            let at = at * LANES;
-            let found = (at..at + tags.len())
+
+            let start = chunk * LANES;
+            let slot = (start..start + tags.len())
                 .find(|i| self.tags[*i] == tag && self.slots[*i].key.as_slice() == key);
-            if found.is_some() {
-                return found;
+            if slot.is_some() {
+                return slot;
             }
         }
         None
@@ -139,9 +140,10 @@ impl Bucket {
         self.slots.push(slot);
     }
 
-    fn remove(&mut self, at: usize) -> Slot {
-        self.tags.swap_remove(at);
-        let slot = self.slots.swap_remove(at);
+    fn remove(&mut self, slot_number: usize) -> Slot {
+        self.tags.swap_remove(slot_number);
+        let slot = self.slots.swap_remove(slot_number);
+
         // Shrink only at half capacity, to amortize the reallocation.
         if self.slots.len() < self.slots.capacity() / 2 {
             self.tags.shrink_to_fit();
@@ -152,7 +154,8 @@ impl Bucket {
 
     /// Returns the slots in key order, with their hashes.
     fn ordered(&self) -> Vec<(u64, &Slot)> {
-        let mut slots: Vec<(u64, &Slot)> = self.slots.iter().map(|s| (hash(&s.key), s)).collect();
+        let mut slots: Vec<(u64, &Slot)> =
+            self.slots.iter().map(|slot| (hash(&slot.key), slot)).collect();
         slots.sort_unstable_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.key.cmp(&y.key)));
         slots
     }
@@ -166,15 +169,14 @@ impl Memtable {
     }
 
     fn bucket(&self, hash: u64) -> Option<&Bucket> {
-        self.directory.get(self.entry(hash)).and_then(|at| self.buckets.get(*at as usize))
+        self.directory.get(self.entry(hash)).and_then(|number| self.buckets.get(*number as usize))
     }
 
     /// Returns the bucket of a hash for modification. Its arrays are subtracted from `heap`, so the caller must add
     /// them back.
     fn open_bucket(&mut self, hash: u64) -> Option<&mut Bucket> {
-        let at = self.entry(hash);
-        let at = *self.directory.get(at)?;
-        let bucket = self.buckets.get_mut(at as usize)?;
+        let number = *self.directory.get(self.entry(hash))?;
+        let bucket = self.buckets.get_mut(number as usize)?;
         self.heap -= bucket.heap();
         Some(bucket)
     }
@@ -201,15 +203,17 @@ impl Memtable {
     fn insert_hashed(&mut self, hash: u64, key: &[u8], point: RowPointer) -> usize {
         self.rows += 1;
         self.note_timestamp(point.ts);
-        let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else {
+
+        let Some(slot) = self.bucket(hash).and_then(|bucket| bucket.find(tag(hash), key)) else {
             self.add(hash, Slot { key: Key::from_slice(key), list: List::new(point) });
             return 1;
         };
+
         let entry = self.entry(hash);
-        let list = &mut self.buckets[self.directory[entry] as usize].slots[at].list;
-        let before = list.heap();
+        let list = &mut self.buckets[self.directory[entry] as usize].slots[slot].list;
+        let heap_before = list.heap();
         list.insert(point);
-        self.heap = self.heap + list.heap() - before;
+        self.heap = self.heap + list.heap() - heap_before;
         list.len()
     }
 
@@ -243,51 +247,61 @@ impl Memtable {
             self.buckets.push(Bucket::default());
             self.directory.push(0);
         }
+
+        // One split is not enough if all keys fall into the same half.
         while self
             .bucket(hash)
-            .is_some_and(|b| b.slots.len() >= BUCKET_CAPACITY && b.depth < MAX_DEPTH)
+            .is_some_and(|bucket| bucket.slots.len() >= BUCKET_CAPACITY && bucket.depth < MAX_DEPTH)
         {
             self.split(hash);
         }
+
         self.keys += 1;
-        let (at, more) = (self.directory[self.entry(hash)] as usize, slot.heap());
-        let bucket = &mut self.buckets[at];
-        let before = bucket.heap();
+        let number = self.directory[self.entry(hash)] as usize;
+        let slot_heap = slot.heap();
+        let bucket = &mut self.buckets[number];
+        let heap_before = bucket.heap();
         bucket.push(tag(hash), slot);
-        self.heap = self.heap + more + bucket.heap() - before;
+        self.heap = self.heap + slot_heap + bucket.heap() - heap_before;
     }
 
     /// Splits the bucket of a hash in two.
     fn split(&mut self, hash: u64) {
-        let new = self.buckets.len() as u32;
+        let new_number = self.buckets.len() as u32;
         let Some(bucket) = self.open_bucket(hash) else { return };
         bucket.depth += 1;
         let depth = bucket.depth;
-        let one = |key: &[u8]| self::hash(key) >> (u64::BITS - depth) & 1 == 1;
-        let (mut right, mut left) =
-            (Bucket { depth, ..Bucket::default() }, Bucket { depth, ..Bucket::default() });
-        let slots = std::mem::take(bucket);
-        let ones = slots.slots.iter().filter(|s| one(&s.key)).count();
-        for (half, len) in [(&mut right, ones), (&mut left, slots.slots.len() - ones)] {
+
+        // The next bit of its hash decides to which half a key belongs.
+        let goes_right = |key: &[u8]| self::hash(key) >> (u64::BITS - depth) & 1 == 1;
+        let mut right = Bucket { depth, ..Bucket::default() };
+        let mut left = Bucket { depth, ..Bucket::default() };
+        let old = std::mem::take(bucket);
+        let right_keys = old.slots.iter().filter(|slot| goes_right(&slot.key)).count();
+        for (half, len) in [(&mut right, right_keys), (&mut left, old.slots.len() - right_keys)] {
             half.tags.reserve_exact(len + len / 8);
             half.slots.reserve_exact(len + len / 8);
         }
-        for (tag, slot) in slots.tags.into_iter().zip(slots.slots) {
-            if one(&slot.key) { right.push(tag, slot) } else { left.push(tag, slot) }
+        for (tag, slot) in old.tags.into_iter().zip(old.slots) {
+            if goes_right(&slot.key) { right.push(tag, slot) } else { left.push(tag, slot) }
         }
-        let both = right.heap() + left.heap();
+
+        let halves_heap = right.heap() + left.heap();
         *bucket = left;
-        self.heap += both;
+        self.heap += halves_heap;
+
+        // The directory doubles if it does not use that bit yet.
         if self.depth < depth {
             self.depth = depth;
-            self.directory = self.directory.iter().flat_map(|at| [*at, *at]).collect();
+            self.directory = self.directory.iter().flat_map(|number| [*number, *number]).collect();
         }
+
         grow(&mut self.buckets);
         self.buckets.push(right);
         // The upper half of the old bucket's directory entries now points to the new bucket.
         let span = 1usize << (self.depth - depth);
         let begin = ((hash >> (u64::BITS - depth)) as usize | 1) * span;
-        self.directory[begin..begin + span].fill(new);
+        self.directory[begin..begin + span].fill(new_number);
     }
 
     /// The rows of a key.
@@ -295,16 +309,18 @@ impl Memtable {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&List> {
         let hash = hash(key);
         let bucket = self.bucket(hash)?;
-        bucket.find(tag(hash), key).map(|at| &bucket.slots[at].list)
+        bucket.find(tag(hash), key).map(|slot| &bucket.slots[slot].list)
     }
 
     /// Changes the rows of a key. If `change` returns `false`, the key is removed.
     pub(crate) fn change(&mut self, key: &[u8], change: impl FnOnce(&mut List) -> bool) {
         let hash = hash(key);
-        let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else { return };
+        let Some(slot) = self.bucket(hash).and_then(|bucket| bucket.find(tag(hash), key)) else {
+            return;
+        };
         let entry = self.entry(hash);
         let bucket = self.directory[entry];
-        self.edit(bucket as usize, at, change);
+        self.edit(bucket as usize, slot, change);
     }
 
     /// Removes a key with all its rows.
@@ -314,27 +330,29 @@ impl Memtable {
     }
 
     /// Changes the rows of one slot. Returns whether its key still exists.
-    fn edit(&mut self, bucket: usize, at: usize, change: impl FnOnce(&mut List) -> bool) -> bool {
+    fn edit(&mut self, bucket: usize, slot: usize, change: impl FnOnce(&mut List) -> bool) -> bool {
+        // The totals exclude the slot while it changes.
         let bucket = &mut self.buckets[bucket];
-        let before = (bucket.heap(), bucket.slots[at].heap(), bucket.slots[at].list.len());
-        let kept = change(&mut bucket.slots[at].list);
-        let after = if kept {
-            let slot = &bucket.slots[at];
-            (slot.heap(), slot.list.len())
+        self.heap -= bucket.heap() + bucket.slots[slot].heap();
+        self.rows -= bucket.slots[slot].list.len() as u64;
+
+        let is_kept = change(&mut bucket.slots[slot].list);
+        if is_kept {
+            self.heap += bucket.slots[slot].heap();
+            self.rows += bucket.slots[slot].list.len() as u64;
         } else {
-            let slot = bucket.remove(at);
+            let slot = bucket.remove(slot);
             if slot.heap() > BACKGROUND_FREE_BYTES {
                 reaper::free(slot);
             }
             self.keys -= 1;
-            (0, 0)
-        };
-        self.heap = self.heap + bucket.heap() + after.0 - before.0 - before.1;
-        self.rows = self.rows + after.1 as u64 - before.2 as u64;
+        }
+        self.heap += bucket.heap();
+
         if self.keys == 0 {
             *self = Self::default();
         }
-        kept
+        is_kept
     }
 
     /// Iterates over the keys and their rows in key order, starting at `key` or its successor. An empty `key` starts at
@@ -350,6 +368,8 @@ impl Memtable {
         key: &[u8],
     ) -> impl Iterator<Item = (&[u8], &List)> + use<'_> {
         let key = key.to_vec();
+
+        // The directory entries of a bucket are adjacent, so skipping them leads to the next bucket.
         let mut entry = self.entry(first);
         let buckets = std::iter::from_fn(move || {
             let bucket = self.buckets.get(*self.directory.get(entry)? as usize)?;
@@ -357,6 +377,7 @@ impl Memtable {
             entry = (entry / span + 1) * span;
             Some(bucket)
         });
+
         buckets
             .flat_map(Bucket::ordered)
             .skip_while(move |(hash, slot)| (*hash, slot.key.as_slice()) < (first, &key[..]))
@@ -371,10 +392,10 @@ impl Memtable {
         slots.map(|slot| (slot.key.as_slice(), &slot.list))
     }
 
-    /// Returns whether `one` precedes `other` in key order.
+    /// Returns whether `a` precedes `b` in key order.
     #[must_use]
-    pub(crate) fn key_precedes(one: &[u8], other: &[u8]) -> bool {
-        (hash(one), one) < (hash(other), other)
+    pub(crate) fn key_precedes(a: &[u8], b: &[u8]) -> bool {
+        (hash(a), a) < (hash(b), b)
     }
 
     /// Returns the total number of rows.
@@ -399,9 +420,9 @@ impl Memtable {
 
     /// Returns the bucket of a hash, and the highest hash that maps to it.
     fn covering(&self, hash: u64) -> Option<(usize, u64)> {
-        let at = *self.directory.get(self.entry(hash))? as usize;
-        let rest = u64::MAX.checked_shr(self.buckets.get(at)?.depth).unwrap_or(0);
-        Some((at, hash | rest))
+        let number = *self.directory.get(self.entry(hash))? as usize;
+        let unused_bits = u64::MAX.checked_shr(self.buckets.get(number)?.depth).unwrap_or(0);
+        Some((number, hash | unused_bits))
     }
 
     /// Scans `count` buckets for expired rows, starting at the hash `from`. Returns the hash range of the buckets that
@@ -413,35 +434,47 @@ impl Memtable {
         count: usize,
         rules: &ExpiryRules,
     ) -> (Option<RangeInclusive<u64>>, Option<u64>) {
-        let (mut found, mut next) = (None, Some(from));
+        let mut hashes = None;
+        let mut next = Some(from);
         for _ in 0..count {
-            let Some((at, (bucket, last))) = next.and_then(|at| Some((at, self.covering(at)?)))
-            else {
-                return (found, None);
-            };
-            if self.buckets[bucket].slots.iter().any(|s| rows_to_keep(&s.list, rules).is_some()) {
-                found = Some(found.map_or(at, |found: RangeInclusive<u64>| *found.start())..=last);
+            let Some(first) = next else { return (hashes, None) };
+            let Some((bucket, last)) = self.covering(first) else { return (hashes, None) };
+
+            if self.buckets[bucket]
+                .slots
+                .iter()
+                .any(|slot| rows_to_keep(&slot.list, rules).is_some())
+            {
+                hashes = Some(
+                    hashes.map_or(first, |hashes: RangeInclusive<u64>| *hashes.start())..=last,
+                );
             }
             next = last.checked_add(1);
         }
-        (found, next)
+        (hashes, next)
     }
 
     /// Removes the expired rows of the keys in a hash range. The result depends only on the rows and the arguments.
     /// Readers see no change, because they skip expired rows.
     pub(crate) fn expire(&mut self, keys: &RangeInclusive<u64>, rules: &ExpiryRules) {
         let mut next = Some(*keys.start());
-        while let Some((bucket, last)) =
-            next.filter(|at| keys.contains(at)).and_then(|at| self.covering(at))
+        while let Some(first) = next
+            && keys.contains(&first)
+            && let Some((bucket, last)) = self.covering(first)
         {
-            let mut at = 0;
-            while let Some(slot) = self.buckets.get(bucket).and_then(|b| b.slots.get(at)) {
-                let live = rows_to_keep(&slot.list, rules);
-                let live = live.filter(|_| keys.contains(&hash(&slot.key)));
-                let left = live.is_none_or(|live| {
-                    self.edit(bucket, at, |list| live > 0 && list.keep(live) > 0)
-                });
-                at += usize::from(left);
+            let mut i = 0;
+            while let Some(slot) = self.buckets.get(bucket).and_then(|bucket| bucket.slots.get(i)) {
+                let is_kept = match rows_to_keep(&slot.list, rules) {
+                    Some(live) if keys.contains(&hash(&slot.key)) => {
+                        self.edit(bucket, i, |list| live > 0 && list.keep(live) > 0)
+                    }
+                    _ => true,
+                };
+
+                // Removing a key moves the last one into its slot.
+                if is_kept {
+                    i += 1;
+                }
             }
             next = last.checked_add(1);
         }
@@ -506,7 +539,9 @@ mod tests {
         let mut from = Some(0);
         while let Some(at) = from {
             let (found, next) = index.find_expired(at, 1, &rules);
-            found.into_iter().for_each(|keys| index.expire(&keys, &rules));
+            if let Some(keys) = found {
+                index.expire(&keys, &rules);
+            }
             from = next;
         }
         assert_eq!(index.find_expired(0, ALL, &rules), (None, None));

@@ -63,7 +63,7 @@ fn grow(points: &mut Vec<RowPointer>) {
 fn insertion_index(points: &[RowPointer], ts: u64) -> usize {
     // New points are usually the newest.
     match points.last() {
-        Some(last) if last.ts > ts => points.partition_point(|p| p.ts <= ts),
+        Some(last) if last.ts > ts => points.partition_point(|point| point.ts <= ts),
         _ => points.len(),
     }
 }
@@ -76,8 +76,10 @@ impl Tree {
             points.shrink_to_fit();
             return Self::Leaf(points);
         }
+
+        // Each level groups the trees of the one below, until only the root remains.
         let mut level: Vec<Self> =
-            points.chunks(LEAF_CAPACITY).map(|c| Self::Leaf(c.to_vec())).collect();
+            points.chunks(LEAF_CAPACITY).map(|chunk| Self::Leaf(chunk.to_vec())).collect();
         while level.len() > 1 {
             let mut rest = level.into_iter();
             level = std::iter::from_fn(|| {
@@ -99,8 +101,8 @@ impl Tree {
 
     fn min_ts(&self) -> u64 {
         match self {
-            Self::Leaf(points) => points.first().map_or(0, |p| p.ts),
-            Self::Node(node) => node.children.first().map_or(0, |c| c.min_ts),
+            Self::Leaf(points) => points.first().map_or(0, |point| point.ts),
+            Self::Node(node) => node.children.first().map_or(0, |child| child.min_ts),
         }
     }
 
@@ -142,24 +144,28 @@ impl Tree {
             Self::Leaf(points) => points,
             Self::Node(node) => return Arc::make_mut(node).insert_or_split(point),
         };
-        let at = insertion_index(points, point.ts);
+
+        let index = insertion_index(points, point.ts);
         if points.len() < LEAF_CAPACITY {
             grow(points);
-            points.insert(at, point);
+            points.insert(index, point);
             return None;
         }
-        if at == LEAF_CAPACITY {
+
+        // Appending to a full leaf starts a new one, so that rows in time order fill every leaf.
+        if index == LEAF_CAPACITY {
             return Some(Self::Leaf(vec![point]));
         }
+
         let mut right = points.split_off(LEAF_CAPACITY / 2);
         points.shrink_to_fit();
-        let (half, at) = if at <= LEAF_CAPACITY / 2 {
-            (points, at)
+        let (half, index) = if index <= LEAF_CAPACITY / 2 {
+            (points, index)
         } else {
-            (&mut right, at - LEAF_CAPACITY / 2)
+            (&mut right, index - LEAF_CAPACITY / 2)
         };
         grow(half);
-        half.insert(at, point);
+        half.insert(index, point);
         Some(Self::Leaf(right))
     }
 
@@ -169,9 +175,11 @@ impl Tree {
         match self {
             Self::Leaf(points) => insertion_index(points, ts),
             Self::Node(node) => {
-                let at = node.child_index(ts);
-                let before: usize = node.children[..at].iter().map(|c| c.tree.len()).sum();
-                before + node.children.get(at).map_or(0, |c| c.tree.count_up_to(ts))
+                let index = node.child_index(ts);
+                let earlier_rows: usize =
+                    node.children[..index].iter().map(|child| child.tree.len()).sum();
+                earlier_rows
+                    + node.children.get(index).map_or(0, |child| child.tree.count_up_to(ts))
             }
         }
     }
@@ -212,6 +220,7 @@ impl Tree {
         if ranks.is_empty() {
             return;
         }
+
         match self {
             Self::Leaf(points) if ranks.start == 0 => {
                 *points = points.split_off(ranks.end.min(points.len()));
@@ -221,23 +230,10 @@ impl Tree {
                 points.shrink_to_fit();
             }
             Self::Node(node) => {
-                let (node, mut before) = (Arc::make_mut(node), 0);
-                for child in &mut node.children {
-                    let len = child.tree.len();
-                    let from = ranks.start.saturating_sub(before).min(len);
-                    let to = ranks.end.saturating_sub(before).min(len);
-                    if to - from == len {
-                        child.tree = Self::default();
-                    } else {
-                        child.tree.remove(from..to);
-                    }
-                    before += len;
-                }
-                node.children.retain(|c| !c.tree.is_empty());
-                node.children.shrink_to_fit();
-                node.recompute_sizes();
+                let node = Arc::make_mut(node);
+                node.remove(ranks);
                 if node.children.len() <= 1 {
-                    *self = node.children.pop().map(|c| c.tree).unwrap_or_default();
+                    *self = node.children.pop().map(|child| child.tree).unwrap_or_default();
                 }
             }
         }
@@ -246,8 +242,8 @@ impl Tree {
 
 impl Node {
     fn recompute_sizes(&mut self) {
-        self.len = self.children.iter().map(|c| c.tree.len()).sum();
-        let children_bytes: usize = self.children.iter().map(|c| c.tree.heap_bytes()).sum();
+        self.len = self.children.iter().map(|child| child.tree.len()).sum();
+        let children_bytes: usize = self.children.iter().map(|child| child.tree.heap_bytes()).sum();
         self.heap_bytes =
             children_bytes + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
     }
@@ -255,30 +251,54 @@ impl Node {
     /// Returns the index of the child for a point with timestamp `ts`, which is the last child whose lower bound is not
     /// newer.
     fn child_index(&self, ts: u64) -> usize {
-        self.children.partition_point(|c| c.min_ts <= ts).saturating_sub(1)
+        self.children.partition_point(|child| child.min_ts <= ts).saturating_sub(1)
     }
 
+    /// Removes the points with these ranks, and the children that become empty.
+    fn remove(&mut self, ranks: Range<usize>) {
+        let mut first_rank = 0;
+        for child in &mut self.children {
+            let len = child.tree.len();
+            let from = ranks.start.saturating_sub(first_rank).min(len);
+            let to = ranks.end.saturating_sub(first_rank).min(len);
+            if to - from == len {
+                child.tree = Tree::default();
+            } else {
+                child.tree.remove(from..to);
+            }
+            first_rank += len;
+        }
+
+        self.children.retain(|child| !child.tree.is_empty());
+        self.children.shrink_to_fit();
+        self.recompute_sizes();
+    }
+
+    /// Inserts a point. If the node overflows, splits it and returns the new right sibling.
     fn insert_or_split(&mut self, point: RowPointer) -> Option<Tree> {
-        let at = self.child_index(point.ts);
-        let child = self.children.get_mut(at)?;
-        let before = child.tree.heap_bytes();
+        let index = self.child_index(point.ts);
+        let child = self.children.get_mut(index)?;
+        let heap_before = child.tree.heap_bytes();
         let right = child.tree.insert_or_split(point);
         child.min_ts = child.min_ts.min(point.ts);
         self.len += 1;
-        self.heap_bytes = self.heap_bytes + child.tree.heap_bytes() - before;
+        self.heap_bytes = self.heap_bytes + child.tree.heap_bytes() - heap_before;
+
+        // If the child has split, this node gains a child and may have to split too.
         let tree = right?;
-        self.children.insert(at + 1, Child { min_ts: tree.min_ts(), tree });
+        self.children.insert(index + 1, Child { min_ts: tree.min_ts(), tree });
         let mut sibling = None;
         if self.children.len() > MAX_CHILDREN {
             // New points are usually the newest, so a split at the end leaves the left node full.
             let split_at =
-                if at + 2 == self.children.len() { MAX_CHILDREN } else { MAX_CHILDREN / 2 };
-            let mut back =
+                if index + 2 == self.children.len() { MAX_CHILDREN } else { MAX_CHILDREN / 2 };
+            let mut right_node =
                 Self { len: 0, heap_bytes: 0, children: self.children.split_off(split_at) };
-            back.recompute_sizes();
+            right_node.recompute_sizes();
             self.children.shrink_to_fit();
-            sibling = Some(Tree::Node(Arc::new(back)));
+            sibling = Some(Tree::Node(Arc::new(right_node)));
         }
+
         self.recompute_sizes();
         sibling
     }
@@ -301,8 +321,9 @@ impl Iterator for DescendingIter<'_> {
             if let Some(point) = self.leaf.next_back() {
                 return Some(*point);
             }
-            let (points, at) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
-            let points = points.get(..=at)?;
+
+            let (points, index) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
+            let points = points.get(..=index)?;
             self.remaining -= points.len();
             self.leaf = points.iter();
         }
@@ -336,7 +357,8 @@ mod tests {
                 for child in &node.children {
                     assert!(points(&child.tree).iter().all(|p| p.ts >= child.min_ts));
                 }
-                let (len, heap) = (node.len, node.heap_bytes);
+                let len = node.len;
+                let heap = node.heap_bytes;
                 let mut again = Node { len: 0, heap_bytes: 0, children: Vec::new() };
                 again.recompute_sizes();
                 let children_bytes: usize = node.children.iter().map(|c| c.tree.heap_bytes()).sum();

@@ -87,7 +87,11 @@ impl PendingRead {
     pub fn load(&self) {
         match self {
             Self::Run(file, range) => file.load(range.start..range.end + LOAD_AHEAD_BYTES),
-            Self::Values(files, positions) => positions.iter().for_each(|at| files.load(*at)),
+            Self::Values(files, positions) => {
+                for position in positions {
+                    files.load(*position);
+                }
+            }
         }
     }
 }

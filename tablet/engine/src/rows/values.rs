@@ -1,6 +1,6 @@
 //! Reads the values of a memtable's rows from the log and from a full snapshot.
 //!
-//! A value's location (`place`) is the position of its length prefix in the log or the snapshot. The two highest bits
+//! A value's position is that of its length prefix in the log or the snapshot. The two highest bits
 //! encode which of these holds the value, and whether a checksum follows the length.
 //!
 //! **Invariants**
@@ -60,46 +60,52 @@ pub struct ValueFiles {
 }
 
 impl ValueFiles {
-    /// Pins the files that contain the values at `places`.
+    /// Pins the files that contain the values at `positions`.
     #[must_use]
     pub fn new(
         log: &Log,
         snapshot: Option<&Arc<Snapshot>>,
         positions: impl Iterator<Item = u64>,
     ) -> Self {
-        let (mut values, mut held) = (Self::default(), 0..0);
-        for place in positions {
-            if held.contains(&place) || is_in_run(place) {
+        let mut values = Self::default();
+        let mut pinned_range = 0..0;
+        for position in positions {
+            if pinned_range.contains(&position) || is_in_run(position) {
                 continue;
             }
-            if place & IN_SNAPSHOT != 0 {
+
+            if position & IN_SNAPSHOT != 0 {
                 if values.snapshot.is_none() {
                     values.snapshot = snapshot.cloned();
                 }
-            } else if values.segment(position(place)).is_none()
-                && let Ok(segment) = log.hold(position(place))
+            } else if values.segment(without_flags(position)).is_none()
+                && let Ok(segment) = log.hold(without_flags(position))
             {
                 values.segments.push(segment);
             }
-            let span = values.span(place);
-            held = span.first..span.first + span.bytes.len() as u64;
+
+            // The next values are usually in the same file, and then need no search.
+            let span = values.span(position);
+            pinned_range = span.first..span.first + span.bytes.len() as u64;
         }
         values
     }
 
-    /// Returns the span of the file that contains `place`.
+    /// Returns the span of the file that contains `position`.
     #[inline(never)]
-    fn span(&self, place: u64) -> Span<'_> {
-        let contents = if place & IN_SNAPSHOT != 0 {
+    fn span(&self, position: u64) -> Span<'_> {
+        let contents = if position & IN_SNAPSHOT != 0 {
             self.snapshot.as_ref().and_then(|snapshot| snapshot.value_section())
         } else {
-            let contents =
-                self.segment(position(place)).and_then(|(segment, _)| segment.intact_bytes());
+            let contents = self
+                .segment(without_flags(position))
+                .and_then(|(segment, _)| segment.intact_bytes());
             contents.map(|(first, bytes)| (first.0, bytes))
         };
+
         match contents {
             Some((first, bytes)) => {
-                Span { first: first | place & (IN_SNAPSHOT | NO_CHECKSUM), bytes }
+                Span { first: first | position & (IN_SNAPSHOT | NO_CHECKSUM), bytes }
             }
             None => Span::default(),
         }
@@ -112,32 +118,34 @@ impl ValueFiles {
     }
 
     #[inline(always)]
-    fn segment(&self, at: Position) -> Option<(&SegmentRef, &[u8])> {
+    fn segment(&self, position: Position) -> Option<(&SegmentRef, &[u8])> {
         // The most recently pinned segment is the most likely match.
-        self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(at)?)))
+        self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(position)?)))
     }
 
-    /// Returns the map that contains `place`, and the offset in it.
-    fn locate(&self, place: u64) -> Option<(&Map, usize)> {
-        if place & IN_SNAPSHOT != 0 {
-            Some((self.snapshot.as_ref()?.map(), usize::try_from(position(place).0).ok()?))
+    /// Returns the map that contains `position`, and the offset in it.
+    fn locate(&self, position: u64) -> Option<(&Map, usize)> {
+        if position & IN_SNAPSHOT != 0 {
+            Some((self.snapshot.as_ref()?.map(), usize::try_from(without_flags(position).0).ok()?))
         } else {
-            self.segment(position(place)).map(|(segment, _)| segment.locate(position(place)))
+            self.segment(without_flags(position))
+                .map(|(segment, _)| segment.locate(without_flags(position)))
         }
     }
 
-    /// Returns whether the values at all `places` can be read without waiting for the disk.
+    /// Returns whether the values at all `positions` can be read without waiting for the disk.
     #[must_use]
-    pub(crate) fn are_resident(&self, mut places: impl Iterator<Item = u64> + Clone) -> bool {
-        self.are_close_and_resident(places.clone()) || places.all(|place| self.is_resident(place))
+    pub(crate) fn are_resident(&self, mut positions: impl Iterator<Item = u64> + Clone) -> bool {
+        self.are_close_and_resident(positions.clone())
+            || positions.all(|position| self.is_resident(position))
     }
 
     /// Returns whether several values are close together in one file, and everything from the first to the last one is
     /// resident. That takes two system calls instead of one for each value.
-    fn are_close_and_resident(&self, places: impl Iterator<Item = u64> + Clone) -> bool {
-        let count = places.clone().count() as u64;
-        let first = places.clone().min().unwrap_or(0);
-        let last = places.max().unwrap_or(0);
+    fn are_close_and_resident(&self, positions: impl Iterator<Item = u64> + Clone) -> bool {
+        let count = positions.clone().count() as u64;
+        let first = positions.clone().min().unwrap_or(0);
+        let last = positions.max().unwrap_or(0);
         if count <= 2 || last - first > count * RESIDENCY_BYTES_PER_VALUE {
             return false;
         }
@@ -147,56 +155,59 @@ impl ValueFiles {
         std::ptr::eq(map, last_map) && map.is_resident(start..end) && self.is_resident(last)
     }
 
-    fn is_resident(&self, place: u64) -> bool {
-        let Some((map, at)) = self.locate(place) else { return true };
+    fn is_resident(&self, position: u64) -> bool {
+        let Some((map, offset)) = self.locate(position) else { return true };
         #[cfg(test)]
         if crate::tests::simulates_page_fault() {
             return false;
         }
+
         // A value usually ends in the page of its header, or in the next one.
-        let checked = (at + MAX_HEADER_BYTES).next_multiple_of(MIN_PAGE_BYTES);
-        map.is_resident(at..checked) && {
-            let end = at + stored_len(self.bytes_from(place)).unwrap_or(0);
+        let checked = (offset + MAX_HEADER_BYTES).next_multiple_of(MIN_PAGE_BYTES);
+        map.is_resident(offset..checked) && {
+            let end = offset + stored_len(self.bytes_from(position)).unwrap_or(0);
             end <= checked || map.is_resident(checked..end)
         }
     }
 
-    /// Reads the value at `place` into the page cache.
-    pub fn load(&self, place: u64) {
-        if let Some((map, at)) = self.locate(place) {
-            map.load(at..at + stored_len(self.bytes_from(place)).unwrap_or(0));
+    /// Reads the value at `position` into the page cache.
+    pub fn load(&self, position: u64) {
+        if let Some((map, offset)) = self.locate(position) {
+            map.load(offset..offset + stored_len(self.bytes_from(position)).unwrap_or(0));
         }
     }
 
-    fn is_unreadable(&self, place: u64, len: usize) -> bool {
-        let at = position(place);
-        if place & IN_SNAPSHOT != 0 {
-            self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_unreadable(at.0, len))
+    fn is_unreadable(&self, position: u64, len: usize) -> bool {
+        let offset = without_flags(position);
+        if position & IN_SNAPSHOT != 0 {
+            self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_unreadable(offset.0, len))
         } else {
-            self.segment(at).is_some_and(|(segment, _)| segment.is_unreadable(at, len))
+            self.segment(offset).is_some_and(|(segment, _)| segment.is_unreadable(offset, len))
         }
     }
 
-    /// Returns the bytes from `place` to the end of its file.
+    /// Returns the bytes from `position` to the end of its file.
     #[inline(always)]
-    fn bytes_from(&self, place: u64) -> Option<&[u8]> {
-        if place & IN_SNAPSHOT != 0 {
-            self.snapshot.as_ref().and_then(|s| s.values_from(position(place).0))
+    fn bytes_from(&self, position: u64) -> Option<&[u8]> {
+        if position & IN_SNAPSHOT != 0 {
+            self.snapshot
+                .as_ref()
+                .and_then(|snapshot| snapshot.values_from(without_flags(position).0))
         } else {
-            self.segment(position(place)).map(|(_, bytes)| bytes)
+            self.segment(without_flags(position)).map(|(_, bytes)| bytes)
         }
     }
 
-    /// Passes the value at `place` to the callback.
+    /// Passes the value at `position` to the callback.
     ///
     /// # Errors
     /// Fails if the value is corrupt.
     pub(crate) fn with_value<R>(
         &self,
         position: u64,
-        see: impl FnOnce(&[u8]) -> R,
+        visit: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
-        self.with_value_in(self.bytes_from(position), position, see)
+        self.with_value_in(self.bytes_from(position), position, visit)
     }
 
     #[inline(always)]
@@ -204,15 +215,16 @@ impl ValueFiles {
         &self,
         bytes: Option<&[u8]>,
         position: u64,
-        see: impl FnOnce(&[u8]) -> R,
+        visit: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
         if let Some(len) = stored_len(bytes).filter(|len| *len >= LARGE_VALUE_BYTES)
-            && let Some((map, at)) = self.locate(position)
+            && let Some((map, offset)) = self.locate(position)
         {
-            map.read_ahead(at..at + len);
+            map.read_ahead(offset..offset + len);
         }
+
         let value = verified_value(bytes, position)?;
-        let result = see(value);
+        let result = visit(value);
         self.check_readable(position, value).map(|()| result)
     }
 
@@ -243,11 +255,11 @@ struct Span<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// Returns the bytes from `place` onwards, or `None` if `place` is outside the span.
+    /// Returns the bytes from `position` onwards, or `None` if `position` is outside the span.
     #[inline(always)]
     fn bytes_from(self, position: u64) -> Option<&'a [u8]> {
-        let at = usize::try_from(position.wrapping_sub(self.first)).ok()?;
-        self.bytes.get(at..).filter(|rest| !rest.is_empty())
+        let offset = usize::try_from(position.wrapping_sub(self.first)).ok()?;
+        self.bytes.get(offset..).filter(|rest| !rest.is_empty())
     }
 }
 
@@ -267,18 +279,19 @@ impl<'a> ValueReader<'a> {
     }
 
     #[inline(always)]
-    fn read_ahead(&mut self, place: u64) {
-        if let Some(read_to) = self.snapshot_read_to.as_mut().filter(|_| place & IN_SNAPSHOT != 0)
-            && let Some((map, at)) = self.values.locate(place)
+    fn read_ahead(&mut self, position: u64) {
+        if let Some(read_to) =
+            self.snapshot_read_to.as_mut().filter(|_| position & IN_SNAPSHOT != 0)
+            && let Some((map, offset)) = self.values.locate(position)
         {
-            let from = std::mem::replace(read_to, at);
-            if at.wrapping_sub(from) <= MAX_SEQUENTIAL_GAP_BYTES {
-                map.read_ahead_after(from..at);
+            let from = std::mem::replace(read_to, offset);
+            if offset.wrapping_sub(from) <= MAX_SEQUENTIAL_GAP_BYTES {
+                map.read_ahead_after(from..offset);
             }
         }
     }
 
-    /// Returns the bytes from `place` to the end of its file.
+    /// Returns the bytes from `position` to the end of its file.
     #[inline(always)]
     fn bytes_from(&mut self, position: u64) -> Option<&'a [u8]> {
         if let Some(bytes) = self.last.bytes_from(position) {
@@ -303,7 +316,7 @@ impl<'a> ValueReader<'a> {
         self.prefetch::<PREFETCH_BYTES>(position);
     }
 
-    /// Passes the value at `place` to the callback.
+    /// Passes the value at `position` to the callback.
     ///
     /// # Errors
     /// Fails if the value is corrupt.
@@ -311,10 +324,10 @@ impl<'a> ValueReader<'a> {
     pub(crate) fn with_value<R>(
         &mut self,
         position: u64,
-        see: impl FnOnce(&[u8]) -> R,
+        visit: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, CorruptValue> {
         self.read_ahead(position);
-        self.values.with_value_in(self.bytes_from(position), position, see)
+        self.values.with_value_in(self.bytes_from(position), position, visit)
     }
 
     /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
@@ -327,24 +340,32 @@ impl<'a> ValueReader<'a> {
         &mut self,
         points: &[RowPointer],
         max_rows: usize,
-        see: impl FnOnce(&[(u64, &[u8])]) -> R,
+        visit: impl FnOnce(&[(u64, &[u8])]) -> R,
     ) -> Result<R, CorruptValue> {
-        let (mut rows, mut count, mut bytes) = ([(0, &[][..]); MAX_BATCH_ROWS], 0, 0);
+        let mut rows = [(0, &[][..]); MAX_BATCH_ROWS];
+        let mut count = 0;
+        let mut bytes = 0;
+
         // A local copy of the reader can stay in registers.
         let mut reader =
             ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
         self.read_ahead(points.first().map_or(0, |first| first.position));
+
         while count < MAX_BATCH_ROWS.min(max_rows).min(points.len()) && bytes < MAX_BATCH_BYTES {
             if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
                 reader.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
             }
+
             let RowPointer { ts, position } = points[count];
             let value = verified_value(reader.bytes_from(position), position)?;
             rows[count] = (ts, value);
-            (count, bytes) = (count + 1, bytes + value.len());
+            count += 1;
+            bytes += value.len();
         }
         self.last = reader.last;
-        let result = see(&rows[..count]);
+
+        // A disk error in a value without a checksum shows only after the value has been accessed.
+        let result = visit(&rows[..count]);
         for (point, (_, value)) in points.iter().zip(&rows[..count]) {
             self.values.check_readable(point.position, value)?;
         }
@@ -359,14 +380,15 @@ fn stored_len(bytes: Option<&[u8]>) -> Option<usize> {
     (len <= limits::VALUE).then_some(MAX_HEADER_BYTES + len)
 }
 
-fn position(position: u64) -> Position {
+/// Returns the position of a value within the log or the snapshot.
+fn without_flags(position: u64) -> Position {
     Position(position & !(IN_SNAPSHOT | NO_CHECKSUM))
 }
 
 #[cold]
-fn corrupt_value(place: u64, reason: &'static str) -> CorruptValue {
-    let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
-    CorruptValue { file, at: position(place).0, reason }
+fn corrupt_value(position: u64, reason: &'static str) -> CorruptValue {
+    let file = if position & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
+    CorruptValue { file, at: without_flags(position).0, reason }
 }
 
 /// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
@@ -378,6 +400,7 @@ pub fn verified_value(bytes: Option<&[u8]>, position: u64) -> Result<&[u8], Corr
     if position & NO_CHECKSUM != 0 {
         return rest.get(..len).ok_or_else(missing);
     }
+
     let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
     let value = rest.get(..len).ok_or_else(missing)?;
     if checksum(value) == u32::from_le_bytes(*crc) {

@@ -35,8 +35,13 @@ impl KeyOverlap {
     }
 }
 
-/// The number of an index, and its number of keys in the memtable and in the runs.
-type SampledState = (usize, u64, u64);
+/// An index, and its number of keys in the memtable and in the runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct SampledState {
+    index: usize,
+    in_memtable: u64,
+    in_runs: u64,
+}
 
 /// Keys of a memtable that have not been looked up in the runs yet.
 pub struct KeySample {
@@ -49,9 +54,13 @@ impl KeySample {
     /// Looks the keys up. This may block on the disk, so the caller must not hold a lock.
     pub fn measure(mut self) -> KeyOverlap {
         self.keys.sort_by_cached_key(|key| key_hash(key));
+
         // The next read of a corrupt run quarantines the replica.
-        let new = count_new_keys(self.keys.iter().map(Key::as_slice), &self.runs).unwrap_or(0);
-        KeyOverlap { new_share: new as f64 / self.keys.len().max(1) as f64, sampled: self.state }
+        let new_keys = count_new_keys(self.keys.iter().map(Key::as_slice), &self.runs).unwrap_or(0);
+        KeyOverlap {
+            new_share: new_keys as f64 / self.keys.len().max(1) as f64,
+            sampled: self.state,
+        }
     }
 }
 
@@ -60,55 +69,62 @@ pub(crate) fn count_new_keys<'a>(
     keys: impl Iterator<Item = &'a [u8]>,
     runs: &'a IndexRuns,
 ) -> Result<u64, ReadError> {
-    let (mut rows, mut new) = (KeyRows::new(&[], None, runs.layers(), DiskAccess::Wait), 0);
+    let mut rows = KeyRows::new(&[], None, runs.layers(), DiskAccess::Wait);
+    let mut new_keys = 0;
     for key in keys {
         rows.select(key, None);
-        new += u64::from(!rows.has_more_in_runs(0)?);
+        new_keys += u64::from(!rows.has_more_in_runs(0)?);
     }
-    Ok(new)
+    Ok(new_keys)
 }
 
 /// Counts the keys that have a live row in the runs. If there are many, the first ones stand for the rest, because keys are
 /// ordered by their hash.
 pub(crate) fn estimate_keys(runs: &IndexRuns) -> Result<u64, ReadError> {
     let mut walk = KeyWalk::new(std::iter::empty(), runs.layers(), (0, &[]), DiskAccess::Wait)?;
-    let mut live = 0;
+    let mut live_keys = 0;
     for _ in 0..MAX_COUNTED_KEYS {
         if !walk.advance()? {
-            return Ok(live);
+            return Ok(live_keys);
         }
-        live += u64::from(walk.rows().count()? > 0);
+        live_keys += u64::from(walk.rows().count()? > 0);
     }
 
     let counted_share = walk.hash() as f64 / u64::MAX as f64;
-    Ok(((live as f64 / counted_share) as u64).min(runs.rows()))
+    Ok(((live_keys as f64 / counted_share) as u64).min(runs.rows()))
 }
 
 impl Store {
     fn key_counts(&self) -> Option<SampledState> {
-        self.table.first_index().map(|at| (at, self.memtables[at].keys(), self.runs[at].keys))
+        let index = self.table.first_index()?;
+        Some(SampledState {
+            index,
+            in_memtable: self.memtables[index].keys(),
+            in_runs: self.runs[index].keys,
+        })
     }
 
     /// Returns the number of keys in the first index that is not deleted.
     #[must_use]
     pub fn keys(&self) -> u64 {
-        let Some((_, in_memtable, in_runs)) = self.key_counts() else { return 0 };
-        let new = (in_memtable as f64 * self.key_overlap.new_share).round() as u64;
-        (in_runs + new).max(in_memtable)
+        let Some(SampledState { in_memtable, in_runs, .. }) = self.key_counts() else { return 0 };
+        let new_keys = (in_memtable as f64 * self.key_overlap.new_share).round() as u64;
+        (in_runs + new_keys).max(in_memtable)
     }
 
     /// Returns whether the overlap must be measured again.
     pub fn needs_key_sample(&self) -> bool {
-        let is_stale = |state| state != self.key_overlap.sampled;
-        self.key_counts().is_some_and(|state| state.1 > 0 && state.2 > 0 && is_stale(state))
+        let Some(state) = self.key_counts() else { return false };
+        state.in_memtable > 0 && state.in_runs > 0 && state != self.key_overlap.sampled
     }
 
     /// Captures a sample of keys, whose overlap with the runs can be measured without the lock.
     pub fn sample_keys(&self) -> Option<KeySample> {
         let state = self.key_counts().filter(|_| self.needs_key_sample())?;
-        let keys =
-            self.memtables[state.0].sample_keys(SAMPLE_KEYS).map(|(key, _)| Key::from_slice(key));
-        Some(KeySample { state, keys: keys.collect(), runs: self.runs[state.0].clone() })
+        let keys = self.memtables[state.index]
+            .sample_keys(SAMPLE_KEYS)
+            .map(|(key, _)| Key::from_slice(key));
+        Some(KeySample { state, keys: keys.collect(), runs: self.runs[state.index].clone() })
     }
 
     /// Adopts the measured overlap between the keys of the memtable and those of the runs.

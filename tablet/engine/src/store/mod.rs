@@ -66,8 +66,11 @@ pub struct Store {
     pub(crate) runs: Vec<IndexRuns>,
     /// The state of expiry in each index.
     pub(crate) expiry: Vec<IndexExpiry>,
+    /// The expiry rules that reads apply although the log lacks them.
     pub(crate) unlogged_rules: Option<Box<unlogged_rules::UnloggedRules>>,
+    /// For each index, how the entries since the snapshot have used its old rows.
     pub(crate) old_row_use: Vec<OldRowUse>,
+    /// The sampled overlap between the keys of the first index's memtable and runs.
     pub(crate) key_overlap: KeyOverlap,
     /// Whether rows were removed that `sizes` does not reflect yet.
     pub(crate) has_removed_rows: bool,
@@ -91,7 +94,9 @@ pub struct Store {
     pub(crate) progress: Option<Box<EntryProgress>>,
     /// The rows with equal timestamps that entries have searched by value.
     pub(crate) same_time_rows: Option<Box<SameTimeRows>>,
+    /// The data that the last step found missing from memory.
     pub(crate) pending_read: Option<Box<PendingRead>>,
+    /// The rows that the last entry skipped.
     pub(crate) skipped_rows: Vec<std::ops::Range<u32>>,
 }
 
@@ -134,13 +139,18 @@ impl Store {
 
     /// Updates the table definition. Columns and indexes can only be appended, and a deleted index keeps its number.
     pub fn set_table(&mut self, table: Arc<Table>) {
-        self.ts_columns =
-            table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
+        self.ts_columns = table
+            .indexes
+            .iter()
+            .map(|index| index.ts.as_ref().and_then(|ts| table.column(ts)))
+            .collect();
+
         self.memtables.resize_with(table.indexes.len(), Memtable::default);
         self.runs.resize_with(table.indexes.len(), IndexRuns::default);
         self.expiry.resize_with(table.indexes.len(), IndexExpiry::default);
         self.old_row_use.resize_with(table.indexes.len(), OldRowUse::default);
         self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
+
         self.table = table;
         self.update_row_limits();
     }
@@ -153,7 +163,7 @@ impl Store {
             }
             _ => usize::MAX,
         };
-        self.row_limits = self.table.indexes.iter().map(|i| row_limit(&i.ttl)).collect();
+        self.row_limits = self.table.indexes.iter().map(|index| row_limit(&index.ttl)).collect();
     }
 
     /// Whether rows expire.
@@ -190,7 +200,7 @@ impl Store {
     /// Returns the number of rows in the first index that is not deleted.
     #[must_use]
     pub fn records(&self) -> u64 {
-        self.table.first_index().map_or(0, |at| self.rows_in(at))
+        self.table.first_index().map_or(0, |index| self.rows_in(index))
     }
 
     /// Returns the heap usage in bytes.
@@ -202,14 +212,14 @@ impl Store {
     /// Returns the part of the heap usage that a flush frees.
     #[must_use]
     pub fn flushable_bytes(&self) -> u64 {
-        let value_indexes = self.same_time_rows.as_ref().map_or(0, |known| known.heap_bytes());
+        let value_indexes = self.same_time_rows.as_ref().map_or(0, |groups| groups.heap_bytes());
         self.memtable_bytes() + value_indexes as u64
     }
 
     /// Returns the heap usage of the memtables in bytes.
     #[must_use]
     pub fn memtable_bytes(&self) -> u64 {
-        self.memtables.iter().map(|index| index.heap() as u64).sum()
+        self.memtables.iter().map(|memtable| memtable.heap() as u64).sum()
     }
 
     /// Returns the runs of each index.
@@ -254,7 +264,9 @@ impl Store {
     /// Adopts a manifest with the same rows at the same offset, such as one after a merge. The runs must not have
     /// [changed](Self::has_changed_runs).
     pub fn replace_manifest(&mut self, manifest: Arc<Snapshot>) -> Option<Arc<Snapshot>> {
-        self.runs.iter_mut().zip(manifest.runs()).for_each(|(runs, new)| *runs = new.clone());
+        for (runs, new_runs) in self.runs.iter_mut().zip(manifest.runs()) {
+            *runs = new_runs.clone();
+        }
         self.same_time_rows = None;
         self.snapshot.replace(manifest)
     }
@@ -274,7 +286,7 @@ impl Store {
     /// Returns the offset of the last entry in the snapshot.
     #[must_use]
     pub fn base(&self) -> Offset {
-        self.snapshot.as_ref().map_or(Offset(0), |s| s.header().offset)
+        self.snapshot.as_ref().map_or(Offset(0), |snapshot| snapshot.header().offset)
     }
 
     /// Returns the size of the entries applied since the snapshot.
@@ -286,7 +298,8 @@ impl Store {
     /// Returns the size of the snapshot plus the entries applied since.
     #[must_use]
     pub fn disk(&self) -> u64 {
-        self.bytes_since_snapshot + self.snapshot.as_ref().map_or(0, |s| s.total_bytes())
+        self.bytes_since_snapshot
+            + self.snapshot.as_ref().map_or(0, |snapshot| snapshot.total_bytes())
     }
 
     /// Checks that an index can be read.

@@ -42,8 +42,9 @@ pub(crate) struct EntryProgress {
 
 impl EntryProgress {
     pub(crate) fn finish_item(&mut self) {
-        (self.items, self.key, self.secondaries) =
-            (self.items + 1, None, SecondarySearch::default());
+        self.items += 1;
+        self.key = None;
+        self.secondaries = SecondarySearch::default();
     }
 }
 
@@ -74,9 +75,10 @@ pub(crate) struct ValueSearch {
 impl ValueSearch {
     pub(crate) fn new(secondaries: &[SecondaryEntry]) -> Self {
         let mut wanted = BTreeMap::new();
-        secondaries
-            .iter()
-            .for_each(|secondary| *wanted.entry((secondary.ts, secondary.hash)).or_default() += 1);
+        for secondary in secondaries {
+            *wanted.entry((secondary.ts, secondary.hash)).or_default() += 1;
+        }
+
         let times: BTreeSet<Option<u64>> =
             secondaries.iter().map(|secondary| secondary.ts).collect();
         let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };

@@ -35,9 +35,9 @@ pub(crate) enum ValueMatch<'a> {
 impl ValueMatch<'_> {
     pub(crate) fn matches(self, value: &[u8]) -> bool {
         match self {
-            Self::Equal(wanted) => value == wanted,
-            Self::Hash(wanted) => entry::hash(value) == wanted,
-            Self::SamePoint(layout, wanted) => layout.identity(value) == layout.identity(wanted),
+            Self::Equal(target) => value == target,
+            Self::Hash(target) => entry::hash(value) == target,
+            Self::SamePoint(layout, target) => layout.identity(value) == layout.identity(target),
         }
     }
 
@@ -111,8 +111,8 @@ impl SameTimeRows {
     }
 
     /// Discards all groups if a lookup identifies points in another way than the previous one.
-    pub(crate) fn adopt_layout(&mut self, wanted: ValueMatch<'_>) {
-        if let ValueMatch::SamePoint(layout, _) = wanted
+    pub(crate) fn adopt_layout(&mut self, target: ValueMatch<'_>) {
+        if let ValueMatch::SamePoint(layout, _) = target
             && layout.0 != self.layout
         {
             *self = Self { layout: layout.0.to_vec(), ..Self::default() };
@@ -127,6 +127,7 @@ impl SameTimeRows {
             if !self.groups.contains_key(&id) {
                 continue;
             }
+
             let hash = self.hash(kind, value);
             let group = self.groups.entry(id).or_default();
             group.newest_rank -= 1;
@@ -156,19 +157,19 @@ impl SameTimeRows {
         }
     }
 
-    /// Returns up to `limit` of the newest stored rows whose values have the hash of `wanted`, or `None` if their group
+    /// Returns up to `limit` of the newest stored rows whose values have the hash of `target`, or `None` if their group
     /// is incomplete.
     pub(crate) fn candidates(
         &mut self,
         rows: &KeyRows<'_>,
         dimension: &Dimension<'_>,
-        wanted: ValueMatch<'_>,
+        target: ValueMatch<'_>,
         limit: usize,
     ) -> Option<Vec<RowPointer>> {
-        let id = (self.locate(dimension), wanted.hash_kind());
-        let hash = match wanted {
+        let id = (self.locate(dimension), target.hash_kind());
+        let hash = match target {
             ValueMatch::Equal(value) | ValueMatch::SamePoint(_, value) => {
-                self.hash(wanted.hash_kind(), value)
+                self.hash(target.hash_kind(), value)
             }
             ValueMatch::Hash(hash) => hash,
         };
@@ -201,8 +202,8 @@ impl SameTimeRows {
     pub(crate) fn finish_operation(&mut self) {
         if self.indexed_rows > MAX_INDEXED_ROWS {
             self.groups.retain(|_, group| {
-                let has_enough_room = self.indexed_rows <= MAX_INDEXED_ROWS / 4 * 3;
-                let is_kept = has_enough_room || group.last_use == self.operations;
+                let is_below_target = self.indexed_rows <= MAX_INDEXED_ROWS / 4 * 3;
+                let is_kept = is_below_target || group.last_use == self.operations;
                 if !is_kept {
                     self.indexed_rows -= group.rows.len();
                 }

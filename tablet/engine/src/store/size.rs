@@ -22,8 +22,8 @@ const SAMPLE_ROWS: usize = 256;
 /// The rows of a sample come from about this many keys, which bounds the time for which the shard is locked.
 const SAMPLE_KEYS: usize = 4096;
 
-pub(crate) fn row_bytes(key: usize, value: usize) -> usize {
-    key + TIMESTAMP_BYTES + value
+pub(crate) fn row_bytes(key_len: usize, value_len: usize) -> usize {
+    key_len + TIMESTAMP_BYTES + value_len
 }
 
 /// Randomly chosen rows of one index, whose values have not been read yet.
@@ -50,6 +50,7 @@ impl RowSample {
             Some(row_bytes(*key, self.values.value_len(*position)?))
         };
         let mut sizes: Vec<usize> = self.rows.iter().filter_map(size).collect();
+
         // A sample need not be complete, and the next read of a corrupt block quarantines the replica.
         _ = self.measure_runs(&mut sizes);
         SampledSizes { index: self.index, sizes }
@@ -57,12 +58,13 @@ impl RowSample {
 
     fn measure_runs(&self, sizes: &mut Vec<usize>) -> Result<(), ReadError> {
         let mut reader = KeyRows::new(&[], None, self.runs.layers(), DiskAccess::Wait);
-        let (mut picks, mut first) =
-            (picks(self.runs.rows() as usize, self.run_rows).peekable(), 0);
+        let mut picks = picks(self.runs.rows() as usize, self.run_rows).peekable();
+        let mut first_row = 0;
+
         for (run, layer) in self.runs.layers().iter().enumerate() {
             let live = layer.live_rows() as usize;
-            while let Some(at) = picks.next_if(|at| *at < first + live) {
-                let row = layer.dead.skip_live(0..layer.run().rows(), (at - first) as u64);
+            while let Some(pick) = picks.next_if(|pick| *pick < first_row + live) {
+                let row = layer.dead.skip_live(0..layer.run().rows(), (pick - first_row) as u64);
                 let key = reader.read_run(run, |reader| {
                     let block = reader.block_of(row)?;
                     Ok(block.key_of_row((row - block.rows().start) as usize))
@@ -70,7 +72,7 @@ impl RowSample {
                 let point = RowPointer { ts: 0, position: run_position(run, row) };
                 sizes.push(row_bytes(key.len(), reader.run_value(&[point])?.len()));
             }
-            first += live;
+            first_row += live;
         }
         Ok(())
     }
@@ -86,7 +88,9 @@ impl Store {
 
     /// Takes over the estimates of a store that has the same rows, apart from those that count as removed.
     pub fn inherit_sizes(&mut self, from: &Self) {
-        self.sizes.iter_mut().zip(&from.sizes).for_each(|(size, known)| *size = *known);
+        for (size, estimate) in self.sizes.iter_mut().zip(&from.sizes) {
+            *size = *estimate;
+        }
         self.key_overlap = from.key_overlap.unsampled();
         self.account_for_removals();
     }
@@ -99,17 +103,21 @@ impl Store {
     /// Samples the indexes whose estimates need to be checked.
     pub fn sample_rows(&mut self, log: &Log) -> Vec<RowSample> {
         let mut samples = Vec::new();
-        for (at, (index, size)) in self.memtables.iter().zip(&mut self.sizes).enumerate() {
-            if std::mem::take(&mut size.needs_sample) {
-                let runs = self.runs[at].clone();
-                let total = (index.rows() + runs.rows()).max(1);
-                let share = |rows: u64| (rows * SAMPLE_ROWS as u64).div_ceil(total) as usize;
-                let (rows, run_rows) =
-                    (choose_rows(index, share(index.rows())), share(runs.rows()));
-                let positions = rows.iter().map(|(_, position)| *position);
-                let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
-                samples.push(RowSample { index: at, rows, values, runs, run_rows });
+        for (index, (memtable, size)) in self.memtables.iter().zip(&mut self.sizes).enumerate() {
+            if !std::mem::take(&mut size.needs_sample) {
+                continue;
             }
+
+            // The memtable and the runs contribute in proportion to their rows.
+            let runs = self.runs[index].clone();
+            let total = (memtable.rows() + runs.rows()).max(1);
+            let share = |rows: u64| (rows * SAMPLE_ROWS as u64).div_ceil(total) as usize;
+            let rows = choose_rows(memtable, share(memtable.rows()));
+            let run_rows = share(runs.rows());
+
+            let positions = rows.iter().map(|(_, position)| *position);
+            let values = ValueFiles::new(log, self.snapshot.as_ref(), positions);
+            samples.push(RowSample { index, rows, values, runs, run_rows });
         }
         samples
     }
@@ -124,9 +132,9 @@ impl Store {
     /// Updates the estimates after rows may have been removed.
     pub(crate) fn account_for_removals(&mut self) {
         self.has_removed_rows = false;
-        for at in 0..self.sizes.len() {
-            let rows = self.rows_in(at);
-            self.sizes[at].shrink_to(rows);
+        for index in 0..self.sizes.len() {
+            let rows = self.rows_in(index);
+            self.sizes[index].shrink_to(rows);
         }
     }
 
@@ -152,15 +160,19 @@ fn picks(total: usize, count: usize) -> impl Iterator<Item = usize> {
 }
 
 /// Picks about `count` rows from some keys of a memtable.
-fn choose_rows(index: &Memtable, count: usize) -> Vec<(usize, u64)> {
-    let total: usize = index.sample_keys(SAMPLE_KEYS).map(|(_, list)| list.len()).sum();
+fn choose_rows(memtable: &Memtable, count: usize) -> Vec<(usize, u64)> {
+    let total: usize = memtable.sample_keys(SAMPLE_KEYS).map(|(_, list)| list.len()).sum();
     let mut picks = picks(total, count).peekable();
-    let (mut rows, mut first) = (Vec::new(), 0);
-    for (key, list) in index.sample_keys(SAMPLE_KEYS) {
-        while let Some(at) = picks.next_if(|at| *at < first + list.len()) {
-            rows.extend(list.iter_from(at - first).next().map(|row| (key.len(), row.position)));
+
+    let mut rows = Vec::new();
+    let mut first_row = 0;
+    for (key, list) in memtable.sample_keys(SAMPLE_KEYS) {
+        while let Some(pick) = picks.next_if(|pick| *pick < first_row + list.len()) {
+            rows.extend(
+                list.iter_from(pick - first_row).next().map(|row| (key.len(), row.position)),
+            );
         }
-        first += list.len();
+        first_row += list.len();
     }
     rows
 }

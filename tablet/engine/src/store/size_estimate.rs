@@ -44,9 +44,12 @@ impl SizeEstimate {
         if sizes.is_empty() || self.rows == 0 {
             return;
         }
-        let (count, rows) = (sizes.len() as f64, self.rows as f64);
+
+        let count = sizes.len() as f64;
+        let rows = self.rows as f64;
         let mean = sizes.iter().sum::<usize>() as f64 / count;
         let variance = sizes.iter().map(|size| (*size as f64 - mean).powi(2)).sum::<f64>() / count;
+
         // The last factor is the finite population correction: a sample of all rows has no error.
         let error = (variance / count * (1.0 - count / rows).max(0.0)).sqrt();
         if (self.bytes as f64 / rows - mean).abs() > MAX_STANDARD_ERRORS * error {

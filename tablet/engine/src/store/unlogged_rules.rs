@@ -32,7 +32,7 @@ impl Store {
 
     /// Forgets the rules if the entry at this position follows them.
     #[inline]
-    pub(crate) fn pass_unlogged_rules(&mut self, at: Position) {
-        self.unlogged_rules.take_if(|rules| at >= rules.log_end);
+    pub(crate) fn pass_unlogged_rules(&mut self, position: Position) {
+        self.unlogged_rules.take_if(|rules| position >= rules.log_end);
     }
 }

@@ -60,6 +60,7 @@ impl RunRows<'_> {
         if let Some(remaining) = &self.remaining {
             return Ok(remaining.clone());
         }
+
         let mut rows = 0..0;
         if ts >= *self.layer.run().times().start() {
             rows = self.locate(key)?;
@@ -83,7 +84,9 @@ impl<'a> KeyRows<'a> {
     pub(crate) fn seek(&mut self, ts: u64) {
         self.cursor_ts = ts;
         self.memtable_position = self.memtable.map_or(0, |list| list.newer_than(ts));
-        self.runs.iter_mut().for_each(|run| run.remaining = None);
+        for run in &mut self.runs {
+            run.remaining = None;
+        }
     }
 
     /// Places the cursor at a position, or at the end if there are fewer rows.
@@ -104,6 +107,8 @@ impl<'a> KeyRows<'a> {
             let Some(span) = self.next_span(count.into())? else { return Ok(()) };
             count -= span.rows();
         }
+
+        // The sources interleave finely, so passing further spans one by one would be slow.
         while count > 0 {
             let Some(skipped) = self.skip_share(count)? else { break };
             count -= skipped;
@@ -115,6 +120,7 @@ impl<'a> KeyRows<'a> {
     /// whose last row is the newest precedes the last rows of the others, so it is entirely among the `count` rows.
     fn skip_share(&mut self, count: usize) -> Result<Option<usize>, ReadError> {
         let share = (count / (self.runs.len() + 1)).max(1);
+
         let mut best: Option<(Head, usize)> = None;
         if let Some(list) = self.memtable.filter(|list| self.memtable_position < list.len()) {
             let rows = share.min(list.len() - self.memtable_position);
@@ -122,7 +128,8 @@ impl<'a> KeyRows<'a> {
             best = last.map(|last| (Head { ts: last.ts, source: None }, rows));
         }
         for (number, run) in self.runs.iter_mut().enumerate() {
-            let (remaining, dead) = (run.remaining(self.key, self.cursor_ts)?, &run.layer.dead);
+            let remaining = run.remaining(self.key, self.cursor_ts)?;
+            let dead = &run.layer.dead;
             let rows = dead.count_live(remaining.clone()).min(share as u64);
             let Some(before_last) = rows.checked_sub(1) else { continue };
             let ts = run.time_of(dead.skip_live(remaining, before_last))?;
@@ -130,6 +137,7 @@ impl<'a> KeyRows<'a> {
                 best = Some((Head { ts, source: Some(number) }, rows as usize));
             }
         }
+
         let Some((head, rows)) = best else { return Ok(None) };
         match head.source.map(|number| &mut self.runs[number]) {
             Some(RunRows { remaining: Some(remaining), layer, .. }) => {
@@ -144,9 +152,13 @@ impl<'a> KeyRows<'a> {
     /// bound as its timestamp.
     #[inline]
     fn first_heads(&mut self) -> Result<(Option<Head>, Option<Head>), ReadError> {
-        let in_memtable = self.memtable.and_then(|l| l.iter_from(self.memtable_position).next());
-        let (mut first, mut second) = (in_memtable.map(|p| Head { ts: p.ts, source: None }), None);
+        let in_memtable =
+            self.memtable.and_then(|list| list.iter_from(self.memtable_position).next());
+        let mut first = in_memtable.map(|point| Head { ts: point.ts, source: None });
+        let mut second = None;
+
         for (number, run) in self.runs.iter_mut().enumerate() {
+            // A run is not searched for the key while its time range shows that it cannot come first.
             let bound = self.cursor_ts.min(*run.layer.run().times().end());
             let is_deferred = run.presence == super::Presence::Unknown
                 && run.remaining.is_none()
@@ -160,6 +172,7 @@ impl<'a> KeyRows<'a> {
                 }
                 run.time_of(remaining.start)?
             };
+
             let head = Some(Head { ts, source: Some(number) });
             if first.is_none_or(|first| ts > first.ts) {
                 second = std::mem::replace(&mut first, head);
@@ -174,18 +187,20 @@ impl<'a> KeyRows<'a> {
     #[inline]
     pub(crate) fn next_span(&mut self, limit: SpanLimit) -> Result<Option<Span<'a>>, ReadError> {
         let (Some(first), second) = self.first_heads()? else { return Ok(None) };
+
         // The span ends at its first row with a timestamp of at most this.
         let end_ts = second.and_then(|second| {
             if first.source < second.source { second.ts.checked_sub(1) } else { Some(second.ts) }
         });
+
         let Some(number) = first.source else {
-            let (Some(list), start) = (self.memtable, self.memtable_position) else {
-                return Ok(None);
-            };
+            let Some(list) = self.memtable else { return Ok(None) };
+            let start = self.memtable_position;
             let end = end_ts.map_or(list.len(), |ts| list.newer_than(ts));
             self.memtable_position = end.clamp(start + 1, start.saturating_add(limit.memtable));
             return Ok(Some(Span::Memtable(list, start..self.memtable_position)));
         };
+
         let run = &mut self.runs[number];
         let Range { start, end: last } = run.remaining(self.key, self.cursor_ts)?;
         let end = match end_ts {
@@ -193,6 +208,8 @@ impl<'a> KeyRows<'a> {
             _ => last,
         };
         let end = end.clamp(start + 1, start.saturating_add(limit.run as u64));
+
+        // The span also ends at a dead row, and the cursor moves on to the next live one.
         let end = run.layer.dead.first_dead(start..end);
         run.remaining = Some(run.layer.dead.first_live(end..last)..last);
         Ok(Some(Span::Run(number, start..end)))
@@ -217,6 +234,7 @@ impl<'a> KeyRows<'a> {
             let span_limit = SpanLimit { memtable: limit, run: limit.min(VISITED_ROWS_PER_SPAN) };
             let Some(span) = self.next_span(span_limit)? else { break };
             limit -= span.rows();
+
             let continues = match span {
                 Span::Memtable(list, positions) => {
                     list.iter_from(positions.start).take(positions.len()).all(&mut visit)
@@ -230,6 +248,7 @@ impl<'a> KeyRows<'a> {
         Ok(())
     }
 
+    /// Passes rows of a run to `visit`, one block at a time. Returns `false` as soon as the callback does.
     fn visit_run_rows(
         &mut self,
         number: usize,
@@ -279,6 +298,7 @@ impl<'a> KeyRows<'a> {
         if count == 0 {
             return Ok(());
         }
+
         self.seek(ts);
         self.skip(skipped)?;
         self.visit(count, |point| {

@@ -100,7 +100,9 @@ impl<'a> RunRows<'a> {
         let Some(entry) = self.entry.as_ref().filter(|_| self.presence == Presence::Present) else {
             return Ok(0);
         };
-        self.reader.first_row_up_to(entry, ts).map_err(|e| ReadError::in_run(&self.layer.file, e))
+        self.reader
+            .first_row_up_to(entry, ts)
+            .map_err(|error| ReadError::in_run(&self.layer.file, error))
     }
 
     /// Counts the key's live rows in a range of time.
@@ -110,10 +112,12 @@ impl<'a> RunRows<'a> {
         if covered.end() < times.start() || covered.start() > times.end() {
             return Ok(0);
         }
+
         let rows = self.locate(key)?;
         if rows.is_empty() {
             return Ok(0);
         }
+
         let start = self.first_row_up_to(*times.end())?;
         let end =
             times.start().checked_sub(1).map_or(Ok(rows.end), |ts| self.first_row_up_to(ts))?;
@@ -152,19 +156,23 @@ impl<'a> KeyRows<'a> {
             entry: None,
             remaining: None,
         };
-        let (runs, anchors) = (layers.iter().map(run).collect(), SmallVec::new());
+        let runs = layers.iter().map(run).collect();
+        let anchors = SmallVec::new();
         Self { key, memtable, runs, cursor_ts: u64::MAX, memtable_position: 0, anchors }
     }
 
     /// Selects another key, and keeps the blocks that have been read.
     pub(crate) fn select(&mut self, key: &'a [u8], memtable: Option<&'a List>) {
-        self.runs.iter_mut().for_each(|run| run.presence = Presence::Unknown);
+        for run in &mut self.runs {
+            run.presence = Presence::Unknown;
+        }
         self.reset(key, memtable);
     }
 
     #[inline]
     fn reset(&mut self, key: &'a [u8], memtable: Option<&'a List>) {
-        (self.key, self.memtable) = (key, memtable);
+        self.key = key;
+        self.memtable = memtable;
         self.anchors.clear();
         self.seek(u64::MAX);
     }
@@ -181,6 +189,7 @@ impl<'a> KeyRows<'a> {
         if times.is_empty() {
             return Ok(0);
         }
+
         let in_memtable =
             |list: &List| list.not_older_than(*times.start()) - list.newer_than(*times.end());
         let mut count = self.memtable.map_or(0, in_memtable);
@@ -244,17 +253,18 @@ impl<'a> KeyRows<'a> {
     /// Returns whether the runs have more than `count` live rows of the key. Runs that have been searched already are
     /// considered first.
     pub(crate) fn has_more_in_runs(&mut self, count: u64) -> Result<bool, ReadError> {
-        let known =
+        let located_rows =
             |run: &RunRows<'_>| Some(run.layer.dead.count_live(run.present()?.rows.clone()));
-        let mut found: u64 = self.runs.iter().filter_map(known).sum();
+        let mut live_rows: u64 = self.runs.iter().filter_map(located_rows).sum();
+
         for run in self.runs.iter_mut().filter(|run| run.presence == Presence::Unknown) {
-            if found > count {
+            if live_rows > count {
                 break;
             }
             let rows = run.locate(self.key)?;
-            found += run.layer.dead.count_live(rows);
+            live_rows += run.layer.dead.count_live(rows);
         }
-        Ok(found > count)
+        Ok(live_rows > count)
     }
 
     /// Returns all rows of the key, if they are known to be consecutive live rows of a single run.
@@ -287,18 +297,20 @@ impl<'a> KeyRows<'a> {
         rows: Range<u64>,
     ) -> Result<impl ExactSizeIterator<Item = (u64, &[u8])>, ReadError> {
         let RunRows { layer, reader, values, .. } = &mut self.runs[run];
-        let failed = |error| ReadError::in_run(&layer.file, error);
-        let block = reader.block_of(rows.start).map_err(failed)?.rows();
+        let to_read_error = |error| ReadError::in_run(&layer.file, error);
+        let block = reader.block_of(rows.start).map_err(to_read_error)?.rows();
         let rows = rows.start..rows.end.min(block.end);
+
         // The other rows of the block are usually needed next, so it is decoded to its end.
         if values.get(rows.start).is_none() || values.get(rows.end - 1).is_none() {
-            reader.read_rows(rows.start..block.end, values).map_err(failed)?;
+            reader.read_rows(rows.start..block.end, values).map_err(to_read_error)?;
         }
-        let times = reader.block_of(rows.start).map_err(failed)?.times();
+
+        let times = reader.block_of(rows.start).map_err(to_read_error)?.times();
         let times = &times[(rows.start - block.start) as usize..(rows.end - block.start) as usize];
         let values = &*values;
-        let row = move |(at, ts): (usize, &u64)| {
-            (*ts, values.get(rows.start + at as u64).unwrap_or_default())
+        let row = move |(i, ts): (usize, &u64)| {
+            (*ts, values.get(rows.start + i as u64).unwrap_or_default())
         };
         Ok(times.iter().enumerate().map(row))
     }
@@ -311,14 +323,18 @@ impl<'a> KeyRows<'a> {
         let missing = || ReadError::Corrupt("a row refers to a run that does not exist".into());
         let RunRows { layer, reader, values, .. } =
             self.runs.get_mut(number).ok_or_else(missing)?;
+
         if values.get(row).is_none() {
-            let failed = |error| ReadError::in_run(&layer.file, error);
-            let block = reader.block_of(row).map_err(failed)?.rows();
+            let to_read_error = |error| ReadError::in_run(&layer.file, error);
+            let block = reader.block_of(row).map_err(to_read_error)?.rows();
             let in_block = run_position(number, block.start)..run_position(number, block.end);
             let upcoming = points.iter().take(DECODE_AHEAD_ROWS).map(|point| point.position);
-            let upcoming = upcoming.filter(|at| in_block.contains(at)).map(|at| at % MAX_ROWS);
-            let (first, last) = upcoming.fold((row, row), |(a, b), at| (a.min(at), b.max(at)));
-            reader.read_rows(first..last + 1, values).map_err(failed)?;
+            let upcoming = upcoming
+                .filter(|position| in_block.contains(position))
+                .map(|position| position % MAX_ROWS);
+            let (first, last) =
+                upcoming.fold((row, row), |(first, last), row| (first.min(row), last.max(row)));
+            reader.read_rows(first..last + 1, values).map_err(to_read_error)?;
         }
         values.get(row).ok_or_else(missing)
     }

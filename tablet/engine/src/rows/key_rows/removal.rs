@@ -42,7 +42,10 @@ impl Removal {
             let mut ranges = self.memtable.into_iter().rev();
             memtable.change(key, |list| ranges.all(|positions| list.remove(positions)));
         }
-        self.runs.into_iter().for_each(|(run, rows)| runs.remove(run, rows));
+
+        for (run, rows) in self.runs {
+            runs.remove(run, rows);
+        }
         runs.keys = runs.keys.saturating_sub(self.empties_runs.into());
     }
 }
@@ -60,6 +63,7 @@ impl KeyRows<'_> {
             if first < last {
                 removal.memtable.push(first..last);
             }
+
             let rows = starts.into_iter().zip(ends).map(|(start, end)| start..end);
             removal.runs.extend(rows.enumerate().filter(|(_, rows)| !rows.is_empty()));
         }
@@ -72,6 +76,7 @@ impl KeyRows<'_> {
         if !is_end {
             self.seek_position(position)?;
         }
+
         let mut rows = SmallVec::new();
         for run in &mut self.runs {
             let remaining = if is_end { 0..0 } else { run.remaining(self.key, self.cursor_ts)? };
@@ -81,6 +86,7 @@ impl KeyRows<'_> {
                 remaining.start
             });
         }
+
         let in_memtable = self.memtable.map_or(0, |list| list.len());
         Ok((if is_end { in_memtable } else { self.memtable_position }, rows))
     }
@@ -102,6 +108,8 @@ impl KeyRows<'_> {
             points.iter().partition(|point| is_in_run(point.position));
         let rows = in_runs.iter().map(|point| run_and_row(point.position));
         removal.runs.extend(rows.map(|(run, row)| (run, row..row + 1)));
+
+        // Sorting the rows newest first yields ascending positions, of which adjacent ones form one range.
         in_memtable.sort_unstable_by_key(|point| (Reverse(point.ts), point.position));
         for same_ts in in_memtable.chunk_by(|a, b| a.ts == b.ts) {
             let Some(list) = self.memtable else { break };
@@ -115,6 +123,7 @@ impl KeyRows<'_> {
         self.complete(removal)
     }
 
+    /// Completes a plan by determining whether the key loses its last live row in the runs.
     fn complete(&mut self, mut removal: Removal) -> Result<Removal, ReadError> {
         let live =
             |(run, rows): &(usize, Range<u64>)| self.runs[*run].layer.dead.count_live(rows.clone());
@@ -129,6 +138,7 @@ fn positions_in_list(list: &List, points: &[RowPointer]) -> SmallVec<[usize; 4]>
     let ts = points[0].ts;
     let same_time = list.newer_than(ts)..list.not_older_than(ts);
 
+    // A few rows among many are found faster by binary search than by a scan.
     let are_in_log = points.iter().all(|point| point.position & IN_SNAPSHOT == 0);
     if are_in_log && same_time.len() > points.len() * SEARCH_COST_ROWS {
         let positions = points.iter().filter_map(|point| position_in_list(list, *point));
@@ -137,10 +147,11 @@ fn positions_in_list(list: &List, points: &[RowPointer]) -> SmallVec<[usize; 4]>
         return positions;
     }
 
-    let is_wanted = |position: u64| points.binary_search_by_key(&position, |p| p.position).is_ok();
+    let is_selected =
+        |position: u64| points.binary_search_by_key(&position, |point| point.position).is_ok();
     let candidates = same_time.clone().zip(list.iter_from(same_time.start));
-    let found = candidates.filter(|(_, point)| is_wanted(point.position));
-    found.take(points.len()).map(|(position, _)| position).collect()
+    let matches = candidates.filter(|(_, point)| is_selected(point.position));
+    matches.take(points.len()).map(|(position, _)| position).collect()
 }
 
 /// Returns the position of a row in a list, or `None` if the list does not have it.

@@ -34,6 +34,7 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
             run.entry = run.read(|reader| reader.seek(start.0, start.1))?;
             run.presence = Presence::Absent;
         }
+
         let next_in_memtable = memtable.next().map(|(key, list)| (key_hash(key), key, list));
         Ok(Self { rows, memtable, next_in_memtable, hash: 0 })
     }
@@ -44,18 +45,21 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
     /// Fails if a run cannot be read.
     #[inline]
     pub(crate) fn advance(&mut self) -> Result<bool, ReadError> {
+        // The runs that had the previous key move on. The next key is then the smallest that any source offers.
         let mut next = self.next_in_memtable.map(|(hash, key, _)| (hash, key));
         for run in &mut self.rows.runs {
             if let Some(entry) = run.present().cloned() {
                 run.entry = run.read(|reader| reader.next_key(&entry))?;
                 run.presence = Presence::Absent;
             }
-            let own = run.entry.as_ref().map(|entry| (entry.hash, entry.key));
-            if own.is_some() && (next.is_none() || own < next) {
-                next = own;
+            let run_key = run.entry.as_ref().map(|entry| (entry.hash, entry.key));
+            if run_key.is_some() && (next.is_none() || run_key < next) {
+                next = run_key;
             }
         }
         let Some((hash, key)) = next else { return Ok(false) };
+
+        // Every source that has this key contributes its rows.
         let is_next = |other_hash: u64, other: &[u8]| {
             other_hash == hash && (std::ptr::eq(other, key) || other == key)
         };
@@ -66,8 +70,10 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
         }
         let list = self.next_in_memtable.take_if(|(hash, key, _)| is_next(*hash, key));
         if list.is_some() {
-            self.next_in_memtable = self.memtable.next().map(|(k, list)| (key_hash(k), k, list));
+            self.next_in_memtable =
+                self.memtable.next().map(|(key, list)| (key_hash(key), key, list));
         }
+
         self.hash = hash;
         self.rows.reset(key, list.map(|(_, _, list)| list));
         Ok(true)
@@ -90,20 +96,25 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
         let Some(entry) = self.rows.runs[run].present().filter(|entry| entry.starts_block()) else {
             return Ok(0..0);
         };
+
+        // The skip must end before the next key of any other source, and before the first dead row.
         let others = self.rows.runs.iter().filter(|other| other.presence == Presence::Absent);
         let next_hashes = others.filter_map(|other| Some(other.entry.as_ref()?.hash));
         let hash_limit = next_hashes
             .chain(self.next_in_memtable.map(|(hash, ..)| hash))
             .fold(hash_limit, u64::min);
-        let (entry, run) = (entry.clone(), &mut self.rows.runs[run]);
+        let entry = entry.clone();
+        let run = &mut self.rows.runs[run];
         let start = entry.rows.end;
         let end = (start + max_rows as u64).min(run.layer.run().rows());
         let row_limit = run.layer.dead.first_dead(start..end);
+
         let Some(next) = run.read(|reader| reader.skip_keys(&entry, hash_limit, row_limit))? else {
             return Ok(0..0);
         };
         let skipped = start..next.rows.start;
-        (run.entry, run.presence) = (Some(next), Presence::Absent);
+        run.entry = Some(next);
+        run.presence = Presence::Absent;
         Ok(skipped)
     }
 
