@@ -156,31 +156,46 @@ impl FoundRows {
         self,
         mut row: impl FnMut(u64, &[u8]) -> bool,
     ) -> Result<ScanRemainder, ReadError> {
-        let (mut bytes, mut last, mut wanted) = (0, None, true);
+        let mut bytes = 0;
+        let mut last_ts = None;
+        let mut wants_more = true;
         let mut values = self.files.reader();
-        for (at, point) in self.points.iter().enumerate() {
-            let is_new_timestamp = last.is_some_and(|last| last != point.ts);
-            if !wanted
-                || bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4))
-            {
-                let same = self.points[at..].iter().take_while(|p| last == Some(p.ts)).count();
-                let to_end = at + same == self.points.len();
-                let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
-                return Ok(ScanRemainder { finished: false, left });
+
+        for (i, point) in self.points.iter().enumerate() {
+            let is_new_timestamp = last_ts.is_some_and(|last_ts| last_ts != point.ts);
+            let is_full =
+                bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4));
+            if !wants_more || is_full {
+                return Ok(self.remainder_from(i, last_ts));
             }
-            if let Some(upcoming) = self.points.get(at + PREFETCHED_ROWS)
+
+            if let Some(upcoming) = self.points.get(i + PREFETCHED_ROWS)
                 && !is_in_run(upcoming.position)
             {
                 values.values.prefetch_head(upcoming.position);
             }
+
             bytes += ROW_OVERHEAD_BYTES
-                + values.with_value(&self.points[at..], |value| {
-                    wanted = row(point.ts, value);
+                + values.with_value(&self.points[i..], |value| {
+                    wants_more = row(point.ts, value);
                     value.len()
                 })?;
-            last = Some(point.ts);
+            last_ts = Some(point.ts);
         }
         Ok(self.rest)
+    }
+
+    /// Returns the remainder of a scan that stops before the row at `position`, after one with the timestamp `last_ts`.
+    fn remainder_from(&self, position: usize, last_ts: Option<u64>) -> ScanRemainder {
+        let unread = &self.points[position..];
+        let mut same_time_rows =
+            unread.iter().take_while(|point| last_ts == Some(point.ts)).count();
+
+        // The timestamp may continue beyond the rows that were located.
+        if same_time_rows > 0 && same_time_rows == unread.len() {
+            same_time_rows += self.rest.left;
+        }
+        ScanRemainder { finished: false, left: same_time_rows }
     }
 
     /// Prefetches the first values into the CPU cache, and estimates the size of all values. Values in the log
@@ -189,12 +204,17 @@ impl FoundRows {
     pub fn prefetch(&self) -> usize {
         let values = self.files.values.reader();
         let first = &self.points[..self.points.len().min(PREFETCHED_ROWS)];
-        let in_memtable = || first.iter().map(|p| p.position).filter(|at| !is_in_run(*at));
-        in_memtable().for_each(|position| values.prefetch_head(position));
+        let in_memtable =
+            || first.iter().map(|point| point.position).filter(|position| !is_in_run(*position));
+        for position in in_memtable() {
+            values.prefetch_head(position);
+        }
+
         let run = self.files.runs.layers().first().map(|layer| layer.run());
-        let of_run = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
-        let of_newest = in_memtable().next().and_then(|at| self.files.values.value_len(at));
-        of_run.or(of_newest).unwrap_or(0).saturating_mul(self.points.len()).min(self.bytes)
+        let average_len = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
+        let newest_len =
+            in_memtable().next().and_then(|position| self.files.values.value_len(position));
+        average_len.or(newest_len).unwrap_or(0).saturating_mul(self.points.len()).min(self.bytes)
     }
 
     /// Returns whether the rows are in ascending order.
@@ -226,7 +246,7 @@ fn invalid(text: &str) -> Refusal {
 const INVALID_MATCH_KIND: &str = "st/et sub key type is invalid";
 const INVALID_ARGS: &str = "invalid args";
 
-/// Returns the newest timestamp that a request's upper bound admits, where 0 means no bound.
+/// Returns the newest timestamp that a request's upper bound allows, where 0 means no bound.
 fn upper_bound(newest: u64) -> u64 {
     if newest == 0 { u64::MAX } else { newest }
 }
@@ -244,18 +264,21 @@ impl Store {
         now: u64,
     ) -> Result<KeyView, Refusal> {
         let (memtable, mut index) = self.view_index(index, now)?;
-        let (list, ts) = (memtable.get(key), get.newest_candidate());
-        let found = list.and_then(|list| list.iter_from(list.newer_than(ts)).next());
+        let list = memtable.get(key);
+        let ts = get.newest_candidate();
+        let candidate = list.and_then(|list| list.iter_from(list.newer_than(ts)).next());
         let memtable = if index.expiry.depend_on_position() {
             // The position of the row determines whether it has expired.
             list.map(|list| list.copy_newest(list.newer_than(ts) + 1).0)
         } else {
-            found.map(List::new)
+            candidate.map(List::new)
         };
+
+        // The runs need not be read if none can have a newer row than the memtable.
         let is_newest = |point: RowPointer| {
             index.runs.layers().iter().all(|layer| *layer.run().times().end() <= point.ts)
         };
-        if found.is_some_and(is_newest) {
+        if candidate.is_some_and(is_newest) {
             index.runs = Default::default();
         }
         Ok(KeyView { key: Key::from_slice(key), memtable, index })
@@ -273,19 +296,19 @@ impl Get {
         }
     }
 
-    fn matches(&self, found: u64) -> bool {
+    fn matches(&self, row_ts: u64) -> bool {
         let is_at_time = match self.kind {
             _ if self.ts == 0 => true,
-            Match::Eq => found == self.ts,
-            Match::Le => found <= self.ts,
-            Match::Lt => found < self.ts,
-            Match::Gt => found > self.ts,
-            Match::Ge => found >= self.ts,
+            Match::Eq => row_ts == self.ts,
+            Match::Le => row_ts <= self.ts,
+            Match::Lt => row_ts < self.ts,
+            Match::Gt => row_ts > self.ts,
+            Match::Ge => row_ts >= self.ts,
         };
         let is_within_bound = match self.oldest_kind {
-            Match::Eq => found == self.oldest,
-            Match::Gt => found > self.oldest,
-            Match::Ge | Match::Le | Match::Lt => found >= self.oldest,
+            Match::Eq => row_ts == self.oldest,
+            Match::Gt => row_ts > self.oldest,
+            Match::Ge | Match::Le | Match::Lt => row_ts >= self.oldest,
         };
         is_at_time && is_within_bound
     }
@@ -301,14 +324,15 @@ impl KeyView {
         if matches!(oldest_kind, Match::Le | Match::Lt) {
             return Err(invalid(INVALID_MATCH_KIND).into());
         }
-        let one = kind == Match::Eq && oldest_kind == Match::Eq;
-        if ts != 0 && (ts < oldest || (one && ts != oldest)) {
+        let is_exact = kind == Match::Eq && oldest_kind == Match::Eq;
+        if ts != 0 && (ts < oldest || (is_exact && ts != oldest)) {
             return Err(invalid(INVALID_ARGS).into());
         }
+
         let mut rows = self.rows();
         let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
         rows.seek(get.newest_candidate());
-        let is_live = |p: &RowPointer| !self.index.expiry.is_expired(p.ts, position);
+        let is_live = |point: &RowPointer| !self.index.expiry.is_expired(point.ts, position);
         let point = rows.next_row()?.filter(|point| get.matches(point.ts) && is_live(point));
         Ok(self.found(log, vec![point.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
     }
@@ -329,13 +353,14 @@ impl KeyView {
         if range.limit != 0 && range.at_least > range.limit {
             return Err(invalid(INVALID_ARGS).into());
         }
+
         let (points, rest) = if range.oldest_first {
             self.find_oldest_first(&range)?
         } else {
             self.find_newest_first(&range)?
         };
-        let found = self.found(log, points, rest, range.bytes);
-        Ok(FoundRows { oldest_first: range.oldest_first, ..found })
+        let rows = self.found(log, points, rest, range.bytes);
+        Ok(FoundRows { oldest_first: range.oldest_first, ..rows })
     }
 
     /// Returns the oldest unexpired rows in `[oldest, newest]`, in ascending order.
@@ -347,12 +372,15 @@ impl KeyView {
         if (range.distinct || range.at_least != 0) && rows.count_live(&self.index.removed)? > 0 {
             return Err(invalid(INVALID_ARGS).into());
         }
+
         let from = rows.newer_than(upper_bound(range.newest))?;
         let live = rows.count_live(&self.index.expiry)?;
         let to = rows.not_older_than(range.oldest)?.min(live);
+
         // `skip` only applies to rows with the oldest timestamp.
-        let of_oldest = to.saturating_sub(rows.newer_than(range.oldest)?);
-        let to = to - of_oldest.min(range.skip as usize);
+        let oldest_rows = to.saturating_sub(rows.newer_than(range.oldest)?);
+        let to = to - oldest_rows.min(range.skip as usize);
+
         let limit = match range.limit {
             0 => MAX_ROWS_PER_SCAN,
             limit => MAX_ROWS_PER_SCAN.min(limit as usize),
@@ -367,18 +395,23 @@ impl KeyView {
         &self,
         range: &Range,
     ) -> Result<(Vec<RowPointer>, ScanRemainder), ReadError> {
-        let (mut rows, newest) = (self.rows(), upper_bound(range.newest));
-        let (limit, at_least) = (range.limit as usize, range.at_least as usize);
+        let mut rows = self.rows();
+        let newest = upper_bound(range.newest);
+        let limit = range.limit as usize;
+        let at_least = range.at_least as usize;
         let mut skip = match range.left {
             // Since the previous page, rows may have been inserted at the front and removed at the back.
             Some(left) if range.newest != 0 => {
-                let same = self.count_unremoved(&mut rows, newest..=newest)?;
-                same.saturating_sub(left as usize).max(range.skip as usize)
+                let same_time_rows = self.count_unremoved(&mut rows, newest..=newest)?;
+                same_time_rows.saturating_sub(left as usize).max(range.skip as usize)
             }
             _ => range.skip as usize,
         };
-        let (mut points, mut finished) = (Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS)), true);
-        let (mut last, mut passed) = (None, 0);
+
+        let mut points = Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS));
+        let mut finished = true;
+        let mut last_ts = None;
+        let mut passed_rows = 0;
         let mut position = self.position_for_ttl(&mut rows, newest)?;
         rows.seek(newest);
         rows.visit(usize::MAX, |point| {
@@ -391,28 +424,34 @@ impl KeyView {
                 finished = range.oldest != 0 || limit == 0 || at_least != limit;
                 return false;
             }
-            let same_timestamp = last == Some(point.ts);
+
+            let same_timestamp = last_ts == Some(point.ts);
             if range.distinct && same_timestamp {
                 return true;
             }
-            let full = points.len() >= MAX_ROWS_PER_SCAN
+
+            // Unlike the client's limit, the server's yields a little to keep the rows of one timestamp together.
+            let is_full = points.len() >= MAX_ROWS_PER_SCAN
                 && (!same_timestamp || points.len() >= MAX_ROWS_PER_SCAN * 4);
-            if (limit != 0 && points.len() >= limit) || full {
+            if (limit != 0 && points.len() >= limit) || is_full {
                 finished = false;
                 return false;
             }
-            passed += 1;
+
+            passed_rows += 1;
             if skip > 0 && range.newest != 0 && point.ts == range.newest {
                 skip -= 1;
             } else {
-                last = Some(point.ts);
+                last_ts = Some(point.ts);
                 points.push(point);
             }
             true
         })?;
+
+        // The client continues with the unreturned rows of the last timestamp, so it needs their number.
         let up_to_last =
-            last.map_or(Ok(0), |last| self.count_unremoved(&mut rows, last..=newest))?;
-        Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed) }))
+            last_ts.map_or(Ok(0), |last_ts| self.count_unremoved(&mut rows, last_ts..=newest))?;
+        Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed_rows) }))
     }
 
     /// Counts the rows in a range of time that do not count as removed.
@@ -448,6 +487,7 @@ impl KeyView {
     pub fn count(&self, filter: Option<&CountFilter>) -> Result<u64, ReadFailure> {
         let mut rows = self.rows();
         let Some(filter) = filter else { return Ok(rows.count_live(&self.index.removed)? as u64) };
+
         if matches!(filter.newest_kind, Match::Gt | Match::Ge)
             || !matches!(filter.oldest_kind, Match::Gt | Match::Ge)
         {
@@ -456,6 +496,7 @@ impl KeyView {
         if filter.newest != 0 && filter.newest < filter.oldest {
             return Err(invalid(INVALID_ARGS).into());
         }
+
         let from = match (filter.newest, filter.newest_kind) {
             (0, _) => 0,
             (newest, Match::Lt) => rows.not_older_than(newest)?,
@@ -469,10 +510,13 @@ impl KeyView {
         if !filter.distinct {
             return Ok(count as u64);
         }
-        let (mut last, mut distinct) = (None, 0);
+
+        // Distinct timestamps can only be counted by visiting the rows.
+        let mut last_ts = None;
+        let mut distinct = 0;
         rows.seek_position(from)?;
         rows.visit(count, |point| {
-            distinct += u64::from(last.replace(point.ts) != Some(point.ts));
+            distinct += u64::from(last_ts.replace(point.ts) != Some(point.ts));
             true
         })?;
         Ok(distinct)

@@ -29,8 +29,6 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The first byte of a cursor. Cursors of earlier versions start with a different byte.
 const CURSOR_VERSION: u8 = 0x82;
 const CURSOR_HEADER_BYTES: usize = 1 + 8 + 4;
-/// The cursor position that denotes the newest row of a key.
-const NEWEST_ROW: (u64, u32) = (u64::MAX, u32::MAX);
 
 /// The parameters of a request for one page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -92,14 +90,16 @@ pub struct PageView {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Cursor {
     pub(crate) key: Bytes,
-    /// The timestamp of the next row, and the number of remaining rows with that timestamp.
-    at: (u64, u32),
+    /// The timestamp of the next row.
+    ts: u64,
+    /// The number of remaining rows with that timestamp. If both are at their maximum, the key's newest row is next.
+    remaining_rows: u32,
 }
 
 impl Cursor {
     /// Returns the cursor of the first row of a key.
     pub(crate) fn first(key: &[u8]) -> Self {
-        Self { key: Bytes::copy_from_slice(key), at: NEWEST_ROW }
+        Self { key: Bytes::copy_from_slice(key), ts: u64::MAX, remaining_rows: u32::MAX }
     }
 
     /// Parses a cursor from a client. An empty cursor denotes the first row of the index.
@@ -107,20 +107,25 @@ impl Cursor {
         if bytes.is_empty() {
             return Ok(Self::first(&[]));
         }
+
         let (head, key) =
             bytes.split_first_chunk::<CURSOR_HEADER_BYTES>().ok_or(Malformed("cursor"))?;
-        let [CURSOR_VERSION, at @ ..] = head else { return Err(Malformed("cursor")) };
-        let (ts, left) = at.split_first_chunk().ok_or(Malformed("cursor"))?;
-        let left = left.try_into().map_err(|_| Malformed("cursor"))?;
-        let at = (u64::from_le_bytes(*ts), u32::from_le_bytes(left));
-        Ok(Self { key: Bytes::copy_from_slice(key), at })
+        let [CURSOR_VERSION, fields @ ..] = head else { return Err(Malformed("cursor")) };
+        let (ts, remaining_rows) = fields.split_first_chunk().ok_or(Malformed("cursor"))?;
+        let remaining_rows = remaining_rows.try_into().map_err(|_| Malformed("cursor"))?;
+
+        Ok(Self {
+            key: Bytes::copy_from_slice(key),
+            ts: u64::from_le_bytes(*ts),
+            remaining_rows: u32::from_le_bytes(remaining_rows),
+        })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(CURSOR_HEADER_BYTES + self.key.len());
         bytes.push(CURSOR_VERSION);
-        bytes.extend(self.at.0.to_le_bytes());
-        bytes.extend(self.at.1.to_le_bytes());
+        bytes.extend(self.ts.to_le_bytes());
+        bytes.extend(self.remaining_rows.to_le_bytes());
         bytes.extend_from_slice(&self.key);
         bytes.into()
     }
@@ -133,18 +138,19 @@ impl Cursor {
     ) -> Result<Option<Self>, ReadError> {
         rows.seek_position(position)?;
         let Some(RowPointer { ts, .. }) = rows.next_row()? else { return Ok(None) };
-        let same = rows.end_of_time(ts, removed)?.saturating_sub(position);
-        let at = (ts, u32::try_from(same).unwrap_or(u32::MAX));
-        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), at }))
+        let remaining_rows = rows.end_of_time(ts, removed)?.saturating_sub(position);
+        let remaining_rows = u32::try_from(remaining_rows).unwrap_or(u32::MAX);
+        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), ts, remaining_rows }))
     }
 
-    /// Returns a cursor that resumes at rows which were found but not returned. `found` of these rows have this key and
+    /// Returns a cursor that resumes at rows which were found but not returned. `unread_rows` of these rows have this key and
     /// timestamp, and `next` is the cursor after all found rows.
-    fn for_unread_rows(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
-        let after_next =
-            next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
-        let found = u32::try_from(found).unwrap_or(u32::MAX);
-        Self { key: key.clone(), at: (ts, found.saturating_add(after_next)) }
+    fn for_unread_rows(key: &Bytes, (ts, unread_rows): (u64, usize), next: Option<&Self>) -> Self {
+        let after_next = next
+            .filter(|next| next.key == *key && next.ts == ts)
+            .map_or(0, |next| next.remaining_rows);
+        let unread_rows = u32::try_from(unread_rows).unwrap_or(u32::MAX);
+        Self { key: key.clone(), ts, remaining_rows: unread_rows.saturating_add(after_next) }
     }
 
     /// Returns the position among a key's rows at which the page starts.
@@ -154,11 +160,15 @@ impl Cursor {
         removed: &ExpiryRules,
         rows: &mut KeyRows<'_>,
     ) -> Result<usize, ReadError> {
-        let (ts, left) = self.at;
-        if rows.key() != self.key || self.at == NEWEST_ROW {
+        let Self { ts, remaining_rows, .. } = *self;
+        let is_at_newest_row = ts == u64::MAX && remaining_rows == u32::MAX;
+        if rows.key() != self.key || is_at_newest_row {
             return Ok(0);
         }
-        Ok(rows.end_of_time(ts, removed)?.saturating_sub(left as usize).max(rows.newer_than(ts)?))
+
+        // If rows have been removed since the previous page, counting back must not reach a newer timestamp.
+        let end = rows.end_of_time(ts, removed)?;
+        Ok(end.saturating_sub(remaining_rows as usize).max(rows.newer_than(ts)?))
     }
 
     /// Returns the hash and the key at which a walk over the index starts.
@@ -182,15 +192,16 @@ impl Store {
         let PageRequest { limit, cursor, skip_key, distinct, newest } = request;
         let cursor = Cursor::parse(cursor)?;
         let limit = if (1..=MAX_PAGE_ROWS).contains(&limit) { limit } else { MAX_PAGE_ROWS };
+
         let select = |key: &[u8], list: &List| {
             let live = list.count_live(&index.expiry);
             // An earlier page may have returned all rows of the cursor's key.
-            let sure = if key == cursor.key { 0 } else { live };
-            (
-                if newest { 1 } else { list.len() },
-                if newest || distinct { sure.min(1) } else { sure },
-            )
+            let unread_rows = if key == cursor.key { 0 } else { live };
+            let needed_rows = if newest { 1 } else { list.len() };
+            let page_rows = if newest || distinct { unread_rows.min(1) } else { unread_rows };
+            (needed_rows, page_rows)
         };
+
         let window = MemtableWindow::copy(memtable, cursor.start(), limit, select);
         let request = PageRequest { limit, cursor: &[], skip_key, distinct, newest };
         Ok(PageView { request, cursor, window, index })
@@ -204,21 +215,27 @@ impl PageView {
     /// Fails if a run is corrupt.
     pub fn find(&self, log: &Log) -> Result<FoundPage, ReadError> {
         let mut walk = self.window.walk(&self.index.runs)?;
-        let (mut keys, mut points, mut visited) = (Vec::new(), Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut points = Vec::new();
+        let mut visited_keys = 0;
         let mut key_bytes = 0;
+
         let next = loop {
+            // The page ends where the copy of the memtable does, even if the runs have more keys.
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             if let Some((_, key)) = self.window.end_before(reached) {
                 break Some(Cursor::first(key));
             }
             let Some((_, key)) = reached else { break None };
+
             if self.request.skip_key && key == self.cursor.key {
                 continue;
             }
-            if visited == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE {
+            if visited_keys == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE {
                 break Some(Cursor::first(key));
             }
-            visited += 1;
+
+            visited_keys += 1;
             key_bytes += key.len();
             let next = self.add_rows(walk.rows(), &mut points)?;
             if points.len() > keys.len() {
@@ -239,6 +256,7 @@ impl PageView {
     ) -> Result<Option<Cursor>, ReadError> {
         let PageRequest { limit, distinct, newest, .. } = self.request;
         let live = rows.count_live(&self.index.expiry)?;
+
         if newest {
             if live > 0 && points.len() >= limit {
                 return Ok(Some(Cursor::first(rows.key())));
@@ -246,9 +264,11 @@ impl PageView {
             points.extend(rows.rows_at(0..live.min(1))?);
             return Ok(None);
         }
+
         let mut position = self.cursor.position(&self.index.removed, rows)?;
         // The rows before the cursor were in an earlier page.
         let mut last = rows.rows_at(position.saturating_sub(1)..position)?.pop();
+
         let mut is_full = false;
         rows.seek_position(position)?;
         rows.visit(live.saturating_sub(position), |point| {
@@ -263,6 +283,7 @@ impl PageView {
             position += 1;
             true
         })?;
+
         if is_full { Cursor::for_row(&self.index.removed, rows, position) } else { Ok(None) }
     }
 }
@@ -274,16 +295,22 @@ impl FoundPage {
     /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Page, ReadError> {
         let Self { keys, points, mut next, files } = self;
-        let (mut rows, mut bytes, mut values) = (Vec::new(), 0, files.reader());
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut values = files.reader();
         values.values = files.values.reader().with_read_ahead();
-        for (at, (key, point)) in keys.iter().zip(&points).enumerate() {
+
+        for (i, (key, point)) in keys.iter().zip(&points).enumerate() {
             if bytes >= MAX_PAGE_BYTES {
-                let unread = keys[at..].iter().zip(&points[at..]);
-                let unread = unread.take_while(|(k, p)| *k == key && p.ts == point.ts).count();
+                let unread = keys[i..].iter().zip(&points[i..]);
+                let unread = unread
+                    .take_while(|(other_key, other)| *other_key == key && other.ts == point.ts)
+                    .count();
                 next = Some(Cursor::for_unread_rows(key, (point.ts, unread), next.as_ref()));
                 break;
             }
-            let value = values.with_value(&points[at..], Bytes::copy_from_slice)?;
+
+            let value = values.with_value(&points[i..], Bytes::copy_from_slice)?;
             bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
             rows.push(PageRow { key: key.clone(), ts: point.ts, value });
         }
@@ -315,7 +342,7 @@ mod tests {
             .unwrap()
             .encode();
         let cursor = Cursor::parse(&bytes).unwrap();
-        assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
+        assert_eq!((&cursor.key[..], cursor.ts, cursor.remaining_rows), (&b"key"[..], 7, 2));
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
         list.insert(point(7));
         list.insert(point(8));

@@ -81,21 +81,28 @@ impl MemtableWindow {
         budget: usize,
         mut select: impl FnMut(&[u8], &List) -> (usize, usize),
     ) -> Self {
-        let (mut keys, mut end, mut used, mut copied) = (Vec::new(), None, 0, 0);
+        let mut keys = Vec::new();
+        let mut end = None;
+        let mut total_cost = 0;
+        let mut copied_rows = 0;
         let mut key_bytes = 0;
+
         for (key, list) in memtable.iter_from_hash(start.0, start.1) {
             let has_enough_keys =
                 keys.len() == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE;
-            if used > budget || copied >= MAX_COPIED_POINTS || has_enough_keys {
+            if total_cost > budget || copied_rows >= MAX_COPIED_POINTS || has_enough_keys {
                 end = Some((key_hash(key), Key::from_slice(key)));
                 break;
             }
-            let (needed, cost) = select(key, list);
-            let (list, points) = list.copy_newest(needed);
-            (used, copied) = (used + cost, copied + points);
+
+            let (needed_rows, cost) = select(key, list);
+            let (list, rows) = list.copy_newest(needed_rows);
+            total_cost += cost;
+            copied_rows += rows;
             key_bytes += key.len();
             keys.push((Key::from_slice(key), list));
         }
+
         Self { start: (start.0, Key::from_slice(start.1)), keys, end }
     }
 
@@ -172,6 +179,7 @@ impl Store {
     ) -> Result<(&Memtable, IndexView), Refusal> {
         self.check_index(index)?;
         let index = index as usize;
+
         let mut rules = self.ttl_rules(index, now);
         if let Some(unlogged) = self.unlogged_rules().and_then(|rules| rules.by_index.get(index)) {
             rules.extend(unlogged.iter());
@@ -179,6 +187,7 @@ impl Store {
         Ok((&self.memtables[index], self.view_with(index, rules)))
     }
 
+    /// Returns the view of an index that skips the rows which `expiry` selects, and those that count as removed.
     pub(crate) fn view_with(&self, index: usize, mut expiry: ExpiryRules) -> IndexView {
         let removed = self.expiry[index].effective();
         expiry.extend(removed.iter());

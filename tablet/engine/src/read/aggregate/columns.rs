@@ -62,9 +62,12 @@ impl<'a> RunFeed<'a> {
             let rows: Vec<_> = self.runs.read_run_rows(run, rows)?.collect();
             return Added::by_adding(aggregator, &rows, memory);
         }
+
         let Range { start: first, end } = block.rows;
         let rows = (rows.start - first) as usize..(rows.end.min(end) - first) as usize;
-        let (count, last_ts) = (rows.len(), block.batch.times[rows.end - 1]);
+        let count = rows.len();
+        let last_ts = block.batch.times[rows.end - 1];
+
         memory.ensure(STATE_COPIES * aggregator.max_bytes_after_columns(&block.batch, count))?;
         aggregator.add_columns(&mut block.batch, rows);
         Ok(Added { rows: count, bytes: std::mem::take(&mut self.bytes), last_ts, outcome: Ok(()) })
@@ -78,26 +81,32 @@ impl<'a> RunFeed<'a> {
         Ok(&mut self.blocks[run])
     }
 
+    /// Decodes the block of a run that contains `row`.
     fn decode(&mut self, run: usize, row: u64) -> Result<(), ReadError> {
         let Self { layers, query, columns, runs, blocks, decoded, bytes } = self;
-        let (to, mask, types) =
-            (&mut blocks[run], query.column_mask(), layers[run].run().column_types());
-        to.batch.reset(mask.len());
-        to.codes.resize_with(mask.len(), StringCodes::default);
+        let target = &mut blocks[run];
+        let mask = query.column_mask();
+        let types = layers[run].run().column_types();
+        target.batch.reset(mask.len());
+        target.codes.resize_with(mask.len(), StringCodes::default);
+
         runs.read_run(run, |reader| {
             let block = reader.block_of(row)?;
-            to.batch.times.extend_from_slice(block.times());
-            (to.rows, to.has_columns) = (block.rows(), block.has_columns() || mask.is_empty());
+            target.batch.times.extend_from_slice(block.times());
+            target.rows = block.rows();
+            target.has_columns = block.has_columns() || mask.is_empty();
             *bytes += block.stored_bytes();
-            for (at, column) in to.batch.columns.iter_mut().enumerate().filter(|(at, _)| mask[*at])
+
+            // A column with another stored type or with invalid UTF-8 makes the block fall back to entire rows.
+            for (i, column) in target.batch.columns.iter_mut().enumerate().filter(|(i, _)| mask[*i])
             {
-                let kind = columns[at].kind;
-                to.has_columns &= types.get(at).is_none_or(|stored| *stored == kind);
-                if to.has_columns {
-                    reader.read_column(row, at, decoded)?;
+                let kind = columns[i].kind;
+                target.has_columns &= types.get(i).is_none_or(|stored| *stored == kind);
+                if target.has_columns {
+                    reader.read_column(row, i, decoded)?;
                     copy_nulls(decoded, column);
                     if kind == ColumnType::Varchar {
-                        to.has_columns = to.codes[at].translate(reader, decoded, column)?;
+                        target.has_columns = target.codes[i].translate(reader, decoded, column)?;
                     } else {
                         copy_numbers(decoded, kind, column);
                     }
@@ -108,15 +117,17 @@ impl<'a> RunFeed<'a> {
     }
 }
 
-fn copy_nulls(from: &DecodedColumn<'_>, to: &mut BatchColumn) {
-    if from.has_nulls() {
-        to.nulls.extend((0..from.values().len()).map(|row| from.is_null(row)));
+fn copy_nulls(decoded: &DecodedColumn<'_>, column: &mut BatchColumn) {
+    if decoded.has_nulls() {
+        column.nulls.extend((0..decoded.values().len()).map(|row| decoded.is_null(row)));
     }
 }
 
-fn copy_numbers(from: &DecodedColumn<'_>, kind: ColumnType, to: &mut BatchColumn) {
-    to.values.extend_from_slice(from.values());
+fn copy_numbers(decoded: &DecodedColumn<'_>, kind: ColumnType, column: &mut BatchColumn) {
+    column.values.extend_from_slice(decoded.values());
     if kind == ColumnType::Float {
-        to.values.iter_mut().for_each(|v| *v = f64::from(f32::from_bits(*v as u32)).to_bits());
+        for value in &mut column.values {
+            *value = f64::from(f32::from_bits(*value as u32)).to_bits();
+        }
     }
 }

@@ -92,10 +92,10 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the filter does not match the table's schema.
-    pub fn filter(&self, sent: Option<&pb::RowFilter>) -> Result<Option<RowFilter>, Refusal> {
-        let Some(sent) = sent else { return Ok(None) };
-        self.check_column_count(sent.columns)?;
-        RowFilter::from_wire(sent, self.table.clone()).map(Some)
+    pub fn filter(&self, filter: Option<&pb::RowFilter>) -> Result<Option<RowFilter>, Refusal> {
+        let Some(filter) = filter else { return Ok(None) };
+        self.check_column_count(filter.columns)?;
+        RowFilter::from_wire(filter, self.table.clone()).map(Some)
     }
 
     /// Captures the rows from which the next page of a query is computed.
@@ -110,7 +110,8 @@ impl Store {
         now: u64,
     ) -> Result<QueryView, Refusal> {
         let (memtable, view) = self.view_index(index, now)?;
-        let (table, number) = (self.table.clone(), index as usize);
+        let table = self.table.clone();
+        let number = index as usize;
         let unit = table.indexes[number].retention().unit;
         let query = Query::from_wire(query, &table.columns)?.in_unit(unit);
         if range.key.is_none() {
@@ -118,9 +119,13 @@ impl Store {
         }
         let has_unknown_unit =
             query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]);
-        let (cursor, QueryRange { start, end, .. }) = (Cursor::parse(range.cursor)?, range);
+
+        let cursor = Cursor::parse(range.cursor)?;
+        let QueryRange { start, end, .. } = range;
         let steps = if range.concurrent_writes { MAX_STEPS_DURING_WRITES } else { MAX_STEPS };
         let max_rows = (steps / query.steps_per_row()).max(1);
+
+        // The copy of a list starts at its newest row, but only the rows within the range count towards the page.
         let select = |_: &[u8], list: &List| {
             let needed = list.not_older_than(start);
             (needed, needed.saturating_sub(end.map_or(0, |end| list.not_older_than(end))))
@@ -131,6 +136,7 @@ impl Store {
                 QueryKeys::All(MemtableWindow::copy(memtable, cursor.start(), max_rows, select))
             }
         };
+
         let unchecked_unit = has_unknown_unit.then_some(number);
         Ok(QueryView {
             query,
@@ -167,6 +173,7 @@ impl QueryView {
         let page = self.locate()?;
         let mut aggregator = Aggregator::new(&self.query, &self.table.columns);
         let added = self.add_page(log, &page, &mut aggregator, memory)?;
+
         let next = if added < page.rows { self.cursor_at(&page, added)? } else { page.next };
         let buckets = Query::encode_partials(aggregator.finish()?)?;
         let cursor = next.as_ref().map(Cursor::encode).unwrap_or_default();
@@ -185,23 +192,31 @@ impl QueryView {
             self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.points });
         let mut values = files.values.reader().with_read_ahead();
         let mut runs = RunFeed::new(self.index.runs.layers(), &self.query, &self.table.columns);
-        let (mut points, mut total, mut read_bytes, mut last_ts) = (&page.points[..], 0, 0, None);
+
+        let mut points = &page.points[..];
+        let mut page_rows = 0;
+        let mut read_bytes = 0;
+        let mut last_ts = None;
         for stretch in &page.stretches {
-            let mut done = 0;
-            while done < stretch.rows() {
+            let mut stretch_rows = 0;
+            while stretch_rows < stretch.rows() {
+                // A full page still takes the rows with its last timestamp, one at a time, up to a hard limit.
                 let state_bytes = aggregator.bytes();
                 let is_over = |factor: usize| {
                     state_bytes > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
                 };
                 let ts = match stretch {
                     Stretch::Memtable(_) => points[0].ts,
-                    Stretch::Run(run, rows) => runs.time_of(*run, rows.start + done as u64)?,
+                    Stretch::Run(run, rows) => {
+                        runs.time_of(*run, rows.start + stretch_rows as u64)?
+                    }
                 };
                 let is_full = is_over(1);
                 if is_full && (last_ts != Some(ts) || is_over(MAX_BYTES_FACTOR)) {
-                    return Ok(total);
+                    return Ok(page_rows);
                 }
-                let limit = if is_full { 1 } else { stretch.rows() - done };
+
+                let limit = if is_full { 1 } else { stretch.rows() - stretch_rows };
                 let added = match stretch {
                     Stretch::Memtable(_) => {
                         let added =
@@ -210,19 +225,23 @@ impl QueryView {
                         added
                     }
                     Stretch::Run(run, rows) => {
-                        let start = rows.start + done as u64;
+                        let start = rows.start + stretch_rows as u64;
                         runs.add(aggregator, *run, start..start + limit as u64, memory)?
                     }
                 };
-                if let Err(e) = added.outcome {
-                    let text = format!("a row at time {ts}, or one after it: {e}");
+
+                if let Err(error) = added.outcome {
+                    let text = format!("a row at time {ts}, or one after it: {error}");
                     return Err(Refusal::new(Code::InvalidParameter, text).into());
                 }
-                (done, total) = (done + added.rows, total + added.rows);
-                (read_bytes, last_ts) = (read_bytes + added.bytes, Some(added.last_ts));
+
+                stretch_rows += added.rows;
+                page_rows += added.rows;
+                read_bytes += added.bytes;
+                last_ts = Some(added.last_ts);
             }
         }
-        Ok(total)
+        Ok(page_rows)
     }
 
     /// Adds at least one and at most `limit` of the leading `points`.
@@ -239,6 +258,7 @@ impl QueryView {
             aggregator.add_time(points[0].ts);
             return Ok(Added { rows: 1, bytes: 0, last_ts: points[0].ts, outcome: Ok(()) });
         }
+
         values.with_batch(points, limit, |rows| Added::by_adding(aggregator, rows, memory))?
     }
 

@@ -77,12 +77,16 @@ impl LocatedPage {
         if let Span::Memtable(list, positions) = &span {
             self.points.extend(list.iter_from(positions.start).take(positions.len()));
         }
+
+        // A span that continues the last stretch extends it.
         match (self.stretches.last_mut(), span) {
-            (Some(Stretch::Memtable(count)), Span::Memtable(_, more)) => *count += more.len(),
-            (Some(Stretch::Run(run, rows)), Span::Run(same, more))
-                if *run == same && rows.end == more.start =>
+            (Some(Stretch::Memtable(count)), Span::Memtable(_, next_rows)) => {
+                *count += next_rows.len()
+            }
+            (Some(Stretch::Run(run, rows)), Span::Run(next_run, next_rows))
+                if *run == next_run && rows.end == next_rows.start =>
             {
-                rows.end = more.end;
+                rows.end = next_rows.end;
             }
             (_, Span::Memtable(_, positions)) => {
                 self.stretches.push(Stretch::Memtable(positions.len()));
@@ -101,6 +105,7 @@ impl LocatedPage {
 }
 
 impl QueryView {
+    /// Finds the rows of the page, and the cursor of the next one.
     pub(super) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
         let mut page = LocatedPage::default();
         let window = match &self.keys {
@@ -109,10 +114,12 @@ impl QueryView {
             }
             QueryKeys::All(window) => window,
         };
+
         let mut walk = window.walk(&self.index.runs)?;
         let takes_whole_keys = (self.start, self.end) == (0, None)
             && self.unchecked_unit.is_none()
             && self.index.expiry.is_empty();
+
         for visited in 0.. {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             let is_full = visited == MAX_KEYS_PER_PAGE
@@ -120,25 +127,29 @@ impl QueryView {
                 || page.capacity(self.max_rows).is_none();
             if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
                 page.next = Some(Cursor::first(key));
-            } else if let Some((_, key)) = reached {
-                // Only the first key can be one that an earlier page has begun.
-                let whole = walk.rows().as_single_span().filter(|span| {
-                    let fits = |limit: SpanLimit| span.rows() <= limit.run;
-                    takes_whole_keys
-                        && visited > 0
-                        && page.capacity(self.max_rows).is_some_and(fits)
-                });
-                if let Some(Span::Run(run, rows)) = whole {
-                    page.begin_key(key, 0);
-                    page.push(Span::Run(run, rows));
-                    let max_rows = page.capacity(self.max_rows).map_or(0, |limit| limit.run);
-                    let skipped = walk.skip_keys_of(run, window.hash_limit(), max_rows)?;
-                    page.push_skipped_keys(run, skipped);
-                } else {
-                    self.locate_key(walk.rows(), &mut page)?;
-                }
+                break;
             }
-            if reached.is_none() || page.next.is_some() {
+            let Some((_, key)) = reached else { break };
+
+            // Only the first key can be one that an earlier page has begun.
+            if takes_whole_keys
+                && visited > 0
+                && let Some(Span::Run(run, rows)) = walk.rows().as_single_span()
+                && let Some(capacity) = page.capacity(self.max_rows)
+                && (rows.end - rows.start) as usize <= capacity.run
+            {
+                page.begin_key(key, 0);
+                page.push(Span::Run(run, rows));
+
+                // The following keys that only this run has are taken without visiting them.
+                let max_rows = page.capacity(self.max_rows).map_or(0, |limit| limit.run);
+                let skipped = walk.skip_keys_of(run, window.hash_limit(), max_rows)?;
+                page.push_skipped_keys(run, skipped);
+            } else {
+                self.locate_key(walk.rows(), &mut page)?;
+            }
+
+            if page.next.is_some() {
                 break;
             }
         }
@@ -155,16 +166,15 @@ impl QueryView {
         if let Some(index) = self.unchecked_unit
             && let Some(newest) = rows.next_row()?
         {
-            self.table.check_millis(
-                &self.table.indexes[index],
-                newest.ts,
-                if self.query.has_buckets() {
-                    "a query with 'every'"
-                } else {
-                    "a function of a series"
-                },
-            )?;
+            let purpose = if self.query.has_buckets() {
+                "a query with 'every'"
+            } else {
+                "a function of a series"
+            };
+            self.table.check_millis(&self.table.indexes[index], newest.ts, purpose)?;
         }
+
+        // The time range, the cursor and the TTL each narrow the positions to read.
         let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
         let mut position = self.cursor.position(&self.index.removed, rows)?.max(newest);
         let mut to = rows.not_older_than(self.start)?;
@@ -174,17 +184,20 @@ impl QueryView {
         if position >= to {
             return Ok(());
         }
+
         page.begin_key(rows.key(), position);
         rows.seek_position(position)?;
         while position < to
             && let Some(SpanLimit { memtable, run }) = page.capacity(self.max_rows)
         {
-            let left = to - position;
-            let limit = SpanLimit { memtable: memtable.min(left), run: run.min(left) };
+            let remaining_rows = to - position;
+            let limit =
+                SpanLimit { memtable: memtable.min(remaining_rows), run: run.min(remaining_rows) };
             let Some(span) = rows.next_span(limit)? else { return Ok(()) };
             position += span.rows();
             page.push(span);
         }
+
         if position < to {
             let end = extend_to_timestamp_boundary(rows, position..to, page)?;
             page.next =
@@ -211,6 +224,7 @@ impl QueryView {
                 (entry.key, (row - entry.rows.start) as usize)
             }
         };
+
         Cursor::for_row(&self.index.removed, &mut self.rows_of(key), position)
     }
 }
@@ -226,6 +240,7 @@ fn extend_to_timestamp_boundary(
     let Some(last) = last else { return Ok(remaining.start) };
     let boundary = rows.not_older_than(last.ts)?;
     remaining.end = remaining.end.min(boundary).min(remaining.start + MAX_EXTRA_ROWS);
+
     while !remaining.is_empty() {
         let Some(span) = rows.next_span(remaining.len().into())? else { break };
         remaining.start += span.rows();

@@ -26,39 +26,46 @@ pub(super) struct StringCodes {
 }
 
 impl StringCodes {
-    /// Gives `to`, which has no rows yet, the strings of a block. Returns `false` if one is not valid UTF-8.
+    /// Gives `column`, which has no rows yet, the strings of a block. Returns `false` if one is not valid UTF-8.
     pub(super) fn translate<'a>(
         &mut self,
         reader: &RunReader<'a>,
-        from: &DecodedColumn<'a>,
-        to: &mut BatchColumn,
+        decoded: &DecodedColumn<'a>,
+        column: &mut BatchColumn,
     ) -> Result<bool, RunError> {
-        let continues = self.has_dictionary_codes && from.uses_dictionary();
-        if !continues || to.string_count() > MAX_KEPT_STRINGS {
-            to.clear_strings();
+        // A new generation invalidates all cached codes.
+        let keeps_codes = self.has_dictionary_codes && decoded.uses_dictionary();
+        if !keeps_codes || column.string_count() > MAX_KEPT_STRINGS {
+            column.clear_strings();
             self.generation += 1;
         }
-        self.has_dictionary_codes = from.uses_dictionary();
-        let (codes, generation) = (from.values(), self.generation);
+        self.has_dictionary_codes = decoded.uses_dictionary();
+
+        let codes = decoded.values();
+        let generation = self.generation;
         let slots = self.slots.get_or_insert_with(|| Box::new([Slot::default(); CACHE_SLOTS]));
-        let (has_nulls, mut strings) = (from.has_nulls(), std::mem::take(&mut to.values));
+        let has_nulls = decoded.has_nulls();
+        let mut strings = std::mem::take(&mut column.values);
+
+        // If all rows have the same code, only the first is translated.
         let distinct = if !has_nulls && is_uniform(codes) { 1 } else { codes.len() };
         strings.resize(distinct, 0);
         for (row, (string, &code)) in strings.iter_mut().zip(codes).enumerate() {
             let slot = &mut slots[code as usize % CACHE_SLOTS];
             if slot.code != code || slot.generation != generation {
-                if has_nulls && from.is_null(row) {
+                if has_nulls && decoded.is_null(row) {
                     continue;
                 }
-                let Ok(text) = std::str::from_utf8(reader.string(from, code)?) else {
+                let Ok(text) = std::str::from_utf8(reader.string(decoded, code)?) else {
                     return Ok(false);
                 };
-                *slot = Slot { code, generation, string: to.add_string(text) as u32 };
+                *slot = Slot { code, generation, string: column.add_string(text) as u32 };
             }
             *string = slot.string.into();
         }
+
         strings.resize(codes.len(), strings.first().copied().unwrap_or(0));
-        to.values = strings;
+        column.values = strings;
         Ok(true)
     }
 }
