@@ -52,14 +52,19 @@ pub(crate) struct Step<'a> {
 }
 
 impl Store {
-    /// Applies the entry whose record is at `at` in the log. This may wait for the disk.
+    /// Applies the entry whose record is at `position` in the log. This may wait for the disk.
     ///
     /// # Errors
     /// Fails if the body is malformed or data that it depends on cannot be read. The replica cannot proceed past such
     /// an entry.
-    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, ApplyError> {
+    pub fn apply(
+        &mut self,
+        log: &Log,
+        position: Position,
+        body: &[u8],
+    ) -> Result<Applied, ApplyError> {
         loop {
-            match self.apply_step(log, at, body, DiskAccess::Wait)? {
+            match self.apply_step(log, position, body, DiskAccess::Wait)? {
                 Applied::Partly => {}
                 applied => return Ok(applied),
             }
@@ -74,17 +79,19 @@ impl Store {
     pub fn apply_step(
         &mut self,
         log: &Log,
-        at: Position,
+        position: Position,
         body: &[u8],
         access: DiskAccess,
     ) -> Result<Applied, ApplyError> {
+        // Only the first step validates the body, which takes time in proportion to its size.
         let entry = match self.progress.as_ref().and_then(|progress| progress.indexes) {
             Some(indexes) => Entry::parse_again(body, indexes),
             None => Entry::parse(body),
         };
-        let entry = entry.map_err(|e| ApplyError::InvalidEntry(e.to_string()))?;
+        let entry = entry.map_err(|error| ApplyError::InvalidEntry(error.to_string()))?;
+
         if self.knows_indexes_of(&entry) {
-            self.apply_entry(Step { log, access }, at, &entry)
+            self.apply_entry(Step { log, access }, position, &entry)
         } else {
             Ok(Applied::NotYet)
         }
@@ -99,13 +106,14 @@ impl Store {
     pub fn apply_step_ahead(
         &mut self,
         log: &Log,
-        at: Position,
+        position: Position,
         body: &[u8],
     ) -> Result<bool, ApplyError> {
-        let outcome = self.apply_step(log, at, body, DiskAccess::Wait)?;
+        let outcome = self.apply_step(log, position, body, DiskAccess::Wait)?;
         if outcome == Applied::Partly {
             return Ok(false);
         }
+
         let progress = EntryProgress { outcome: Some(outcome), ..EntryProgress::default() };
         self.progress = Some(Box::new(progress));
         Ok(true)
@@ -157,10 +165,10 @@ impl Store {
     pub(crate) fn apply_entry(
         &mut self,
         step: Step<'_>,
-        at: Position,
+        position: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
-        self.pass_unlogged_rules(at);
+        self.pass_unlogged_rules(position);
         let mut progress = self.progress.take().map(|progress| *progress).unwrap_or_default();
         if let Some(outcome) = progress.outcome {
             // The size estimates may have been inherited from a store that had not finished the entry.
@@ -172,7 +180,7 @@ impl Store {
         self.skipped_rows.clear();
         progress.is_put_interrupted = false;
         let outcome = match entry.content() {
-            Content::Rows(rows) => self.put_rows(step, at, rows, &mut progress),
+            Content::Rows(rows) => self.put_rows(step, position, rows, &mut progress),
             Content::Deletes(deletes) => {
                 self.delete_rows(step, deletes, &mut progress).map(finished)
             }
@@ -185,6 +193,7 @@ impl Store {
                 Ok(Applied::Done)
             }
         };
+
         let is_put = matches!(entry.content(), Content::Rows(_));
         progress.is_put_interrupted |= is_put && outcome.is_err() && progress.items > 0;
         match outcome {
@@ -203,19 +212,23 @@ impl Store {
                 return Err(corrupt.into());
             }
         }
+
+        // The entry needs another step, which continues from this progress.
         progress.steps += 1;
         progress.indexes = Some(entry.indexes());
         self.progress = Some(Box::new(progress));
         Ok(Applied::Partly)
     }
 
+    /// Applies the next step of a put.
     fn put_rows(
         &mut self,
         step: Step<'_>,
-        at: Position,
+        position: Position,
         rows: Rows<'_>,
         progress: &mut EntryProgress,
     ) -> Result<Applied, ReadError> {
+        // These two checks concern the entire put, so they precede its first row.
         if progress.items == 0 && !self.clear_lifted_rules_for(step, rows, progress)? {
             return Ok(Applied::Partly);
         }
@@ -225,19 +238,23 @@ impl Store {
         {
             return Ok(Applied::Existed);
         }
+
+        // A step takes fewer rows if each of them needs a lookup.
         let is_if_absent = matches!(rows.when(), PutCondition::Absent(_));
         let merge = rows.merge_terms().zip(rows.terms());
         let replaces = merge.map_or(rows.terms().is_some(), |(merge, _)| merge.replaces);
         let needs_lookups = replaces || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
+
         let mut values_read = 0;
         let mut remaining = rows.resume(progress.next_item);
-        for done in 0.. {
+        for step_rows in 0.. {
             progress.next_item = Some(remaining.bookmark());
             let Some(row) = remaining.next() else { break };
-            if done == limit {
+            if step_rows == limit {
                 return Ok(Applied::Partly);
             }
+
             let outcome = match merge {
                 Some(terms) => {
                     self.prepare_point(step, terms, &row, progress.items, &mut values_read)?
@@ -251,9 +268,11 @@ impl Store {
                 return Ok(Applied::Partly);
             };
             self.finish_same_time_lookups();
+
+            // A put-if-absent reports the rows that it skips, as ranges.
             let number = progress.items as u32;
             match progress.skipped_rows.last_mut() {
-                _ if outcome == RowOutcome::Stored => self.insert_row(at, &row),
+                _ if outcome == RowOutcome::Stored => self.insert_row(position, &row),
                 Some(last) if last.end == number => last.end += 1,
                 _ if is_if_absent => progress.skipped_rows.push(number..number + 1),
                 _ => {}
@@ -261,6 +280,8 @@ impl Store {
             progress.has_conflicts |= outcome == RowOutcome::Conflict;
             progress.items += 1;
         }
+
+        // A put with conflicts does not count as existing, because its writer must learn which rows to merge.
         let skipped = std::mem::take(&mut progress.skipped_rows);
         let are_all_skipped = skipped.iter().map(Range::len).sum::<usize>() == progress.items;
         if is_if_absent && are_all_skipped && !progress.has_conflicts {
@@ -304,12 +325,14 @@ impl Store {
     /// Adds a row of the record at `record` to the memtables.
     #[inline]
     fn insert_row(&mut self, record: Position, row: &Row<'_>) {
-        let at = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        let position = if row.checksummed { at } else { at | NO_CHECKSUM };
+        let unflagged = record.0 + (RECORD_HEADER + row.value_offset) as u64;
+        let position = if row.checksummed { unflagged } else { unflagged | NO_CHECKSUM };
+
         for dimension in row.dimensions {
-            let (index, point) = (dimension.index, RowPointer { ts: dimension.ts, position });
-            if let Some(known) = &mut self.same_time_rows {
-                known.on_insert(&dimension, row.value, position);
+            let index = dimension.index;
+            let point = RowPointer { ts: dimension.ts, position };
+            if let Some(groups) = &mut self.same_time_rows {
+                groups.on_insert(&dimension, row.value, position);
             }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
             if let Some(hash) =
@@ -345,17 +368,19 @@ impl Store {
         points: &[RowPointer],
         mut visit: impl FnMut(RowPointer, &[u8]),
     ) -> Result<(), ReadError> {
-        let positions = || points.iter().map(|point| point.position).filter(|at| !is_in_run(*at));
+        let positions =
+            || points.iter().map(|point| point.position).filter(|position| !is_in_run(*position));
         let files = ValueFiles::new(step.log, self.snapshot.as_ref(), positions());
         if step.access == DiskAccess::NoWait && !files.are_resident(positions()) {
             let read = PendingRead::Values(files, positions().collect());
             return Err(ReadError::NotResident(Box::new(read)));
         }
+
         #[cfg(test)]
         crate::tests::VALUES_READ.with(|count| count.set(count.get() + points.len()));
-        for (at, &point) in points.iter().enumerate() {
+        for (i, &point) in points.iter().enumerate() {
             if is_in_run(point.position) {
-                visit(point, rows.run_value(&points[at..])?);
+                visit(point, rows.run_value(&points[i..])?);
             } else {
                 files.with_value(point.position, |value| visit(point, value))?;
             }
@@ -371,13 +396,16 @@ impl Store {
         points: &[RowPointer],
         mut predicate: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<RowPointer>, ReadError> {
-        let mut found = Vec::new();
+        let mut matches = Vec::new();
         if points.is_empty() {
-            return Ok(found);
+            return Ok(matches);
         }
+
         self.visit_values(step, rows, points, |point, value| {
-            found.extend(predicate(value).then_some(point));
+            if predicate(value) {
+                matches.push(point);
+            }
         })?;
-        Ok(found)
+        Ok(matches)
     }
 }

@@ -121,7 +121,9 @@ impl Store {
             self.trim_next_memtable_keys(step.access, index, rules, &mut progress.key, limit)?
         };
         if is_done {
-            rules.iter().for_each(|rule| self.expiry[index].mark_trimmed(rule));
+            for rule in rules.iter() {
+                self.expiry[index].mark_trimmed(rule);
+            }
         }
         Ok(is_done)
     }
@@ -154,25 +156,28 @@ impl Store {
     ) -> Result<bool, ReadError> {
         let layers = if rules.depend_on_position() { self.runs[index].layers() } else { &[] };
         let mut rows = KeyRows::new(&[], None, layers, access);
-        let finished = last_key.as_deref();
-        let keys = self.memtables[index].iter_from(finished.unwrap_or_default());
+        let finished_key = last_key.as_deref();
+        let keys = self.memtables[index].iter_from(finished_key.unwrap_or_default());
 
+        // All removals are planned before any is made, so a failed read changes nothing.
         let mut removals: Vec<(Vec<u8>, Removal)> = Vec::new();
-        let mut visited = 0;
-        for (key, list) in keys.filter(|(key, _)| Some(*key) != finished).take(limit) {
+        let mut visited_keys = 0;
+        for (key, list) in keys.filter(|(key, _)| Some(*key) != finished_key).take(limit) {
             rows.select(key, Some(list));
             let expired = rows.count_live(rules)?..rows.count()?;
             if !expired.is_empty() {
                 removals.push((key.to_vec(), rows.removal_of_ranges(&[expired])?));
             }
-            visited += 1;
+            visited_keys += 1;
         }
-        if visited > 0 {
+        if visited_keys > 0 {
             *last_key = Some(rows.key().to_vec());
         }
         drop(rows);
 
-        removals.into_iter().for_each(|(key, removal)| self.remove(index, &key, removal));
-        Ok(visited < limit)
+        for (key, removal) in removals {
+            self.remove(index, &key, removal);
+        }
+        Ok(visited_keys < limit)
     }
 }

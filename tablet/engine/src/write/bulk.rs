@@ -11,7 +11,7 @@ use stela_shard::replica::{Applied, ApplyError};
 use stela_storage::log::{Log, Position, RECORD_HEADER};
 
 use super::apply::Step;
-use crate::entry::{Content, Entry, PutCondition};
+use crate::entry::{Content, Entry, PutCondition, Rows};
 use crate::memtable::list::RowPointer;
 use crate::memtable::table::{Memtable, PendingRow};
 use crate::rows::values::NO_CHECKSUM;
@@ -32,7 +32,7 @@ pub(crate) struct InsertBatch {
 }
 
 impl Store {
-    /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `at` in the log. Its rows
+    /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `position` in the log. Its rows
     /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch). The result is never partial.
     ///
     /// # Errors
@@ -40,84 +40,94 @@ impl Store {
     pub(crate) fn apply_batched(
         &mut self,
         log: &Log,
-        bulk: &mut InsertBatch,
-        at: Position,
+        batch: &mut InsertBatch,
+        position: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
         // The groups of rows with equal timestamps must learn of every insertion, and a lifted rule must not hide one.
         let may_batch = self.same_time_rows.is_none() && !self.has_lifted_rules();
-        match entry.content() {
-            Content::Rows(rows)
-                if may_batch && rows.when() == PutCondition::Always && rows.terms().is_none() =>
-            {
-                self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
-                for row in rows {
-                    let at = at.0 + (RECORD_HEADER + row.value_offset) as u64;
-                    let position = if row.checksummed { at } else { at | NO_CHECKSUM };
-                    for dimension in row.dimensions {
-                        if bulk.rows.len() <= dimension.index {
-                            bulk.rows.resize_with(dimension.index + 1, Vec::new);
-                        }
-                        if let Some(size) = self.sizes.get_mut(dimension.index) {
-                            size.add_row(row_bytes(dimension.key.len(), row.value.len()));
-                        }
-                        let point = RowPointer { ts: dimension.ts, position };
-                        bulk.rows[dimension.index].push(PendingRow::new(dimension.key, point));
-                        bulk.count += 1;
-                    }
-                }
-                if bulk.count >= BATCH_ROWS {
-                    self.flush_batch(bulk);
-                }
-                Ok(Applied::Done)
+        if let Content::Rows(rows) = entry.content()
+            && may_batch
+            && rows.when() == PutCondition::Always
+            && rows.terms().is_none()
+        {
+            self.bytes_since_snapshot += (RECORD_HEADER + entry.bytes()) as u64;
+            self.add_to_batch(batch, position, rows);
+            if batch.count >= BATCH_ROWS {
+                self.flush_batch(batch);
             }
-            _ => {
-                self.flush_batch(bulk);
-                let step = Step { log, access: DiskAccess::Wait };
-                loop {
-                    match self.apply_entry(step, at, entry)? {
-                        Applied::Partly => {}
-                        applied => return Ok(applied),
-                    }
+            return Ok(Applied::Done);
+        }
+
+        // Any other entry may read the store, so the collected rows must be inserted first.
+        self.flush_batch(batch);
+        let step = Step { log, access: DiskAccess::Wait };
+        loop {
+            match self.apply_entry(step, position, entry)? {
+                Applied::Partly => {}
+                applied => return Ok(applied),
+            }
+        }
+    }
+
+    /// Collects the rows of an unconditional put, whose record is at `record`.
+    fn add_to_batch(&mut self, batch: &mut InsertBatch, record: Position, rows: Rows<'_>) {
+        for row in rows {
+            let unflagged = record.0 + (RECORD_HEADER + row.value_offset) as u64;
+            let position = if row.checksummed { unflagged } else { unflagged | NO_CHECKSUM };
+
+            for dimension in row.dimensions {
+                if let Some(size) = self.sizes.get_mut(dimension.index) {
+                    size.add_row(row_bytes(dimension.key.len(), row.value.len()));
                 }
+
+                if batch.rows.len() <= dimension.index {
+                    batch.rows.resize_with(dimension.index + 1, Vec::new);
+                }
+                let point = RowPointer { ts: dimension.ts, position };
+                batch.rows[dimension.index].push(PendingRow::new(dimension.key, point));
+                batch.count += 1;
             }
         }
     }
 
     /// Inserts the collected rows into the indexes.
-    pub(crate) fn flush_batch(&mut self, bulk: &mut InsertBatch) {
-        for (at, rows) in bulk.rows.iter_mut().enumerate() {
-            if let Some(index) = self.memtables.get_mut(at) {
-                sort_by_hash_prefix(rows, &mut bulk.order);
-                insert_in_order(index, rows, &bulk.order);
+    pub(crate) fn flush_batch(&mut self, batch: &mut InsertBatch) {
+        for (i, rows) in batch.rows.iter_mut().enumerate() {
+            if let Some(memtable) = self.memtables.get_mut(i) {
+                sort_by_hash_prefix(rows, &mut batch.order);
+                insert_in_order(memtable, rows, &batch.order);
             }
             rows.clear();
         }
-        bulk.count = 0;
+        batch.count = 0;
     }
 }
 
-fn insert_in_order(index: &mut Memtable, rows: &[PendingRow], order: &[u32]) {
-    for at in order {
-        index.insert_pending(&rows[*at as usize]);
+fn insert_in_order(memtable: &mut Memtable, rows: &[PendingRow], order: &[u32]) {
+    for i in order {
+        memtable.insert_pending(&rows[*i as usize]);
     }
 }
 
 /// Computes the insertion order with a counting sort: by hash prefix, and within a prefix in log order.
 fn sort_by_hash_prefix(rows: &[PendingRow], order: &mut Vec<u32>) {
     let group = |row: &PendingRow| (row.hash() >> (u64::BITS - GROUP_BITS)) as usize;
+
+    // The sizes of the earlier groups add up to the start of each group.
     let mut starts = vec![0u32; (1 << GROUP_BITS) + 1];
     for row in rows {
         starts[group(row) + 1] += 1;
     }
-    for at in 1..starts.len() {
-        starts[at] += starts[at - 1];
+    for i in 1..starts.len() {
+        starts[i] += starts[i - 1];
     }
+
     order.clear();
     order.resize(rows.len(), 0);
-    for (at, row) in (0..).zip(rows) {
+    for (i, row) in (0..).zip(rows) {
         let next = &mut starts[group(row)];
-        order[*next as usize] = at;
+        order[*next as usize] = i;
         *next += 1;
     }
 }

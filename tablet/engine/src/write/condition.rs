@@ -29,8 +29,11 @@ impl Store {
     ) -> Result<bool, ReadError> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
+
+        // The newest row may be of any age, but must not have expired.
         self.old_row_use[first.index].note_search_from(0);
         self.expire_key(step, first.index, first.key, &row.ttl.unwrap_or_default(), now)?;
+
         let mut rows = self.key_rows(step, first.index, first.key);
         match (rows.next_row()?, expected) {
             (None, Expected::Nothing) => Ok(true),
@@ -52,23 +55,28 @@ impl Store {
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
         let point = RowPointer { ts: dimension.ts, position };
-        let list = self.memtables.get(dimension.index).and_then(|index| index.get(dimension.key));
+        let list =
+            self.memtables.get(dimension.index).and_then(|memtable| memtable.get(dimension.key));
         list.is_some_and(|list| position_in_list(list, point).is_some())
     }
 
     /// Captures the snapshot's rows with the key and timestamp of `dimension`, for [`KeyView::contains`].
     #[must_use]
     pub fn view_snapshot_rows(&self, dimension: &Dimension<'_>) -> Option<KeyView> {
-        let runs_exist = dimension.index < self.runs.len();
-        let index = runs_exist.then(|| self.view_with(dimension.index, ExpiryRules::default()))?;
+        if dimension.index >= self.runs.len() {
+            return None;
+        }
+        let index = self.view_with(dimension.index, ExpiryRules::default());
+
         let in_snapshot =
-            self.memtable_rows_at(dimension).filter(|p| p.position & IN_SNAPSHOT != 0);
+            self.memtable_rows_at(dimension).filter(|point| point.position & IN_SNAPSHOT != 0);
         let memtable = List::ordered(in_snapshot.collect::<Vec<_>>().into_iter());
         Some(KeyView { key: Key::from_slice(dimension.key), memtable, index })
     }
 
     fn memtable_rows_at(&self, dimension: &Dimension<'_>) -> impl Iterator<Item = RowPointer> {
-        let list = self.memtables.get(dimension.index).and_then(|index| index.get(dimension.key));
+        let list =
+            self.memtables.get(dimension.index).and_then(|memtable| memtable.get(dimension.key));
         let ts = dimension.ts;
         let from_ts = list.into_iter().flat_map(move |list| list.iter_from(list.newer_than(ts)));
         from_ts.take_while(move |point| point.ts == ts)
@@ -83,10 +91,11 @@ impl KeyView {
     pub fn contains(&self, log: &Log, ts: u64, value: &[u8]) -> Result<bool, ReadError> {
         let mut points = Vec::new();
         self.rows().collect_at_time(ts, 0, usize::MAX, &mut points)?;
+
         let files = self.index.pin(log, &points);
         let mut reader = files.reader();
-        for at in 0..points.len() {
-            if reader.with_value(&points[at..], |stored| stored == value)? {
+        for i in 0..points.len() {
+            if reader.with_value(&points[i..], |stored| stored == value)? {
                 return Ok(true);
             }
         }

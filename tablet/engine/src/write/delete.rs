@@ -34,8 +34,11 @@ const SEARCHED_ROWS_PER_STEP: usize = 16_384;
 const SEARCHED_ROWS_PER_KEY: usize = 64;
 
 /// Returns the range of positions that a deletion selects.
-fn positions(rows: &mut KeyRows<'_>, which: &RowSelector<'_>) -> Result<Range<usize>, ReadError> {
-    Ok(match *which {
+fn positions(
+    rows: &mut KeyRows<'_>,
+    selector: &RowSelector<'_>,
+) -> Result<Range<usize>, ReadError> {
+    Ok(match *selector {
         RowSelector::Key(_) | RowSelector::Row { ts: None, .. } => 0..rows.count()?,
         RowSelector::Times { newest, oldest: Some(oldest), .. } => {
             rows.newer_than(newest)?..rows.newer_than(oldest)?
@@ -89,14 +92,18 @@ impl Store {
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         // Entries of the first release do not record the TTLs of other indexes, so default to this replica's TTLs.
-        let mut ttls: Vec<Retention> = self.table.indexes.iter().map(|i| i.retention()).collect();
+        let mut ttls: Vec<Retention> =
+            self.table.indexes.iter().map(|index| index.retention()).collect();
         for (index, ttl) in progress.recorded_ttls.get_or_insert_with(|| recorded_ttls(deletes)) {
             ttls[*index] = *ttl;
         }
-        let (now, by_value) = (deletes.now, deletes.by_value || self.has_runs());
+
+        let now = deletes.now;
+        let by_value = deletes.by_value || self.has_runs();
         let secondaries = SecondaryTerms { ttls: &ttls, now, by_value };
         let secondaries =
             (deletes.everywhere && self.may_have_secondary_entries()).then_some(secondaries);
+
         let mut last_item = progress.items + self.keys_per_step();
         let mut remaining = deletes.resume(progress.next_item);
         loop {
@@ -108,6 +115,8 @@ impl Store {
             if progress.items >= last_item {
                 return Ok(false);
             }
+
+            // Consecutive items that name single rows of one target share a search.
             if let Some((target, hash)) = single_row_target(&delete) {
                 let further_hashes = take_hashes_of_target(&mut remaining, target);
                 let items = 1 + further_hashes.len();
@@ -121,40 +130,57 @@ impl Store {
                 last_item = last_item.saturating_sub(searched_rows / SEARCHED_ROWS_PER_KEY);
                 continue;
             }
-            if secondaries.is_some() {
-                self.old_row_use[delete.index].note_search_from(0);
-            }
-            let is_done = match (delete.which.key(), secondaries) {
-                (Some(key), _) => {
-                    self.delete_key(step, &delete, key, now, secondaries, progress)?
-                }
-                (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
-                    self.memtables[delete.index] = Memtable::default();
-                    self.runs[delete.index] = IndexRuns::default();
-                    self.same_time_rows = None;
-                    true
-                }
-                (None, Some(secondaries)) => {
-                    self.delete_keys_with_secondary_entries(step, &delete, secondaries, progress)?
-                }
-                (None, None) => {
-                    let rules = self.rules_for_entry(delete.index, &delete.ttl, now);
-                    self.remove_from_keys(step, delete.index, 0..=u64::MAX, progress, |rows| {
-                        let live = rows.count_live(&rules)?;
-                        let selected = positions(rows, &delete.which)?;
-                        Ok([selected.start..selected.end.min(live), live..rows.count()?])
-                    })?
-                }
-            };
-            if !is_done {
+
+            if !self.delete_range(step, &deletes, &delete, secondaries, progress)? {
                 return Ok(false);
-            }
-            if let RowSelector::Times { key: None, newest, oldest: None } = delete.which {
-                self.old_row_use[delete.index].note_removal_up_to(newest);
             }
             progress.finish_item();
         }
         Ok(true)
+    }
+
+    /// Applies the next step of an item that selects a key or a range of time. Returns whether the item is complete.
+    fn delete_range(
+        &mut self,
+        step: Step<'_>,
+        deletes: &Deletes<'_>,
+        delete: &Delete<'_>,
+        secondaries: Option<SecondaryTerms<'_>>,
+        progress: &mut EntryProgress,
+    ) -> Result<bool, ReadError> {
+        if secondaries.is_some() {
+            self.old_row_use[delete.index].note_search_from(0);
+        }
+
+        let is_done = match (delete.which.key(), secondaries) {
+            (Some(key), _) => {
+                self.delete_key(step, delete, key, deletes.now, secondaries, progress)?
+            }
+            // Emptying a single index requires no reads.
+            (None, _) if delete.which == RowSelector::ALL && !deletes.everywhere => {
+                self.memtables[delete.index] = Memtable::default();
+                self.runs[delete.index] = IndexRuns::default();
+                self.same_time_rows = None;
+                true
+            }
+            (None, Some(secondaries)) => {
+                self.delete_keys_with_secondary_entries(step, delete, secondaries, progress)?
+            }
+            // Each key loses its selected rows and its expired ones together.
+            (None, None) => {
+                let rules = self.rules_for_entry(delete.index, &delete.ttl, deletes.now);
+                self.remove_from_keys(step, delete.index, 0..=u64::MAX, progress, |rows| {
+                    let live = rows.count_live(&rules)?;
+                    let selected = positions(rows, &delete.which)?;
+                    Ok([selected.start..selected.end.min(live), live..rows.count()?])
+                })?
+            }
+        };
+
+        if is_done && let RowSelector::Times { key: None, newest, oldest: None } = delete.which {
+            self.old_row_use[delete.index].note_removal_up_to(newest);
+        }
+        Ok(is_done)
     }
 
     fn keys_per_step(&self) -> usize {
@@ -169,15 +195,22 @@ impl Store {
         secondaries: SecondaryTerms<'_>,
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
-        let (last, mut keys) = (progress.key.as_deref().unwrap_or_default(), Vec::new());
-        let (memtable, runs) = (&self.memtables[delete.index], &self.runs[delete.index]);
-        let start = (start_hash(last), last);
-        let mut walk = KeyWalk::new(memtable.iter_from(last), runs.layers(), start, step.access)?;
+        // The keys are copied first, because deleting their rows changes the index.
+        let last_key = progress.key.as_deref().unwrap_or_default();
+        let mut keys = Vec::new();
+        let memtable = &self.memtables[delete.index];
+        let runs = &self.runs[delete.index];
+        let start = (start_hash(last_key), last_key);
+        let mut walk =
+            KeyWalk::new(memtable.iter_from(last_key), runs.layers(), start, step.access)?;
         while keys.len() < self.keys_per_step() && walk.advance()? {
             let key = walk.rows().key();
-            keys.extend((Some(key) != progress.key.as_deref()).then(|| key.to_vec()));
+            if Some(key) != progress.key.as_deref() {
+                keys.push(key.to_vec());
+            }
         }
         drop(walk);
+
         let is_last_batch = keys.len() < self.keys_per_step();
         for key in keys {
             if !self.delete_key(step, delete, &key, secondaries.now, Some(secondaries), progress)? {
@@ -199,6 +232,7 @@ impl Store {
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         self.expire_key(step, delete.index, key, &delete.ttl, now)?;
+
         let mut rows = self.key_rows(step, delete.index, key);
         let selected = positions(&mut rows, &delete.which)?;
         if secondaries.is_some() {
@@ -210,11 +244,14 @@ impl Store {
                 &mut progress.secondaries,
             )?;
         }
+
         // Removing secondary entries does not change this index, so the plan stays valid.
         let is_collected =
             secondaries.is_none() || progress.secondaries.collected_rows() >= selected.len();
-        let removal = is_collected.then(|| rows.removal_of_ranges(&[selected])).transpose()?;
+        let removal = if is_collected { Some(rows.removal_of_ranges(&[selected])?) } else { None };
         drop(rows);
+
+        // The key keeps its rows until their secondary entries are gone.
         if let Some(rule) = secondaries
             && !self.remove_secondary_entries(
                 step,
@@ -225,6 +262,7 @@ impl Store {
         {
             return Ok(false);
         }
+
         let Some(removal) = removal else { return Ok(false) };
         self.remove(delete.index, key, removal);
         progress.secondaries = Default::default();
@@ -251,9 +289,10 @@ impl Store {
             && self.prefers_lookups(hashes.len(), selected.len())
         {
             drop(rows);
-            let wanted: Vec<(u64, usize)> = hashes.iter().map(|hash| (*hash, usize::MAX)).collect();
+            let targets: Vec<(u64, usize)> =
+                hashes.iter().map(|hash| (*hash, usize::MAX)).collect();
             let dimension = Dimension { index, ts, key };
-            let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut 0)? else {
+            let Some(removal) = self.look_up_hashes(step, &dimension, &targets, &mut 0)? else {
                 return Ok(None);
             };
             self.finish_same_time_lookups();
@@ -266,8 +305,8 @@ impl Store {
         let newer = unsearched.saturating_sub(SEARCHED_ROWS_PER_STEP);
         let candidates = rows.rows_at(selected.start + newer..selected.start + unsearched)?;
         let is_named = |value: &[u8]| hashes.contains(&entry::hash(value));
-        let found = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
-        let removal = rows.removal_of_rows(&found)?;
+        let matches = self.filter_by_value(step, &mut rows, &candidates, is_named)?;
+        let removal = rows.removal_of_rows(&matches)?;
         drop(rows);
         self.remove(index, key, removal);
 

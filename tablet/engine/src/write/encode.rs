@@ -20,8 +20,11 @@ impl Store {
         if self.expires {
             return Cow::Borrowed(&self.table);
         }
+
         let mut table = Table::clone(&self.table);
-        table.indexes.iter_mut().for_each(|index| index.ttl = Ttl::default());
+        for index in &mut table.indexes {
+            index.ttl = Ttl::default();
+        }
         Cow::Owned(table)
     }
 
@@ -80,11 +83,15 @@ impl Store {
     #[must_use]
     pub fn purge_deleted_indexes_entry(&self, now: u64) -> Option<Bytes> {
         let indexes = (0u16..).zip(&self.table.indexes);
-        let left = indexes.filter(|(at, index)| index.deleted && self.rows_in((*at).into()) > 0);
-        let mut left = left.map(|(at, _)| at).peekable();
-        left.peek()?;
+        let purged =
+            indexes.filter(|(number, index)| index.deleted && self.rows_in((*number).into()) > 0);
+        let mut purged = purged.map(|(number, _)| number).peekable();
+        purged.peek()?;
+
         let mut writer = entry::Writer::delete(0, 0, now, false);
-        left.for_each(|at| writer.deletion(at, RowSelector::ALL, &Retention::default()));
+        for number in purged {
+            writer.deletion(number, RowSelector::ALL, &Retention::default());
+        }
         Some(writer.finish())
     }
 }

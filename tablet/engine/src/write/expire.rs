@@ -73,21 +73,27 @@ impl RunExpiryScan {
     /// # Errors
     /// Fails if a run is corrupt.
     pub fn run(&self) -> Result<(Option<ExpiryRange>, ExpiryCursor), ReadError> {
-        let (mut walk, mut found, mut visited) = (self.window.walk(&self.index.runs)?, None, 0);
+        let mut walk = self.window.walk(&self.index.runs)?;
+        let mut hashes = None;
+        let mut visited_keys = 0;
+
         let next = loop {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
-            let limit = reached.filter(|_| visited == SCANNED_KEYS_PER_STEP);
+            let limit = reached.filter(|_| visited_keys == SCANNED_KEYS_PER_STEP);
             if let Some((hash, _)) = self.window.end_before(reached).or(limit) {
                 // The scan must advance even if all keys of the step have the same hash.
                 break self.cursor.key_hash.checked_add(1).map(|lowest| hash.max(lowest));
             }
             let Some((hash, _)) = reached else { break None };
+
             if !swept_rows(walk.rows(), &self.index.expiry)?.is_empty() {
-                found = Some(found.map_or(hash, |keys: RangeInclusive<u64>| *keys.start())..=hash);
+                hashes =
+                    Some(hashes.map_or(hash, |keys: RangeInclusive<u64>| *keys.start())..=hash);
             }
-            visited += 1;
+            visited_keys += 1;
         };
-        Ok((expiry_range(self.cursor.index, found, self.ttl), self.cursor.continue_at(next)))
+
+        Ok((expiry_range(self.cursor.index, hashes, self.ttl), self.cursor.continue_at(next)))
     }
 }
 
@@ -103,30 +109,35 @@ impl Store {
     /// Starts a step of a scan, at `cursor`, for rows that have expired at the wall-clock time `now` (ms).
     #[must_use]
     pub fn find_expired(&self, cursor: ExpiryCursor, now: u64) -> ExpiryStep {
-        let ExpiryCursor { index: at, key_hash } = cursor;
-        let Some((definition, memtable)) = self.table.indexes.get(at).zip(self.memtables.get(at))
+        let ExpiryCursor { index, key_hash } = cursor;
+        let Some((definition, memtable)) =
+            self.table.indexes.get(index).zip(self.memtables.get(index))
         else {
             return ExpiryStep::Scanned(None, None);
         };
+
         let ttl = definition.retention();
-        let rules = self.ttl_rules(at, now);
-        if !self.may_have_expired_rows(at, &rules) {
+        let rules = self.ttl_rules(index, now);
+        if !self.may_have_expired_rows(index, &rules) {
             return ExpiryStep::Scanned(None, Some(cursor.continue_at(None)));
         }
-        if self.runs[at].is_empty() {
+
+        // A memtable alone can be scanned under the lock. Runs may need the disk, so their scan is deferred.
+        if self.runs[index].is_empty() {
             let (keys, next) = memtable.find_expired(key_hash, BUCKETS_PER_STEP, &rules);
             return ExpiryStep::Scanned(
-                expiry_range(at, keys, ttl),
+                expiry_range(index, keys, ttl),
                 Some(cursor.continue_at(next)),
             );
         }
+
         let start = (key_hash, &[][..]);
         let window =
             MemtableWindow::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| (list.len(), 1));
         ExpiryStep::Deferred(RunExpiryScan {
             cursor,
             window,
-            index: self.view_with(at, rules),
+            index: self.view_with(index, rules),
             ttl,
         })
     }
@@ -155,16 +166,16 @@ impl Store {
     /// Removes and returns the keys that have exceeded their row limit since the last call.
     pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
         let overfull = std::mem::take(&mut self.overfull_keys);
-        let range = |(at, hash): (usize, u64)| {
-            expiry_range(at, Some(hash..=hash), self.table.indexes.get(at)?.retention())
+        let range = |(index, hash): (usize, u64)| {
+            expiry_range(index, Some(hash..=hash), self.table.indexes.get(index)?.retention())
         };
         overfull.into_iter().filter(|_| self.expires).filter_map(range).collect()
     }
 
     /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no runs.
     pub fn expire(&mut self, range: &ExpiryRange, now: u64) {
-        if let Some(index) = self.memtables.get_mut(usize::from(range.index)) {
-            index.expire(&range.keys, &ExpiryRules::new(&range.ttl, now));
+        if let Some(memtable) = self.memtables.get_mut(usize::from(range.index)) {
+            memtable.expire(&range.keys, &ExpiryRules::new(&range.ttl, now));
         }
         self.account_for_removals();
     }
@@ -177,17 +188,18 @@ impl Store {
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
         let now = expiry.now;
-        for (done, range) in expiry.skip(progress.items).enumerate() {
+        for (step_ranges, range) in expiry.skip(progress.items).enumerate() {
             let index = usize::from(range.index);
             let rules = ExpiryRules::new(&range.ttl, now);
             if self.runs[index].is_empty() {
                 self.expire(&range, now);
-            } else if done >= REMOVED_KEYS_PER_STEP
-                || !self.remove_from_keys(step, index, range.keys, progress, |rows| {
-                    Ok([swept_rows(rows, &rules)?])
-                })?
-            {
+            } else if step_ranges >= REMOVED_KEYS_PER_STEP {
                 return Ok(false);
+            } else {
+                let select = |rows: &mut KeyRows<'_>| Ok([swept_rows(rows, &rules)?]);
+                if !self.remove_from_keys(step, index, range.keys, progress, select)? {
+                    return Ok(false);
+                }
             }
             progress.finish_item();
         }
@@ -227,6 +239,7 @@ impl Store {
         if !self.may_have_expired_rows(index, &rules) {
             return Ok(());
         }
+
         let mut rows = self.key_rows(step, index, key);
         let expired = rows.count_live(&rules)?..rows.count()?;
         let removal = rows.removal_of_ranges(&[expired])?;
@@ -245,9 +258,12 @@ impl Store {
         progress: &mut EntryProgress,
         select: impl Fn(&mut KeyRows<'_>) -> Result<[Range<usize>; RANGES], ReadError>,
     ) -> Result<bool, ReadError> {
-        let finished = progress.key.as_deref();
-        let start = finished.map_or((*hashes.start(), &[][..]), |key| (start_hash(key), key));
-        let (mut removals, mut last) = (Vec::<(Vec<u8>, Removal)>::new(), None);
+        let finished_key = progress.key.as_deref();
+        let start = finished_key.map_or((*hashes.start(), &[][..]), |key| (start_hash(key), key));
+
+        // The walk borrows the index, so the removals are planned first and made afterwards.
+        let mut removals = Vec::<(Vec<u8>, Removal)>::new();
+        let mut last_key = None;
         let mut plan = || {
             let memtable = self.memtables[index].iter_from_hash(start.0, start.1);
             let mut walk = KeyWalk::new(memtable, self.runs[index].layers(), start, step.access)?;
@@ -255,22 +271,28 @@ impl Store {
                 if !walk.advance()? || walk.hash() > *hashes.end() {
                     return Ok(true);
                 }
+
                 let rows = walk.rows();
-                if Some(rows.key()) != finished {
+                if Some(rows.key()) != finished_key {
                     let selected = select(rows)?;
                     let removal = rows.removal_of_ranges(&selected)?;
-                    removals.extend((!removal.is_empty()).then(|| (rows.key().to_vec(), removal)));
-                    last = Some(rows.key());
+                    if !removal.is_empty() {
+                        removals.push((rows.key().to_vec(), removal));
+                    }
+                    last_key = Some(rows.key());
                 }
             }
             Ok(false)
         };
+
         // The keys that were planned before an error are done too.
         let outcome = plan();
-        if let Some(last) = last {
-            progress.key = Some(last.to_vec());
+        if let Some(last_key) = last_key {
+            progress.key = Some(last_key.to_vec());
         }
-        removals.into_iter().for_each(|(key, removal)| self.remove(index, &key, removal));
+        for (key, removal) in removals {
+            self.remove(index, &key, removal);
+        }
         outcome
     }
 }

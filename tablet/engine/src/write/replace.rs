@@ -43,11 +43,14 @@ impl Store {
         };
         self.old_row_use[IDENTITY_INDEX].note_search_from(first.ts);
         self.trim_key_at(step, &first)?;
-        let (mut rows, mut earlier) = (self.key_rows(step, IDENTITY_INDEX, first.key), Vec::new());
+
+        let mut rows = self.key_rows(step, IDENTITY_INDEX, first.key);
+        let mut earlier = Vec::new();
         rows.collect_at_time(first.ts, 0, usize::MAX, &mut earlier)?;
         if earlier.is_empty() {
             return Ok(Some(true));
         }
+
         let mut secondaries = SecondaryEntries::new();
         if self.may_have_secondary_entries() {
             self.add_secondary_entries(
@@ -60,6 +63,7 @@ impl Store {
         }
         let removal = rows.removal_of_rows(&earlier)?;
         drop(rows);
+
         // An index that the leader did not know when it wrote the entry has no rows.
         let mut ttls: Vec<Retention> = terms.ttls().collect();
         ttls.resize(self.memtables.len(), Retention::default());
@@ -73,6 +77,8 @@ impl Store {
             };
             removals.push(removal);
         }
+
+        // Everything has been read, so the row now leaves all indexes in one step.
         for ((index, key), removal) in secondaries.keys().zip(removals) {
             self.remove(*index, key, removal);
         }
@@ -88,10 +94,11 @@ impl Store {
         values_read: &mut usize,
     ) -> Result<Option<bool>, ReadError> {
         let Some(identity_key) = self.identity_key_of(row.value) else { return Ok(Some(true)) };
-        let Some(any) = row.dimensions.clone().next() else { return Ok(Some(false)) };
+        let Some(dimension) = row.dimensions.clone().next() else { return Ok(Some(false)) };
         let copy = ValueMatch::Equal(row.value);
 
-        let first = Dimension { index: IDENTITY_INDEX, ts: any.ts, key: &identity_key };
+        // If the first index no longer has the row, it has been replaced and must not come back.
+        let first = Dimension { index: IDENTITY_INDEX, ts: dimension.ts, key: &identity_key };
         self.old_row_use[IDENTITY_INDEX].note_search_from(first.ts);
         self.trim_key_at(step, &first)?;
         let Some(original) = self.find_same_time(step, &first, copy, 1, values_read)? else {
@@ -109,7 +116,10 @@ impl Store {
             let mut rows = self.key_rows(step, dimension.index, dimension.key);
             removals.insert((dimension.index, dimension.key), rows.removal_of_rows(&copies)?);
         }
-        removals.into_iter().for_each(|((index, key), removal)| self.remove(index, key, removal));
+
+        for ((index, key), removal) in removals {
+            self.remove(index, key, removal);
+        }
         Ok(Some(true))
     }
 

@@ -20,59 +20,60 @@ impl Store {
         &mut self,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        wanted: ValueMatch<'_>,
+        target: ValueMatch<'_>,
         limit: usize,
         values_read: &mut usize,
     ) -> Result<Option<Vec<RowPointer>>, ReadError> {
-        let mut known = self.same_time_rows.take();
-        let found = self.find_in(&mut known, step, dimension, (wanted, limit), values_read);
-        self.same_time_rows = known;
-        found
+        let mut groups = self.same_time_rows.take();
+        let matches = self.find_in(&mut groups, step, dimension, (target, limit), values_read);
+        self.same_time_rows = groups;
+        matches
     }
 
     fn find_in(
         &self,
-        known: &mut Option<Box<SameTimeRows>>,
+        groups: &mut Option<Box<SameTimeRows>>,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        (wanted, limit): (ValueMatch<'_>, usize),
+        (target, limit): (ValueMatch<'_>, usize),
         values_read: &mut usize,
     ) -> Result<Option<Vec<RowPointer>>, ReadError> {
-        let kind = wanted.hash_kind();
-        let is_wanted = |value: &[u8]| wanted.matches(value);
+        let kind = target.hash_kind();
+        let is_wanted = |value: &[u8]| target.matches(value);
         let mut rows = self.key_rows(step, dimension.index, dimension.key);
-        if let Some(known) = known {
-            known.adopt_layout(wanted);
+        if let Some(groups) = groups {
+            groups.adopt_layout(target);
         }
 
         // Until the group is complete, each call reads its next rows.
-        let rows_read = known.as_ref().map_or(Some(0), |known| known.rows_read(dimension, kind));
+        let rows_read = groups.as_ref().map_or(Some(0), |groups| groups.rows_read(dimension, kind));
         if let Some(rows_read) = rows_read {
             if *values_read >= VALUES_PER_STEP {
                 return Ok(None);
             }
+
             let mut points = Vec::new();
             rows.collect_at_time(dimension.ts, rows_read, VALUES_PER_STEP, &mut points)?;
             if rows_read == 0 && points.len() <= MAX_COMPARED_ROWS {
-                let mut found = self.filter_by_value(step, &mut rows, &points, is_wanted)?;
-                found.truncate(limit);
-                return Ok(Some(found));
+                let mut matches = self.filter_by_value(step, &mut rows, &points, is_wanted)?;
+                matches.truncate(limit);
+                return Ok(Some(matches));
             }
 
-            let known = known.get_or_insert_default();
-            known.adopt_layout(wanted);
+            let groups = groups.get_or_insert_default();
+            groups.adopt_layout(target);
             let mut hashed = Vec::with_capacity(points.len());
             self.visit_values(step, &mut rows, &points, |point, value| {
-                hashed.push((known.hash(kind, value), point.position));
+                hashed.push((groups.hash(kind, value), point.position));
             })?;
             *values_read += points.len();
-            known.extend((known.locate(dimension), kind), hashed);
+            groups.extend((groups.locate(dimension), kind), hashed);
         }
 
         // A logged hash identifies a value by definition, but equality must be checked.
         let candidates =
-            known.as_mut().and_then(|known| known.candidates(&rows, dimension, wanted, limit));
-        match (candidates, wanted) {
+            groups.as_mut().and_then(|groups| groups.candidates(&rows, dimension, target, limit));
+        match (candidates, target) {
             (Some(candidates), ValueMatch::Equal(_) | ValueMatch::SamePoint(..)) => {
                 self.filter_by_value(step, &mut rows, &candidates, is_wanted).map(Some)
             }
@@ -80,19 +81,19 @@ impl Store {
         }
     }
 
-    /// Returns whether a deletion should use [`find_same_time`](Self::find_same_time) instead of a scan, to find `wanted`
+    /// Returns whether a deletion should use [`find_same_time`](Self::find_same_time) instead of a scan, to find `hash_count`
     /// hashes among `rows` rows.
-    pub(crate) fn prefers_lookups(&self, wanted: usize, rows: usize) -> bool {
+    pub(crate) fn prefers_lookups(&self, hash_count: usize, rows: usize) -> bool {
         // A row of a full snapshot cannot always be located by binary search.
         let is_searchable = !self.has_full_snapshot();
-        is_searchable && rows > MAX_COMPARED_ROWS * wanted && rows <= MAX_INDEXED_ROWS
+        is_searchable && rows > MAX_COMPARED_ROWS * hash_count && rows <= MAX_INDEXED_ROWS
     }
 
     /// Ends the lookups for one row or one deletion, after which their groups may be evicted.
     #[inline]
     pub(crate) fn finish_same_time_lookups(&mut self) {
-        if let Some(known) = &mut self.same_time_rows {
-            known.finish_operation();
+        if let Some(groups) = &mut self.same_time_rows {
+            groups.finish_operation();
         }
     }
 }

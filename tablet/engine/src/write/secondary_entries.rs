@@ -57,24 +57,28 @@ impl Store {
         points: &[RowPointer],
         secondaries: &mut SecondaryEntries,
     ) -> Result<(), ReadError> {
-        let others = (0..self.memtables.len()).filter(|at| *at != source && self.rows_in(*at) > 0);
-        let others: Vec<usize> = others.collect();
+        let other_indexes = (0..self.memtables.len())
+            .filter(|number| *number != source && self.rows_in(*number) > 0);
+        let other_indexes: Vec<usize> = other_indexes.collect();
         let table = &self.table;
 
-        let mut found = Vec::with_capacity(points.len() * others.len());
+        let mut entries = Vec::with_capacity(points.len() * other_indexes.len());
         self.visit_values(step, rows, points, |point, value| {
             // A value that is not a row is in no other index.
             let Ok(values) = row::decode(&table.columns, value) else { return };
-            let (position, hash) = (point.position, entry::hash(value));
-            for &at in &others {
-                let index = &table.indexes[at];
+            let position = point.position;
+            let hash = entry::hash(value);
+            for &number in &other_indexes {
+                let index = &table.indexes[number];
                 let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
-                found
-                    .push(((at, table.key(index, &values)), SecondaryEntry { position, ts, hash }));
+                entries.push((
+                    (number, table.key(index, &values)),
+                    SecondaryEntry { position, ts, hash },
+                ));
             }
         })?;
 
-        for (key, secondary) in found {
+        for (key, secondary) in entries {
             secondaries.entry(key).or_default().push(secondary);
         }
         Ok(())
@@ -92,9 +96,11 @@ impl Store {
         if search.is_batch_complete {
             return Ok(());
         }
+
         let start = selected.start + search.collected;
         let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
         self.add_secondary_entries(step, source, rows, &points, &mut search.secondaries)?;
+
         search.collected += points.len();
         search.in_batch += points.len();
         search.is_batch_complete = search.in_batch > search.batch_growth
@@ -114,12 +120,15 @@ impl Store {
         if !search.is_batch_complete {
             return Ok(false);
         }
+
         let mut cost = 0;
         while let Some(first) = search.secondaries.first_entry() {
             if cost >= CANDIDATES_PER_STEP {
                 return Ok(false);
             }
-            let ((index, key), secondaries) = (first.key().clone(), first.get());
+
+            let (index, key) = first.key().clone();
+            let secondaries = first.get();
             self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
             let (removal, examined) = if rule.by_value {
                 let current = search.current.get_or_insert_with(|| ValueSearch::new(secondaries));
@@ -131,6 +140,7 @@ impl Store {
                 )
             };
             self.remove(index, &key, removal);
+
             // A search by position has no runs to read.
             let key_cost = examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
             cost += KEY_COST + key_cost;
@@ -140,10 +150,14 @@ impl Store {
                 first.remove();
             }
         }
+
+        // If the search was costly for the size of the batch, a larger batch shares that work among more rows.
         if search.batch_cost > 4 * search.in_batch * self.memtables.len() {
             search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
         }
-        (search.in_batch, search.batch_cost, search.is_batch_complete) = (0, 0, false);
+        search.in_batch = 0;
+        search.batch_cost = 0;
+        search.is_batch_complete = false;
         Ok(true)
     }
 
@@ -162,8 +176,8 @@ impl Store {
             return Ok(Some(removal));
         };
 
-        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).collect();
-        self.look_up_hashes(step, &Dimension { index, ts, key }, &wanted, values_read)
+        let targets: Vec<(u64, usize)> = search.wanted_at(ts).collect();
+        self.look_up_hashes(step, &Dimension { index, ts, key }, &targets, values_read)
     }
 
     /// Returns the removal of the newest rows with these value hashes, up to the given number for each. Returns `None`
@@ -172,20 +186,20 @@ impl Store {
         &mut self,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        wanted: &[(u64, usize)],
+        targets: &[(u64, usize)],
         values_read: &mut usize,
     ) -> Result<Option<Removal>, ReadError> {
-        let mut found = Vec::new();
-        for &(hash, count) in wanted {
+        let mut matches = Vec::new();
+        for &(hash, count) in targets {
             let hash = ValueMatch::Hash(hash);
             match self.find_same_time(step, dimension, hash, count, values_read)? {
-                Some(points) => found.extend(points),
+                Some(points) => matches.extend(points),
                 None => return Ok(None),
             }
         }
 
         let mut rows = self.key_rows(step, dimension.index, dimension.key);
-        rows.removal_of_rows(&found).map(Some)
+        rows.removal_of_rows(&matches).map(Some)
     }
 
     /// Continues a search by value for one step. The result is as for [`find_by_value`](Self::find_by_value).
@@ -205,23 +219,23 @@ impl Store {
             return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
         }
 
-        let wanted: Vec<(u64, usize)> = search.wanted_at(ts).take(ROWS_PER_STEP).collect();
+        let targets: Vec<(u64, usize)> = search.wanted_at(ts).take(ROWS_PER_STEP).collect();
         let dimension = Dimension { index, ts, key };
         let mut values_read = 0;
-        let Some(removal) = self.look_up_hashes(step, &dimension, &wanted, &mut values_read)?
+        let Some(removal) = self.look_up_hashes(step, &dimension, &targets, &mut values_read)?
         else {
             return Ok((Removal::default(), values_read));
         };
         self.finish_same_time_lookups();
 
-        for (hash, _) in &wanted {
+        for (hash, _) in &targets {
             search.wanted.remove(&(Some(ts), *hash));
         }
         if search.wanted_at(ts).next().is_none() {
             search.times.pop();
             search.passed = 0;
         }
-        Ok((removal, values_read + wanted.len()))
+        Ok((removal, values_read + targets.len()))
     }
 
     /// Examines up to `limit` more rows of a key. Returns the removal of the secondary entries among them, which the caller must
@@ -234,9 +248,13 @@ impl Store {
         search: &mut ValueSearch,
         limit: usize,
     ) -> Result<(Removal, usize), ReadError> {
-        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        let mut rows = self.key_rows(step, index, key);
+        let mut candidates = Vec::new();
+
         // The timestamps that are finished, and the rows of the last one that precede its candidates.
-        let (mut finished, mut passed, mut first_of_last) = (0, search.passed, 0);
+        let mut finished = 0;
+        let mut passed = search.passed;
+        let mut first_of_last = 0;
         for time in search.times.iter().rev() {
             let capacity = limit - candidates.len();
             first_of_last = candidates.len();
@@ -247,25 +265,35 @@ impl Store {
             if candidates.len() == limit {
                 break;
             }
-            (finished, passed, first_of_last) = (finished + 1, 0, candidates.len());
+            finished += 1;
+            passed = 0;
+            first_of_last = candidates.len();
         }
-        let (mut taken, mut found, mut examined) = (BTreeMap::new(), Vec::new(), 0);
+
+        // A candidate matches as long as more rows with its hash are sought than have been matched.
+        let mut match_counts = BTreeMap::new();
+        let mut matches = Vec::new();
+        let mut examined = 0;
         self.visit_values(step, &mut rows, &candidates, |point, value| {
             let hash = entry::hash(value);
-            let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > taken.get(id);
+            let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > match_counts.get(id);
             match [(Some(point.ts), hash), (None, hash)].into_iter().find(is_wanted) {
                 Some(id) => {
-                    *taken.entry(id).or_insert(0) += 1;
-                    found.push(point);
+                    *match_counts.entry(id).or_insert(0) += 1;
+                    matches.push(point);
                 }
                 None => passed += usize::from(examined >= first_of_last),
             }
             examined += 1;
         })?;
-        let removal = rows.removal_of_rows(&found)?;
-        for (id, count) in taken {
-            let left = search.wanted.remove(&id).unwrap_or(count) - count;
-            search.wanted.extend((left > 0).then_some((id, left)));
+        let removal = rows.removal_of_rows(&matches)?;
+
+        // No read can fail from here on, so the search may advance.
+        for (id, count) in match_counts {
+            let remaining = search.wanted.remove(&id).unwrap_or(count) - count;
+            if remaining > 0 {
+                search.wanted.insert(id, remaining);
+            }
         }
         search.times.truncate(search.times.len() - finished);
         search.passed = passed;
@@ -281,7 +309,8 @@ impl Store {
         key: &[u8],
         secondaries: &[SecondaryEntry],
     ) -> Result<Removal, ReadError> {
-        let (mut rows, mut candidates) = (self.key_rows(step, index, key), Vec::new());
+        let mut rows = self.key_rows(step, index, key);
+        let mut candidates = Vec::new();
         match secondaries.iter().map(|secondary| secondary.ts).collect::<Option<BTreeSet<u64>>>() {
             Some(times) => {
                 for ts in times {
@@ -290,25 +319,30 @@ impl Store {
             }
             None => candidates = rows.rows_at(0..usize::MAX)?,
         }
+
         let positions: HashSet<u64> =
             secondaries.iter().map(|secondary| secondary.position).collect();
-        let (mut found, others): (Vec<_>, Vec<_>) =
+        let (mut matches, others): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|point| positions.contains(&point.position));
-        let was_added = |at: usize| self.table.indexes[at].added.version > 0;
+
+        let was_added = |number: usize| self.table.indexes[number].added.version > 0;
         let may_be_copied =
             was_added(source) || was_added(index) || !self.table.options.replace.is_nothing();
-        if may_be_copied && found.len() < secondaries.len() {
-            let matched: HashSet<u64> = found.iter().map(|point| point.position).collect();
+        if may_be_copied && matches.len() < secondaries.len() {
+            let matched: HashSet<u64> = matches.iter().map(|point| point.position).collect();
             let missing =
                 secondaries.iter().filter(|secondary| !matched.contains(&secondary.position));
-            let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
+            let identities: HashSet<(Option<u64>, u64)> =
+                missing.map(|secondary| (secondary.ts, secondary.hash)).collect();
             self.visit_values(step, &mut rows, &others, |point, value| {
                 let hash = entry::hash(value);
-                if alike.contains(&(Some(point.ts), hash)) || alike.contains(&(None, hash)) {
-                    found.push(point);
+                if identities.contains(&(Some(point.ts), hash))
+                    || identities.contains(&(None, hash))
+                {
+                    matches.push(point);
                 }
             })?;
         }
-        rows.removal_of_rows(&found)
+        rows.removal_of_rows(&matches)
     }
 }

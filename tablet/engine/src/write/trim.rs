@@ -99,6 +99,7 @@ impl Store {
                 .any(|ranges| overlap(layer, ranges) == Overlap::Partial);
             is_partial && layer.file.time_sample().is_none()
         };
+
         let layers = self.runs[index].layers().iter();
         layers.filter(needs_sample).map(|layer| layer.file.clone()).collect()
     }
@@ -111,6 +112,7 @@ impl Store {
             let newest = *layer.run().times().end();
             layer.live_rows() > 0 && rules.is_expired(newest, 0)
         };
+
         let has_expired_run = self.runs[index].layers().iter().any(is_newly_expired);
         has_expired_run
             || self.untrimmed_rows(index, rules) > self.untrimmed_rows(index, &effective)
@@ -216,11 +218,14 @@ impl Store {
         for index in 0..self.memtables.len() {
             let rules = self.expiry[index].effective();
             let mut last_key = None;
+
+            // A rule by position counts the rows of a key in the runs too.
             let mut is_done = if rules.depend_on_position() {
                 !self.may_have_expired_rows(index, &rules)
             } else {
                 !self.memtables[index].may_have_expired_rows(&rules)
             };
+
             while !is_done {
                 if must_stop() {
                     return Err(io::ErrorKind::Interrupted.into());
@@ -234,6 +239,7 @@ impl Store {
                     KEYS_PER_BATCH,
                 )?;
             }
+
             self.record_trimmed_rules(index);
         }
         Ok(())

@@ -17,14 +17,14 @@ use crate::format::{Format, LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
 
 /// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
 ///
-/// `times` holds the timestamp column of each index. With `expected`, the put is applied only if that is the newest row
+/// `ts_columns` holds the timestamp column of each index. With `expected`, the put is applied only if that is the newest row
 /// of its first key. With `timed`, the entry always records `now`, which the first release cannot read.
 ///
 /// # Errors
 /// Fails if the request is invalid.
 pub(crate) fn put(
     table: &Table,
-    times: &[Option<usize>],
+    ts_columns: &[Option<usize>],
     request: &pb::PutRequest,
     expected: Option<&Expected>,
     format: Format,
@@ -36,70 +36,89 @@ pub(crate) fn put(
     }
     check_id(request.session, request.seq, request.once)?;
     let size = checked_request_size(request)?;
-    let target = request.target.unwrap_or_default();
-    let failed = |reason: &dyn std::fmt::Display| {
-        Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
-    };
-    let replaces = !table.options.replace.is_nothing();
+
     let mut writer = match &request.merge {
         Some(_) if format == Format::Plain => return Err(old_data_format_error()),
         Some(_) if expected.is_some() => return Err(Malformed("merge").into()),
         Some(merge) => start_merging_put(table, request, merge, size, now)?,
         None => start_put(table, request, expected, format, size, now, timed)?,
     };
+
+    let put = Put { table, ts_columns, request, replaces: !table.options.replace.is_nothing() };
     let mut integers = Vec::new();
-    for (at, row) in request.rows.iter().enumerate() {
-        if row.value.len() > limits::VALUE {
-            return Err(too_large("a value", row.value.len(), limits::VALUE));
-        }
-        if table.has_schema() {
-            check_row(table, &row.value, &mut integers).map_err(|e| failed(&e))?;
-        }
-        // Only key escapes and `replace=time` need owned values, so decode them on first use.
+
+    // The condition refers only to the first row.
+    let mut expected = expected;
+    for row in &request.rows {
+        put.encode_row(row, expected, &mut integers, &mut writer)?;
+        expected = None;
+    }
+    Ok(writer.finish())
+}
+
+/// A put whose rows are being validated and encoded.
+struct Put<'a> {
+    table: &'a Table,
+    ts_columns: &'a [Option<usize>],
+    request: &'a pb::PutRequest,
+    /// Whether a row replaces the earlier one with its key and timestamp.
+    replaces: bool,
+}
+
+impl Put<'_> {
+    /// Validates one row and appends it to the entry. `integers` is a buffer that all rows share.
+    fn encode_row(
+        &self,
+        row: &pb::Row,
+        expected: Option<&Expected>,
+        integers: &mut Vec<Option<i64>>,
+        writer: &mut Writer,
+    ) -> Result<(), Refusal> {
+        let table = self.table;
+        self.check_value(&row.value, integers)?;
+
+        // Only key escapes and `replace=time` need owned values, so they are decoded on first use.
         let values = LazyCell::new(|| row::decode(&table.columns, &row.value).unwrap_or_default());
-        let mut seen = [false; limits::INDEXES];
-        let all = match replaces {
-            true => Cow::Owned(complete_dimensions(table, row, &values)),
-            false => Cow::Borrowed(&row.dimensions[..]),
+        let all_dimensions = if self.replaces {
+            Cow::Owned(complete_dimensions(table, row, &values))
+        } else {
+            Cow::Borrowed(&row.dimensions[..])
         };
-        let dimensions = || all.iter().filter(|d| !is_for_deleted_index(table, d));
-        let count = u16::try_from(dimensions().count());
-        let count = count.map_err(|_| Refusal::from(Code::InvalidDimension))?;
+
+        // Keys for deleted indexes are dropped, and so is a row that has no others.
+        let dimensions =
+            || all_dimensions.iter().filter(|dimension| !is_for_deleted_index(table, dimension));
+        let Ok(count) = u16::try_from(dimensions().count()) else {
+            return Err(Code::InvalidDimension.into());
+        };
         let Some(first) = dimensions().next() else {
             if row.dimensions.is_empty() {
                 return Err(Code::InvalidDimension.into());
             }
-            // The row only had keys for deleted indexes.
-            continue;
+            return Ok(());
         };
-        if !request.escapes {
-            let has_key = |at| row.dimensions.iter().any(|d| d.index as usize == at);
-            let mut others = table.live_indexes().filter(|(at, _)| !has_key(*at));
-            if let Some((_, index)) = others.find(|(_, index)| table.needs_escapes(index, &values))
-            {
-                return Err(missing_escapes_error(index));
-            }
+        if !self.request.escapes {
+            check_omitted_keys(table, row, &values)?;
         }
+
         let ttl = table.indexes.get(first.index as usize).map(Index::retention).unwrap_or_default();
         writer.row(count, &ttl);
+
+        let mut has_key = [false; limits::INDEXES];
         for dimension in dimensions() {
-            let index = check_dimension(table, dimension)?;
             // A row has one key for each index.
-            match seen.get_mut(usize::from(index)) {
-                Some(seen) if !*seen => *seen = true,
+            let index = check_dimension(table, dimension)?;
+            match has_key.get_mut(usize::from(index)) {
+                Some(has_key) if !*has_key => *has_key = true,
                 _ => return Err(Code::InvalidDimension.into()),
             }
             if table.indexes[usize::from(index)].may_have_escapes(&dimension.key) {
                 check_escapes(table, dimension, &values)?;
             }
-            let ts = match times.get(usize::from(index)).copied().flatten() {
-                None => row.time,
-                Some(column) => timestamp_of(integers.get(column).copied().flatten())
-                    .map_err(|reason| failed(&reason))?,
-            };
+
+            let ts = self.timestamp_in(index, row, integers)?;
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
-                && at == 0
                 && dimension.index == row.dimensions[0].index
             {
                 let text = "the row is older than the one that it should replace";
@@ -107,9 +126,55 @@ pub(crate) fn put(
             }
             writer.dimension(index, ts, &dimension.key);
         }
+
         writer.value(&row.value);
+        Ok(())
     }
-    Ok(writer.finish())
+
+    /// Checks the size of a value and, if the table has a schema, its [columns](check_row).
+    fn check_value(&self, value: &[u8], integers: &mut Vec<Option<i64>>) -> Result<(), Refusal> {
+        if value.len() > limits::VALUE {
+            return Err(too_large("a value", value.len(), limits::VALUE));
+        }
+        if !self.table.has_schema() {
+            return Ok(());
+        }
+        check_row(self.table, value, integers).map_err(|error| self.failure(&error))
+    }
+
+    /// Returns the timestamp of a row in an index.
+    fn timestamp_in(
+        &self,
+        index: u16,
+        row: &pb::Row,
+        integers: &[Option<i64>],
+    ) -> Result<u64, Refusal> {
+        let Some(&Some(column)) = self.ts_columns.get(usize::from(index)) else {
+            return Ok(row.time);
+        };
+        timestamp_of(integers.get(column).copied().flatten())
+            .map_err(|reason| self.failure(&reason))
+    }
+
+    fn failure(&self, reason: &dyn std::fmt::Display) -> Refusal {
+        let target = self.request.target.unwrap_or_default();
+        Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
+    }
+}
+
+/// Rejects a row from a client that writes no escapes, if one of the keys that this put omits needs them.
+fn check_omitted_keys(
+    table: &Table,
+    row: &pb::Row,
+    values: &LazyCell<Vec<Value>, impl FnOnce() -> Vec<Value>>,
+) -> Result<(), Refusal> {
+    for (number, index) in table.live_indexes() {
+        let has_key = row.dimensions.iter().any(|dimension| dimension.index as usize == number);
+        if !has_key && table.needs_escapes(index, values) {
+            return Err(missing_escapes_error(index));
+        }
+    }
+    Ok(())
 }
 
 /// Starts the kind of entry that the table and the condition of a put require.
@@ -122,8 +187,10 @@ fn start_put(
     now: u64,
     timed: bool,
 ) -> Result<Writer, Refusal> {
-    let (session, seq) = (request.session, request.seq);
+    let session = request.session;
+    let seq = request.seq;
     let replaces = !table.options.replace.is_nothing();
+
     Ok(match (format, request.if_absent, expected) {
         (Format::Summed, ..) if replaces => {
             let when = match (expected, request.if_absent) {
@@ -189,12 +256,13 @@ pub(crate) fn delete(
     level: Level,
 ) -> Result<Bytes, Refusal> {
     check_id(request.session, request.seq, request.once)?;
-    let keys = request.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES);
-    let rows = request.rows.iter().map(|r| r.key.len() + r.value.len() + ITEM_OVERHEAD_BYTES);
+    let keys = request.dimensions.iter().map(|dimension| dimension.key.len() + ITEM_OVERHEAD_BYTES);
+    let rows = request.rows.iter().map(|row| row.key.len() + row.value.len() + ITEM_OVERHEAD_BYTES);
     let size: usize = keys.chain(rows).sum();
     if size > limits::REQUEST {
         return Err(too_large("a request", size, limits::REQUEST));
     }
+
     let invalid = |text: String| Refusal::new(Code::InvalidDeletion, text);
     let times = match (request.ts, request.end_ts) {
         (None, None) => None,
@@ -205,7 +273,9 @@ pub(crate) fn delete(
     {
         return Err(invalid(format!("invalid args: ts {newest} is before end_ts {oldest}")));
     }
-    let (session, seq) = (request.session, request.seq);
+
+    let session = request.session;
+    let seq = request.seq;
     let everywhere = !request.only_there && request.rows.is_empty();
     let mut writer = match format {
         Format::Summed if everywhere && level >= RUNS_LEVEL => {
@@ -217,57 +287,96 @@ pub(crate) fn delete(
         }
         Format::Plain => return Err(old_data_format_error()),
     };
-    let ttl = |index: u16| {
-        table.indexes.get(usize::from(index)).map(Index::retention).unwrap_or_default()
-    };
-    for dimension in &request.dimensions {
-        let index = check_dimension(table, dimension)?;
-        if is_for_deleted_index(table, dimension) {
-            return Err(Code::IndexNotFound.into());
-        }
-        table.indexes[usize::from(index)].check_key(&dimension.key)?;
-        writer.deletion(index, row_selector(Some(&dimension.key), times), &ttl(index));
-    }
-    for row in &request.rows {
-        let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
-        let index = check_dimension(table, &dimension)?;
-        if !is_for_deleted_index(table, &dimension) {
-            if table.indexes[usize::from(index)].may_have_escapes(&row.key) {
-                check_escapes(
-                    table,
-                    &dimension,
-                    &row::decode(&table.columns, &row.value).unwrap_or_default(),
-                )?;
-            }
-            let row = RowSelector::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
-            writer.deletion(index, row, &ttl(index));
-        }
-    }
+
+    encode_key_deletions(table, request, times, &mut writer)?;
+    encode_row_deletions(table, request, &mut writer)?;
     if request.dimensions.is_empty() && request.rows.is_empty() {
         if times.is_none() {
             return Err(invalid("invalid args".into()));
         }
-        let column = Some(&request.ts_name).filter(|name| !name.is_empty());
-        let mut named = 0;
-        for (at, definition) in table.live_indexes() {
-            if definition.ts.as_ref() == column
-                && let Ok(index) = u16::try_from(at)
-            {
-                writer.deletion(index, row_selector(None, times), &definition.retention());
-                named += 1;
-            }
-        }
-        if named == 0 {
-            return Err(Refusal::new(Code::TsNotFound, Code::TsNotFound.text()));
-        }
+        encode_time_deletions(table, request, times, &mut writer)?;
     }
+
+    // Every replica must use the same TTLs when it removes the rows from the other indexes.
     if level >= LOGGED_EXPIRY_LEVEL && everywhere && format == Format::Summed && table.has_schema()
     {
-        for (at, definition) in (0..).zip(&table.indexes) {
-            writer.deletion(at, RowSelector::Nothing, &definition.retention());
+        for (index, definition) in (0..).zip(&table.indexes) {
+            writer.deletion(index, RowSelector::Nothing, &definition.retention());
         }
     }
     Ok(writer.finish())
+}
+
+/// The newest timestamp that a deletion selects, and its exclusive lower bound, if any.
+type TimeRange = (u64, Option<u64>);
+
+/// Adds an item for each key that a deletion names.
+fn encode_key_deletions(
+    table: &Table,
+    request: &pb::DeleteRequest,
+    times: Option<TimeRange>,
+    writer: &mut Writer,
+) -> Result<(), Refusal> {
+    for dimension in &request.dimensions {
+        let index = check_dimension(table, dimension)?;
+        let definition = &table.indexes[usize::from(index)];
+        if definition.deleted {
+            return Err(Code::IndexNotFound.into());
+        }
+
+        definition.check_key(&dimension.key)?;
+        writer.deletion(index, row_selector(Some(&dimension.key), times), &definition.retention());
+    }
+    Ok(())
+}
+
+/// Adds an item for each single row that a deletion names, unless its index is deleted.
+fn encode_row_deletions(
+    table: &Table,
+    request: &pb::DeleteRequest,
+    writer: &mut Writer,
+) -> Result<(), Refusal> {
+    for row in &request.rows {
+        let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
+        let index = check_dimension(table, &dimension)?;
+        let definition = &table.indexes[usize::from(index)];
+        if definition.deleted {
+            continue;
+        }
+
+        if definition.may_have_escapes(&row.key) {
+            let values = row::decode(&table.columns, &row.value).unwrap_or_default();
+            check_escapes(table, &dimension, &values)?;
+        }
+
+        let selector = RowSelector::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
+        writer.deletion(index, selector, &definition.retention());
+    }
+    Ok(())
+}
+
+/// Adds an item for all keys of each index that has the timestamp column which a deletion names.
+fn encode_time_deletions(
+    table: &Table,
+    request: &pb::DeleteRequest,
+    times: Option<TimeRange>,
+    writer: &mut Writer,
+) -> Result<(), Refusal> {
+    let column = Some(&request.ts_name).filter(|name| !name.is_empty());
+    let mut has_index = false;
+    for (number, definition) in table.live_indexes() {
+        if definition.ts.as_ref() == column
+            && let Ok(index) = u16::try_from(number)
+        {
+            writer.deletion(index, row_selector(None, times), &definition.retention());
+            has_index = true;
+        }
+    }
+
+    if !has_index {
+        return Err(Refusal::new(Code::TsNotFound, Code::TsNotFound.text()));
+    }
+    Ok(())
 }
 
 /// Rejects a row key from a client that does not escape keys as the index requires.
@@ -295,24 +404,24 @@ fn missing_escapes_error(index: &Index) -> Refusal {
 /// Completes a row's keys for all indexes, if the table has only one partition. A client may send the key for a
 /// backfilling index in a separate put, and the row could be replaced in between.
 fn complete_dimensions(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
-    let mut all = row.dimensions.clone();
-    let named = |at: u32| row.dimensions.iter().any(|d| d.index == at);
-    if table.partition_num == 1 && table.has_schema() && named(0) {
-        for (at, index) in (0..).zip(&table.indexes) {
+    let mut dimensions = row.dimensions.clone();
+    let has_key = |number: u32| row.dimensions.iter().any(|dimension| dimension.index == number);
+    if table.partition_num == 1 && table.has_schema() && has_key(0) {
+        for (number, index) in (0..).zip(&table.indexes) {
             let key = table.key(index, values);
-            if !index.deleted && !named(at) && (1..=limits::KEY).contains(&key.len()) {
-                all.push(pb::Dimension { index: at, key });
+            if !index.deleted && !has_key(number) && (1..=limits::KEY).contains(&key.len()) {
+                dimensions.push(pb::Dimension { index: number, key });
             }
         }
     }
-    all
+    dimensions
 }
 
 fn old_data_format_error() -> Refusal {
     Refusal::new(Code::InvalidParameter, "not while tablets run with --data_format=1")
 }
 
-fn row_selector(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> RowSelector<'_> {
+fn row_selector(key: Option<&[u8]>, times: Option<TimeRange>) -> RowSelector<'_> {
     match (key, times) {
         (Some(key), None | Some((u64::MAX, None))) => RowSelector::Key(key),
         (key, times) => {
@@ -326,11 +435,16 @@ fn row_selector(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> RowSel
 const ITEM_OVERHEAD_BYTES: usize = 16;
 
 fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
-    let row = |r: &pb::Row| {
-        r.value.len()
-            + r.dimensions.iter().map(|d| d.key.len() + ITEM_OVERHEAD_BYTES).sum::<usize>()
+    let row_bytes = |row: &pb::Row| {
+        row.value.len()
+            + row
+                .dimensions
+                .iter()
+                .map(|dimension| dimension.key.len() + ITEM_OVERHEAD_BYTES)
+                .sum::<usize>()
     };
-    let size = request.rows.iter().map(row).sum();
+
+    let size = request.rows.iter().map(row_bytes).sum();
     if size > limits::REQUEST {
         return Err(too_large("a request", size, limits::REQUEST));
     }
@@ -346,13 +460,13 @@ fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
     }
 }
 
-fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
-    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {limit}"))
+fn too_large(subject: &str, len: usize, limit: usize) -> Refusal {
+    Refusal::new(Code::TooLarge, format!("{subject} of {len} bytes is too large: at most {limit}"))
 }
 
 /// Returns whether a dimension belongs to a deleted index. Clients with an outdated schema still send these.
 fn is_for_deleted_index(table: &Table, dimension: &pb::Dimension) -> bool {
-    table.indexes.get(dimension.index as usize).is_some_and(|i| i.deleted)
+    table.indexes.get(dimension.index as usize).is_some_and(|index| index.deleted)
 }
 
 fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refusal> {
@@ -374,10 +488,11 @@ fn check_row(
     integers: &mut Vec<Option<i64>>,
 ) -> Result<(), row::RowError> {
     integers.clear();
-    let mut null = None;
+    let mut null_column = None;
+
     row::decode_with(&table.columns, value, |column, field| {
         if column.not_null && field == Field::Null {
-            null.get_or_insert_with(|| column.name.clone());
+            null_column.get_or_insert_with(|| column.name.clone());
         }
         integers.push(match (column.kind, field) {
             (ColumnType::BigInt | ColumnType::Timestamp, Field::Whole(integer)) => Some(integer),
@@ -385,7 +500,8 @@ fn check_row(
         });
         Ok(())
     })?;
-    null.map_or(Ok(()), |column| Err(row::RowError::Null(column)))
+
+    null_column.map_or(Ok(()), |column| Err(row::RowError::Null(column)))
 }
 
 fn timestamp_of(integer: Option<i64>) -> Result<u64, &'static str> {
