@@ -34,28 +34,48 @@ impl Store {
         max_merged_bytes: u64,
         create_run: &mut CreateRun<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
-        let flush_index = |(memtable, runs): (&Memtable, &IndexRuns)| {
-            let mut layers = runs.layers().to_vec();
-            layers.retain(|layer| layer.live_rows() > 0);
-            if memtable.rows() == 0 {
-                return Ok(IndexRuns::new(layers, runs.keys));
-            }
-            let new_keys = count_new_keys(memtable.iter_from(b"").map(|(key, _)| key), runs)?;
-            let mut bytes = 0;
-            let fits = |layer: &&Layer| {
-                bytes += layer.file.file().bytes();
-                bytes <= max_merged_bytes
-            };
-            let merged = layers.iter().take_while(fits).count();
-            let points = memtable.iter_from(b"").flat_map(|(_, list)| list.iter_from(0));
-            let values = ValueFiles::new(log, self.snapshot.as_ref(), points.map(|p| p.position));
-            let file = create_run(&mut |sink| {
-                write_run(sink, &self.table, Some((memtable, &values)), &layers[..merged])
-            })?;
-            layers.splice(..merged, [Layer::new(file)]);
-            Ok(IndexRuns::new(layers, runs.keys + new_keys))
+        let indexes = self.memtables.iter().zip(&self.runs);
+        indexes
+            .map(|(memtable, runs)| {
+                self.flush_index(log, memtable, runs, max_merged_bytes, create_run)
+            })
+            .collect()
+    }
+
+    /// Writes one memtable to a run, unless it is empty, and returns the resulting runs of its index.
+    fn flush_index(
+        &self,
+        log: &Log,
+        memtable: &Memtable,
+        runs: &IndexRuns,
+        max_merged_bytes: u64,
+        create_run: &mut CreateRun<'_>,
+    ) -> io::Result<IndexRuns> {
+        let mut layers = runs.layers().to_vec();
+        layers.retain(|layer| layer.live_rows() > 0);
+        if memtable.rows() == 0 {
+            return Ok(IndexRuns::new(layers, runs.keys));
+        }
+
+        let new_keys = count_new_keys(memtable.iter_from(b"").map(|(key, _)| key), runs)?;
+
+        // The new run absorbs the newest runs, so that small ones do not accumulate.
+        let mut merged_bytes = 0;
+        let fits = |layer: &&Layer| {
+            merged_bytes += layer.file.file().bytes();
+            merged_bytes <= max_merged_bytes
         };
-        self.memtables.iter().zip(&self.runs).map(flush_index).collect()
+        let merged_runs = layers.iter().take_while(fits).count();
+
+        let points = memtable.iter_from(b"").flat_map(|(_, list)| list.iter_from(0));
+        let values =
+            ValueFiles::new(log, self.snapshot.as_ref(), points.map(|point| point.position));
+        let file = create_run(&mut |sink| {
+            write_run(sink, &self.table, Some((memtable, &values)), &layers[..merged_runs])
+        })?;
+
+        layers.splice(..merged_runs, [Layer::new(file)]);
+        Ok(IndexRuns::new(layers, runs.keys + new_keys))
     }
 
     /// Returns the approximate size of the runs that a flush writes if the rows cannot be compressed.

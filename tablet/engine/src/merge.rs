@@ -76,32 +76,36 @@ impl<'a> Splice<'a> {
     }
 }
 
-/// Returns the dead rows of a merged run: those that have died since the merge read its inputs. `read` are the inputs as
+/// Returns the dead rows of a merged run: those that have died since the merge read its inputs. `inputs` are the inputs as
 /// the merge saw them, and `current` the same runs now.
 ///
 /// # Errors
 /// Fails if a run is corrupt.
 pub fn rows_removed_during_merge(
-    read: &[Layer],
+    inputs: &[Layer],
     current: &[Layer],
 ) -> Result<Arc<DeadRows>, ReadError> {
-    let mut missing: u64 = read.iter().zip(current).map(|(a, b)| b.dead.len() - a.dead.len()).sum();
+    let mut unmapped_rows: u64 =
+        inputs.iter().zip(current).map(|(a, b)| b.dead.len() - a.dead.len()).sum();
     let mut dead = DeadRows::default();
-    if missing == 0 {
+    if unmapped_rows == 0 {
         return Ok(Arc::new(dead));
     }
+
     // Repeating the merge's walk reproduces its row numbers, without decoding any value.
-    let mut walk = KeyWalk::new(std::iter::empty(), read, (0, &[]), DiskAccess::Wait)?;
-    let mut first = 0;
-    while missing > 0 && walk.advance()? {
+    let mut walk = KeyWalk::new(std::iter::empty(), inputs, (0, &[]), DiskAccess::Wait)?;
+    let mut output_row = 0;
+    while unmapped_rows > 0 && walk.advance()? {
         while let Some(Span::Run(run, rows)) = walk.rows().next_span(usize::MAX.into())? {
-            let (now, mut start) = (&current[run].dead, rows.start);
+            let current_dead = &current[run].dead;
+            let mut start = rows.start;
             while start < rows.end {
-                let from = now.first_dead(start..rows.end);
-                start = now.first_live(from..rows.end);
-                missing -= dead.insert(first + (from - rows.start)..first + (start - rows.start));
+                let from = current_dead.first_dead(start..rows.end);
+                start = current_dead.first_live(from..rows.end);
+                unmapped_rows -= dead
+                    .insert(output_row + (from - rows.start)..output_row + (start - rows.start));
             }
-            first += rows.end - rows.start;
+            output_row += rows.end - rows.start;
         }
     }
     Ok(Arc::new(dead))

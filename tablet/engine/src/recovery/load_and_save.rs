@@ -26,25 +26,27 @@ use crate::store::size_estimate::SizeEstimate;
 /// The number of keys written between two checks for cancellation.
 const KEYS_PER_CANCEL_CHECK: usize = 256;
 
-/// Decodes the keys of a file with their rows, and validates their order. `position` translates a stored value position,
+/// Decodes the keys of a file with their rows, and validates their order. `translate` translates a stored value position,
 /// or returns `None` if it is out of range.
 fn validated_keys(
     keys: Keys<'_>,
-    ordered: impl Fn(&[u8], &[u8]) -> bool,
-    position: impl Fn(u64) -> Option<u64>,
+    is_ordered: impl Fn(&[u8], &[u8]) -> bool,
+    translate: impl Fn(u64) -> Option<u64>,
 ) -> impl Iterator<Item = Result<(&[u8], List), &'static str>> {
     let mut previous = None;
     keys.map(move |key| {
         let (key, rows) = key?;
-        if previous.replace(key).is_some_and(|previous| !ordered(previous, key)) {
+        if previous.replace(key).is_some_and(|previous| !is_ordered(previous, key)) {
             return Err("keys are not in order");
         }
-        if rows.iter().any(|row| position(row.position).is_none()) {
+        if rows.iter().any(|row| translate(row.position).is_none()) {
             return Err("a row is beyond the values");
         }
-        let rows = rows
-            .iter()
-            .map(|p| RowPointer { position: position(p.position).unwrap_or(p.position), ..p });
+
+        let rows = rows.iter().map(|point| RowPointer {
+            position: translate(point.position).unwrap_or(point.position),
+            ..point
+        });
         Ok((key, List::ordered(rows).ok_or("rows are not in order")?))
     })
 }
@@ -70,118 +72,160 @@ impl Store {
     ) -> io::Result<Self> {
         let mut store = Self { snapshot: Some(snapshot.clone()), ..Self::new(table) };
         let header = snapshot.header();
+        if header.index_count() > store.memtables.len() && snapshot.is_manifest() {
+            return Err(snapshot.invalid("the table does not have all of its indexes"));
+        }
+
         store.markers = header.markers.clone();
-        let plain = snapshot.format() == crate::snapshot::PLAIN;
-        let flags = if plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
-        let ordered = |a: &[u8], b: &[u8]| if plain { a < b } else { Memtable::key_precedes(a, b) };
-        let position = |position| (position < header.values_end).then_some(position | flags);
+        for (expiry, saved) in store.expiry.iter_mut().zip(&header.expiry) {
+            expiry.clone_from(saved);
+        }
+
+        // A manifest has only runs, and a full snapshot has only memtables.
+        for (index, runs) in snapshot.runs().iter().enumerate() {
+            let has_dead_rows = runs.layers().iter().any(|layer| !layer.dead.is_empty());
+            store.sizes[index] = SizeEstimate::new(runs.row_bytes(), runs.rows(), has_dead_rows);
+            store.runs[index] = runs.clone();
+        }
+
+        snapshot.map().sequential(true);
+        let outcome = store.load_memtables(snapshot, after_key);
+        snapshot.map().sequential(false);
+        outcome.map(|()| store)
+    }
+
+    /// Loads the indexes of a full snapshot into the memtables.
+    fn load_memtables(
+        &mut self,
+        snapshot: &Snapshot,
+        after_key: &mut dyn FnMut(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let header = snapshot.header();
+        let is_plain = snapshot.format() == crate::snapshot::PLAIN;
+        let flags = if is_plain { IN_SNAPSHOT | NO_CHECKSUM } else { IN_SNAPSHOT };
+        let is_ordered =
+            |a: &[u8], b: &[u8]| if is_plain { a < b } else { Memtable::key_precedes(a, b) };
+        let translate = |position| (position < header.values_end).then_some(position | flags);
+
         // The header of a value stands in for the row's timestamp. With several indexes, it is unknown which values
         // belong to which.
         let value_bytes = header.values_end.saturating_sub(PREAMBLE_BYTES as u64);
         let is_shared = header.indexes.len() > 1;
-        if header.index_count() > store.memtables.len() && snapshot.is_manifest() {
-            return Err(snapshot.invalid("the table does not have all of its indexes"));
+
+        for (index, section) in header.indexes.iter().enumerate() {
+            let invalid = |reason| snapshot.invalid(&format!("{reason} (index {index})"));
+            let keys = validated_keys(snapshot.keys(index), is_ordered, translate);
+            let key_bytes = self.load_index(index, keys, section.rows, invalid, &mut *after_key)?;
+            self.sizes[index] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
         }
-        store.expiry.iter_mut().zip(&header.expiry).for_each(|(own, saved)| own.clone_from(saved));
-        for (at, runs) in snapshot.runs().iter().enumerate() {
-            let has_dead_rows = runs.layers().iter().any(|layer| !layer.dead.is_empty());
-            store.sizes[at] = SizeEstimate::new(runs.row_bytes(), runs.rows(), has_dead_rows);
-            store.runs[at] = runs.clone();
-        }
-        snapshot.map().sequential(true);
-        let loaded = header.indexes.iter().enumerate().try_for_each(|(at, section)| {
-            let invalid = |what| snapshot.invalid(&format!("{what} (index {at})"));
-            let keys = validated_keys(snapshot.keys(at), ordered, position);
-            let key_bytes = store.load_index(at, keys, section.rows, invalid, &mut *after_key)?;
-            store.sizes[at] = SizeEstimate::new(key_bytes + value_bytes, section.rows, is_shared);
-            Ok(())
-        });
-        snapshot.map().sequential(false);
-        loaded.map(|()| store)
+        Ok(())
     }
 
     /// Loads one index from the keys of a file. Returns the total length of the rows' keys.
     fn load_index<'a>(
         &mut self,
-        at: usize,
+        index: usize,
         keys: impl Iterator<Item = Result<(&'a [u8], List), &'static str>>,
         expected_rows: u64,
         invalid: impl Fn(&'static str) -> io::Error,
         mut after_key: impl FnMut(&mut Self) -> io::Result<()>,
     ) -> io::Result<u64> {
-        if at >= self.memtables.len() {
+        if index >= self.memtables.len() {
             return Err(invalid("the table does not have the index"));
         }
-        let (mut rows, mut key_bytes) = (0, 0);
+
+        let mut rows = 0;
+        let mut key_bytes = 0;
         for key in keys {
             let (key, list) = key.map_err(&invalid)?;
             rows += list.len() as u64;
             key_bytes += key.len() as u64 * list.len() as u64;
-            self.memtables[at].load(key, list);
+            self.memtables[index].load(key, list);
             after_key(self)?;
         }
+
         if rows != expected_rows {
             return Err(invalid("rows are missing"));
         }
         Ok(key_bytes)
     }
 
-    /// Writes all rows of a store without runs to a full snapshot, unless `keep_going` returns `false` in the meantime.
+    /// Writes all rows of a store without runs to a full snapshot, unless `should_continue` returns `false` in the meantime.
     ///
     /// # Errors
     /// Fails on an I/O error, if a value cannot be read, or if the write is cancelled.
     pub fn save(
         &self,
         log: &Log,
-        to: &mut Writer,
-        keep_going: &dyn Fn() -> bool,
+        writer: &mut Writer,
+        should_continue: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        let format = to.format();
+        let format = writer.format();
         let positions = || {
             let keys = self.memtables.iter().flat_map(|index| index.iter_from(b""));
             keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
         };
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
         let mut reader = values.reader().with_read_ahead();
+
         // Only rows of different indexes can share a value.
         let may_share = self.memtables.iter().filter(|index| index.rows() > 0).count() > 1;
-        let mut moved = may_share.then(|| Relocations::new(positions()));
+        let mut relocations = may_share.then(|| Relocations::new(positions()));
+
         let keys = || self.memtables.iter().flat_map(|index| keys_in_file_order(index, format));
-        for (at, (_, list)) in keys().enumerate() {
-            if at.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !keep_going() {
+        for (i, (_, list)) in keys().enumerate() {
+            if i.is_multiple_of(KEYS_PER_CANCEL_CHECK) && !should_continue() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
+
             for point in list.iter_from(0) {
                 let mut write = || {
-                    let written = reader.with_value(point.position, |value| to.value(value));
+                    let written = reader.with_value(point.position, |value| writer.value(value));
                     written.map_err(io::Error::other)?
                 };
-                match &mut moved {
-                    Some(moved) => moved.write_once(point.position, write)?,
+                match &mut relocations {
+                    Some(relocations) => relocations.write_once(point.position, write)?,
                     None => _ = write()?,
                 }
             }
         }
+
+        self.save_indexes(writer, &values, relocations.as_ref())
+    }
+
+    /// Writes the indexes of a full snapshot, whose values have been written. Only shared values have `relocations`.
+    fn save_indexes(
+        &self,
+        writer: &mut Writer,
+        values: &ValueFiles,
+        relocations: Option<&Relocations>,
+    ) -> io::Result<()> {
+        let format = writer.format();
+
         // Unshared values were written back to back, so their lengths determine their positions.
-        let mut next = PREAMBLE_BYTES as u64;
-        let mut relocate = |from: u64| match &moved {
-            Some(moved) => moved.get(from),
+        let mut next_position = PREAMBLE_BYTES as u64;
+        let mut relocate = |from: u64| match relocations {
+            Some(relocations) => relocations.get(from),
             None => {
-                let stored = Writer::stored_len(format, values.value_len(from).unwrap_or_default());
-                next += stored;
-                next - stored
+                let stored_len =
+                    Writer::stored_len(format, values.value_len(from).unwrap_or_default());
+                next_position += stored_len;
+                next_position - stored_len
             }
         };
-        let values_end = to.position();
+
+        let values_end = writer.position();
         for index in &self.memtables {
-            to.index();
+            writer.index();
             for (key, list) in keys_in_file_order(index, format) {
                 let rows = list.iter_from(0);
-                let rows = rows.map(|p| RowPointer { ts: p.ts, position: relocate(p.position) });
-                to.key(key, list.len(), rows)?;
+                let rows = rows
+                    .map(|point| RowPointer { ts: point.ts, position: relocate(point.position) });
+                writer.key(key, list.len(), rows)?;
             }
         }
-        if !may_share && next != values_end {
+
+        if relocations.is_none() && next_position != values_end {
             return Err(io::Error::other("a value changed while the snapshot was written"));
         }
         Ok(())
@@ -220,15 +264,15 @@ impl Relocations {
 
     /// Writes the value at the old position `from`, unless it has been written already.
     fn write_once(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
-        if let Ok(at) = self.from.binary_search(&from)
-            && self.to[at] == 0
+        if let Ok(i) = self.from.binary_search(&from)
+            && self.to[i] == 0
         {
-            self.to[at] = write()?;
+            self.to[i] = write()?;
         }
         Ok(())
     }
 
     fn get(&self, from: u64) -> u64 {
-        self.from.binary_search(&from).map_or(0, |at| self.to[at])
+        self.from.binary_search(&from).map_or(0, |i| self.to[i])
     }
 }

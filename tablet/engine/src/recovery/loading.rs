@@ -100,19 +100,22 @@ pub struct PendingLoad {
 }
 
 impl PendingLoad {
-    /// Takes the snapshot and the entries of a partition out of `loaded`.
+    /// Takes the snapshot and the entries of a partition out of `recovered`.
     #[must_use]
-    pub fn new(key: PartitionKey, table: Arc<Table>, loaded: &mut RecoveredReplica) -> Self {
+    pub fn new(key: PartitionKey, table: Arc<Table>, recovered: &mut RecoveredReplica) -> Self {
         // With `ack=leader`, entries are visible as soon as they are written (R34).
         let commit = match table.options.ack {
-            Ack::All => loaded.commit,
-            Ack::Leader => loaded.last,
+            Ack::All => recovered.commit,
+            Ack::Leader => recovered.last,
         };
-        let entries = std::mem::take(&mut loaded.entries);
-        let committed = entries.partition_point(|e| e.offset <= commit);
-        let snapshot = loaded.snapshot.take();
-        let dedup = std::mem::take(&mut loaded.dedup);
-        let in_snapshot = |s: &Arc<Snapshot>| s.header().indexes.iter().map(|i| i.rows).sum();
+        let entries = std::mem::take(&mut recovered.entries);
+        let committed = entries.partition_point(|entry| entry.offset <= commit);
+
+        let snapshot = recovered.snapshot.take();
+        let dedup = std::mem::take(&mut recovered.dedup);
+        let in_snapshot = |snapshot: &Arc<Snapshot>| {
+            snapshot.header().indexes.iter().map(|section| section.rows).sum()
+        };
         let rows: u64 = snapshot.as_ref().map_or(0, in_snapshot);
         let progress = LoadingProgress::new(rows + committed as u64);
         Self { key, table, snapshot, entries, dedup, committed, progress: Arc::new(progress) }
@@ -166,11 +169,20 @@ impl StoreRebuild {
         key: PartitionKey,
         should_continue: &dyn Fn() -> bool,
     ) -> LoadedStore {
-        let tail = self.tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
-        let mut dedup: Dedup =
-            self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
-        let mut skipped_puts = SkippedPuts::of_snapshot(self.snapshot.as_ref().map(|s| s.header()));
-        let filled = load_base_store(&self.table, self.snapshot).and_then(|mut store| {
+        let tail = self
+            .tail
+            .iter()
+            .map(|entry| RecentEntry { at: entry.at, epoch: entry.epoch })
+            .collect();
+        let mut dedup: Dedup = self
+            .snapshot
+            .as_ref()
+            .map(|snapshot| (&snapshot.header().dedup).into())
+            .unwrap_or_default();
+        let mut skipped_puts =
+            SkippedPuts::of_snapshot(self.snapshot.as_ref().map(|snapshot| snapshot.header()));
+
+        let outcome = load_base_store(&self.table, self.snapshot).and_then(|mut store| {
             let source = ReplaySource { log, offset_index: &self.offset_index, key };
             let entries = store.base().next()..=self.to;
             let mut record = |offset: Offset, applied: Applied, store: &mut Store| {
@@ -184,6 +196,8 @@ impl StoreRebuild {
                 &should_continue,
                 &mut record,
             )?;
+
+            // The entries of the tail are not applied yet, but a retry of their requests must be recognized.
             let mut reader = Reader { log, segment: None };
             for entry in &self.tail {
                 let body = reader.read(entry)?;
@@ -191,7 +205,8 @@ impl StoreRebuild {
             }
             Ok(store)
         });
-        let (store, corruption) = match filled {
+
+        let (store, corruption) = match outcome {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(self.table), Some(reason.to_string())),
         };
@@ -238,12 +253,15 @@ struct ReplicaLoader {
 impl ReplicaLoader {
     fn new(pending: PendingLoad) -> Self {
         let PendingLoad { key, table, snapshot, entries, dedup, committed, progress } = pending;
-        let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
-        let skipped_puts = SkippedPuts::of_snapshot(snapshot.as_ref().map(|s| s.header()));
+        let base = snapshot.as_ref().map_or(Offset(0), |snapshot| snapshot.header().offset);
+        let skipped_puts =
+            SkippedPuts::of_snapshot(snapshot.as_ref().map(|snapshot| snapshot.header()));
+
         let (store, corruption) = match load_base_store(&table, snapshot) {
             Ok(store) => (store, None),
             Err(reason) => (Store::new(table), Some(reason.to_string())),
         };
+
         progress.add(progress.total - committed as u64);
         let bulk = InsertBatch::default();
         Self {
@@ -263,42 +281,46 @@ impl ReplicaLoader {
 
     /// Returns the position of the next entry to load, or `None` if loading has finished or failed.
     fn next(&self) -> Option<Position> {
-        let left = self.entries[..self.committed].get(self.done);
-        left.filter(|_| self.corruption.is_none()).map(|entry| entry.at)
+        let entry = self.entries[..self.committed].get(self.done);
+        entry.filter(|_| self.corruption.is_none()).map(|entry| entry.at)
     }
 
     /// Loads the entries before a position.
     fn advance(&mut self, reader: &mut Reader<'_>, until: Position) {
-        let (log, from) = (reader.log, self.done);
-        for (at, entry) in (from..).zip(&self.entries[from..self.committed]) {
-            if let Some(ahead) = self.entries.get(at + PREFETCH_DISTANCE) {
+        let log = reader.log;
+        let from = self.done;
+        for (i, entry) in (from..).zip(&self.entries[from..self.committed]) {
+            if let Some(ahead) = self.entries.get(i + PREFETCH_DISTANCE) {
                 reader.prefetch(ahead);
             }
             if entry.at >= until || self.corruption.is_some() {
                 break;
             }
-            let gathered = reader.read(entry).and_then(|body| {
+
+            let outcome = reader.read(entry).and_then(|body| {
                 if !self.store.knows_indexes_of(&body) {
                     return Ok(false);
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
-                let gathered = self.store.apply_batched(log, &mut self.bulk, entry.at, &body);
-                let applied = gathered.map_err(LoadError::Apply)?;
+                let outcome = self.store.apply_batched(log, &mut self.bulk, entry.at, &body);
+                let applied = outcome.map_err(LoadError::Apply)?;
                 self.skipped_puts.record(entry.offset, applied, &mut self.store);
                 Ok(true)
             });
-            match gathered {
+            match outcome {
                 Ok(true) => self.done += 1,
                 // The rest waits for the definition of an index.
                 Ok(false) => {
                     self.committed = self.done;
                     break;
                 }
-                Err(e) => {
-                    self.corruption = Some(format!("entry {} cannot be read: {e}", entry.offset))
+                Err(error) => {
+                    self.corruption =
+                        Some(format!("entry {} cannot be read: {error}", entry.offset))
                 }
             }
         }
+
         self.dedup.committed(self.applied());
         self.progress.add((self.done - from) as u64);
     }
@@ -309,24 +331,29 @@ impl ReplicaLoader {
 
     fn finish(mut self, reader: &mut Reader<'_>) -> LoadedStore {
         self.store.flush_batch(&mut self.bulk);
+
         // Sampling runs would delay the start, so it is left to the background task.
         if !self.store.has_runs() {
             for sample in self.store.sample_rows(reader.log) {
                 self.store.correct_size(&sample.measure());
             }
         }
+
+        // The remaining entries are not applied yet, but a retry of their requests must be recognized.
         let tail = &self.entries[self.done..];
         for entry in tail {
             match reader.read(entry) {
                 Ok(body) => self.dedup.appended(entry.offset, body.session(), body.seq()),
-                Err(e) => {
-                    let reason = format!("entry {} cannot be read: {e}", entry.offset);
+                Err(error) => {
+                    let reason = format!("entry {} cannot be read: {error}", entry.offset);
                     self.corruption.get_or_insert(reason);
                     break;
                 }
             }
         }
-        let tail = tail.iter().map(|e| RecentEntry { at: e.at, epoch: e.epoch }).collect();
+
+        let tail =
+            tail.iter().map(|entry| RecentEntry { at: entry.at, epoch: entry.epoch }).collect();
         let applied = self.applied();
         LoadedStore {
             store: self.store,
@@ -339,16 +366,18 @@ impl ReplicaLoader {
     }
 }
 
-/// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `done` for
+/// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `on_loaded` for
 /// each loaded replica, and stops early if `should_continue` returns false.
 pub fn load_group(
     pending: Vec<PendingLoad>,
     log: &Log,
     should_continue: impl Fn() -> bool,
-    mut done: impl FnMut(PartitionKey, &Arc<LoadingProgress>, LoadedStore),
+    mut on_loaded: impl FnMut(PartitionKey, &Arc<LoadingProgress>, LoadedStore),
 ) {
     let mut reader = Reader { log, segment: None };
     let mut loaders: Vec<ReplicaLoader> = Vec::new();
+
+    // A replica that needs nothing from the log is finished immediately.
     for pending in pending {
         if !should_continue() {
             return;
@@ -356,18 +385,20 @@ pub fn load_group(
         loaders.push(ReplicaLoader::new(pending));
         while loaders.last().is_some_and(|last| last.next().is_none()) {
             let Some(last) = loaders.pop() else { break };
-            done(last.key, &last.progress.clone(), last.finish(&mut reader));
+            on_loaded(last.key, &last.progress.clone(), last.finish(&mut reader));
         }
     }
+
+    // The others advance through the log together, one range at a time.
     while let Some(next) = loaders.iter().filter_map(ReplicaLoader::next).min() {
-        for one in &mut loaders {
+        for loader in &mut loaders {
             if !should_continue() {
                 return;
             }
-            one.advance(&mut reader, Position(next.0 + LOG_WINDOW_BYTES));
+            loader.advance(&mut reader, Position(next.0 + LOG_WINDOW_BYTES));
         }
-        for one in loaders.extract_if(.., |one| one.next().is_none()) {
-            done(one.key, &one.progress.clone(), one.finish(&mut reader));
+        for loader in loaders.extract_if(.., |loader| loader.next().is_none()) {
+            on_loaded(loader.key, &loader.progress.clone(), loader.finish(&mut reader));
         }
     }
 }
@@ -387,10 +418,10 @@ impl Reader<'_> {
     }
 
     fn read(&mut self, entry: &EntryLocation) -> Result<Entry<'_>, LoadError> {
-        if self.segment.as_ref().is_none_or(|s| s.from(entry.at).is_none()) {
+        if self.segment.as_ref().is_none_or(|segment| segment.from(entry.at).is_none()) {
             self.segment = Some(self.log.hold(entry.at)?);
         }
-        let record = self.segment.as_ref().and_then(|s| s.record(entry.at));
+        let record = self.segment.as_ref().and_then(|segment| segment.record(entry.at));
         let record = record.ok_or(LoadError::MissingRecord)?;
         Ok(Entry::parse(record.body)?)
     }
@@ -405,6 +436,7 @@ fn load_base_store(
     {
         return Err(LoadError::ForeignSnapshot(snapshot.path().to_owned()));
     }
+
     match snapshot {
         Some(snapshot) => Ok(Store::load(table.clone(), snapshot)?),
         None => Ok(Store::new(table.clone())),
@@ -426,20 +458,22 @@ pub fn split_into_groups(mut pending: Vec<PendingLoad>) -> Vec<Vec<PendingLoad>>
 pub fn in_parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(items.len());
     let items = Mutex::new(items.into_iter());
-    let run = || -> Vec<R> {
+
+    let drain = || -> Vec<R> {
         std::iter::from_fn(|| {
             let item = items.lock().next();
             item.map(&work)
         })
         .collect()
     };
+
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(run)).collect();
-        let mut done = run();
-        for other in others {
+        let workers: Vec<_> = (1..threads).map(|_| scope.spawn(drain)).collect();
+        let mut results = drain();
+        for worker in workers {
             // Propagate a panic of another thread.
-            done.extend(other.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
+            results.extend(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
-        done
+        results
     })
 }

@@ -64,46 +64,52 @@ pub struct RecoveredReplica {
     snapshot_error: Option<String>,
     /// The offset after which entries are missing. A later record that invalidates them clears the gap.
     gap_after: Option<Offset>,
-    /// The offset of the last entry in `places` that precedes `replay_from`.
+    /// The offset of the last entry in `offset_index` that precedes `replay_from`.
     last_obsolete: Option<Offset>,
 }
 
-/// Replays the log on top of the snapshots in `found`, and returns the state of each partition.
+/// Replays the log on top of the snapshots in `snapshots`, and returns the state of each partition.
 #[must_use]
 pub fn replay(
     log: &Log,
     recovery: &Recovery,
-    found: &BTreeMap<PartitionKey, FoundSnapshots>,
+    snapshots: &BTreeMap<PartitionKey, FoundSnapshots>,
 ) -> BTreeMap<PartitionKey, RecoveredReplica> {
-    let mut loaded: BTreeMap<PartitionKey, RecoveredReplica> = found
+    let mut replicas: BTreeMap<PartitionKey, RecoveredReplica> = snapshots
         .iter()
-        .map(|(key, found)| (*key, RecoveredReplica::from_local_snapshot(found)))
+        .map(|(key, snapshots)| (*key, RecoveredReplica::from_local_snapshot(snapshots)))
         .collect();
+
     let mut walk = log.walk(log.start());
-    while let Some((at, record)) = walk.next_at() {
+    while let Some((position, record)) = walk.next_at() {
         if !matches!(record.kind, Kind::Ends | Kind::Vote | Kind::Note) {
-            loaded.entry(record.partition).or_default().replay_record(at, &record, found);
+            replicas
+                .entry(record.partition)
+                .or_default()
+                .replay_record(position, &record, snapshots);
         }
     }
+
     for key in recovery.ends.keys() {
         // A partition may have no records left in the log. Its entries must then be in a snapshot, because missing data
         // is never served as empty (guarantee 5).
-        loaded.entry(*key).or_default();
+        replicas.entry(*key).or_default();
     }
-    for (key, partition) in &mut loaded {
-        partition.finish(recovery.ends.get(key));
+    for (key, replica) in &mut replicas {
+        replica.finish(recovery.ends.get(key));
     }
-    for damage in &recovery.corruption {
-        let end = Position(damage.at.0 + damage.bytes);
-        for key in &damage.suspects {
-            let partition = loaded.entry(*key).or_default();
+
+    for corruption in &recovery.corruption {
+        let end = Position(corruption.at.0 + corruption.bytes);
+        for key in &corruption.suspects {
+            let replica = replicas.entry(*key).or_default();
             // Corruption is harmless if the snapshot covers that part of the log.
-            if end > partition.replay_from {
-                partition.mark_corrupt("its entries in the log are corrupt");
+            if end > replica.replay_from {
+                replica.mark_corrupt("its entries in the log are corrupt");
             }
         }
     }
-    loaded
+    replicas
 }
 
 impl RecoveredReplica {
@@ -132,13 +138,14 @@ impl RecoveredReplica {
     pub fn release(&mut self) {
         self.released = true;
         self.entries.clear();
-        (self.last, self.commit) = (self.snapshot_offset(), self.snapshot_offset());
+        self.last = self.snapshot_offset();
+        self.commit = self.snapshot_offset();
         self.epochs.truncate(self.last);
         self.mark_corrupt("its entries were moved to lost+found");
     }
 
-    fn from_local_snapshot(found: &FoundSnapshots) -> Self {
-        match (&found.local, &found.local_error) {
+    fn from_local_snapshot(snapshots: &FoundSnapshots) -> Self {
+        match (&snapshots.local, &snapshots.local_error) {
             (Some(snapshot), _) => Self::from_snapshot(snapshot, snapshot.header().replay_from),
             (None, error) => Self { snapshot_error: error.clone(), ..Self::default() },
         }
@@ -165,52 +172,55 @@ impl RecoveredReplica {
     }
 
     fn snapshot_offset(&self) -> Offset {
-        self.snapshot.as_ref().map_or(Offset(0), |s| s.header().offset)
+        self.snapshot.as_ref().map_or(Offset(0), |snapshot| snapshot.header().offset)
     }
 
     fn replay_record(
         &mut self,
-        at: Position,
+        position: Position,
         record: &Record<'_>,
-        found: &BTreeMap<PartitionKey, FoundSnapshots>,
+        snapshots: &BTreeMap<PartitionKey, FoundSnapshots>,
     ) {
-        if at < self.replay_from {
-            return self.index_obsolete_record(at, record);
+        if position < self.replay_from {
+            return self.index_obsolete_record(position, record);
         }
+
         self.enter_live_records();
         if record.kind != Kind::Purge {
             self.purged = false;
         }
+
         match record.kind {
-            Kind::Entry => self.append_entry(at, record),
+            Kind::Entry => self.append_entry(position, record),
             Kind::EpochStart => self.epoch = self.epoch.max(record.epoch),
-            Kind::Truncate => self.truncate(record.offset, at),
+            Kind::Truncate => self.truncate(record.offset, position),
             Kind::Purge if record.offset == Offset(0) || record.offset >= self.last => {
                 *self = Self { purged: true, ..Self::default() };
             }
             // This version never writes a partial purge. The replica must not claim entries that it cannot read.
             Kind::Purge => self.mark_corrupt("a part of it was purged by another version"),
-            Kind::Installed => self.install(at, record, found.get(&record.partition)),
+            Kind::Installed => self.install(position, record, snapshots.get(&record.partition)),
             Kind::Ends | Kind::Vote | Kind::Note => {}
         }
     }
 
     /// Handles a record before `replay_from`, for which only the positions of entries are recorded.
-    fn index_obsolete_record(&mut self, at: Position, record: &Record<'_>) {
+    fn index_obsolete_record(&mut self, position: Position, record: &Record<'_>) {
         match record.kind {
             Kind::Entry => {
                 if self.last_obsolete.map(Offset::next) != Some(record.offset) {
                     self.offset_index = OffsetIndex::default();
                 }
-                self.offset_index.push(record.offset, at);
+                self.offset_index.push(record.offset, position);
                 self.last_obsolete = Some(record.offset);
             }
             Kind::Truncate if self.last_obsolete.is_some_and(|last| record.offset < last) => {
-                self.offset_index.truncate(record.offset, at);
+                self.offset_index.truncate(record.offset, position);
                 self.last_obsolete = Some(record.offset);
             }
             Kind::Purge | Kind::Installed => {
-                (self.offset_index, self.last_obsolete) = (OffsetIndex::default(), None);
+                self.offset_index = OffsetIndex::default();
+                self.last_obsolete = None;
             }
             Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
         }
@@ -224,7 +234,8 @@ impl RecoveredReplica {
         }
     }
 
-    fn append_entry(&mut self, at: Position, record: &Record<'_>) {
+    fn append_entry(&mut self, position: Position, record: &Record<'_>) {
+        // Entries after a gap are unusable, unless a later record closes it.
         if self.gap_after.is_some() {
             return;
         }
@@ -232,23 +243,33 @@ impl RecoveredReplica {
             self.gap_after = Some(self.last);
             return;
         }
+
         self.last = record.offset;
         self.epoch = self.epoch.max(record.epoch);
         if self.epochs.last().is_none_or(|(epoch, _)| epoch != record.epoch) {
             self.epochs.push(record.epoch, record.offset);
         }
-        self.offset_index.push(record.offset, at);
-        self.entries.push(EntryLocation { offset: record.offset, epoch: record.epoch, at });
+
+        self.offset_index.push(record.offset, position);
+        self.entries.push(EntryLocation {
+            offset: record.offset,
+            epoch: record.epoch,
+            at: position,
+        });
+
+        // Each record states how far the commit offset lagged behind it.
         let committed = Offset(record.offset.0.saturating_sub(u64::from(record.commit_lag)));
         self.commit = self.commit.max(committed);
     }
 
-    fn truncate(&mut self, to: Offset, at: Position) {
+    /// Replays a truncation, which closes a gap if it removes the missing entries too.
+    fn truncate(&mut self, to: Offset, position: Position) {
         if self.gap_after.is_some_and(|gap| to > gap) || to > self.last {
             // Some of the entries that the truncation keeps are missing.
             self.gap_after.get_or_insert(self.last);
             return;
         }
+
         self.gap_after = None;
         if to < self.snapshot_offset() {
             return self.mark_corrupt(format!(
@@ -256,26 +277,34 @@ impl RecoveredReplica {
                 self.snapshot_offset()
             ));
         }
+
         self.last = to;
         self.commit = self.commit.min(to);
         self.epochs.truncate(to);
-        self.offset_index.truncate(to, at);
-        self.entries.truncate(self.entries.partition_point(|e| e.offset <= to));
+        self.offset_index.truncate(to, position);
+        self.entries.truncate(self.entries.partition_point(|entry| entry.offset <= to));
     }
 
     /// Handles the installation of a leader's snapshot, which makes all earlier records obsolete (R26).
-    fn install(&mut self, at: Position, record: &Record<'_>, found: Option<&FoundSnapshots>) {
+    fn install(
+        &mut self,
+        position: Position,
+        record: &Record<'_>,
+        snapshots: Option<&FoundSnapshots>,
+    ) {
         let epoch = self.epoch;
         let id = record.body.first_chunk().map(|id| u64::from_le_bytes(*id));
-        let file = id.and_then(|id| found?.installed.get(&id));
+        let file = id.and_then(|id| snapshots?.installed.get(&id));
+
         *self = match file {
             Some(Ok(snapshot)) if snapshot.header().offset == record.offset => {
-                Self { installed: true, ..Self::from_snapshot(snapshot, at) }
+                Self { installed: true, ..Self::from_snapshot(snapshot, position) }
             }
             Some(Ok(_)) => Self::corrupt("the snapshot that it got is another one"),
             Some(Err(error)) => Self::corrupt(&error.to_string()),
             None => Self::corrupt("the snapshot that it got is not there any more"),
         };
+
         // The replica keeps its own epoch. The epochs in which the sender of the snapshot acted do not count.
         self.epoch = epoch.max(record.epoch);
     }
@@ -284,17 +313,23 @@ impl RecoveredReplica {
         Self { damage: Some(reason.to_owned()), ..Self::default() }
     }
 
+    /// Ends the scan, and marks the replica as corrupt if entries are missing.
     fn finish(&mut self, end: Option<&End>) {
         self.enter_live_records();
         if self.purged {
             return;
         }
+
         let snapshot_error = self.snapshot_error.take();
         if let Some(gap) = self.gap_after {
             let missing = || format!("the log does not have its entries after {gap}");
             self.mark_corrupt(snapshot_error.clone().unwrap_or_else(missing));
         }
-        let (last, epoch) = (self.last, self.epochs.epoch_at(self.last));
+
+        // Entries that are missing at the end leave no gap, so the end is compared with the one that the log has
+        // recorded.
+        let last = self.last;
+        let epoch = self.epochs.epoch_at(self.last);
         match end {
             Some(end) => {
                 self.epoch = self.epoch.max(end.acted);

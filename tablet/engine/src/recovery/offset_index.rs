@@ -34,14 +34,17 @@ pub enum LookupError {
 
 impl OffsetIndex {
     /// Records the position of a newly appended entry.
-    pub fn push(&mut self, offset: Offset, at: Position) {
+    pub fn push(&mut self, offset: Offset, position: Position) {
         match self.0.last_mut() {
             // A truncation sets its mark before the next entry arrives. Move the mark forward to skip the records of
             // other partitions in between.
-            Some((last, position)) if *last == offset => *position = (*position).max(at),
-            Some((last, position))
-                if *last > offset || at.0.saturating_sub(position.0) < MARK_INTERVAL_BYTES => {}
-            _ => self.0.push((offset, at)),
+            Some((last, mark_position)) if *last == offset => {
+                *mark_position = (*mark_position).max(position)
+            }
+            Some((last, mark_position))
+                if *last > offset
+                    || position.0.saturating_sub(mark_position.0) < MARK_INTERVAL_BYTES => {}
+            _ => self.0.push((offset, position)),
         }
     }
 
@@ -61,7 +64,8 @@ impl OffsetIndex {
     /// `start`, remains findable.
     pub fn trim(&mut self, start: Position, needed: Option<(Offset, Position)>) {
         self.0.drain(..self.0.partition_point(|(_, position)| *position < start));
-        if let Some(needed) = needed.filter(|(offset, _)| self.first().is_none_or(|f| f > *offset))
+        if let Some(needed) =
+            needed.filter(|(offset, _)| self.first().is_none_or(|first| first > *offset))
         {
             self.0.insert(0, needed);
         }
@@ -71,7 +75,7 @@ impl OffsetIndex {
     /// not found reliably, so the second result is the last offset that may be looked up, unless all may.
     #[must_use]
     pub fn slice(&self, offset: Offset, bytes: u64) -> (Self, Option<Offset>) {
-        let first = self.0.partition_point(|(at, _)| *at <= offset).saturating_sub(1);
+        let first = self.0.partition_point(|(mark, _)| *mark <= offset).saturating_sub(1);
         let marks =
             usize::try_from(bytes / MARK_INTERVAL_BYTES).unwrap_or(usize::MAX).saturating_add(1);
         let end = self.0.len().min(first.saturating_add(marks));
@@ -86,9 +90,9 @@ impl OffsetIndex {
 
     /// Returns the position of the mark at or before `offset`, and the offset of the next mark.
     fn find(&self, offset: Offset) -> Option<(Position, Option<Offset>)> {
-        let next_mark = self.0.partition_point(|(o, _)| *o <= offset);
+        let next_mark = self.0.partition_point(|(mark, _)| *mark <= offset);
         let (_, position) = self.0.get(next_mark.checked_sub(1)?)?;
-        Some((*position, self.0.get(next_mark).map(|(o, _)| *o)))
+        Some((*position, self.0.get(next_mark).map(|(mark, _)| *mark)))
     }
 }
 
@@ -104,32 +108,37 @@ pub fn read_entries(
     to: Offset,
     budget: usize,
 ) -> Result<Vec<RecordRef>, LookupError> {
-    let mut found = Vec::new();
-    let (mut next, mut bytes) = (from, 0);
+    let mut records = Vec::new();
+    let mut next = from;
+    let mut bytes = 0;
+
     'marks: while next <= to {
-        let (position, until) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
-        let mut walk = log.walk(position);
+        let (mark_position, next_mark) = offset_index.find(next).ok_or(LookupError::Gone(next))?;
+        let mut walk = log.walk(mark_position);
         loop {
-            let at = walk.position();
+            let position = walk.position();
             let Some(record) = walk.next() else { return Err(LookupError::Missing(next)) };
             if record.partition != key || record.kind != Kind::Entry || record.offset != next {
                 continue;
             }
+
             bytes += record.raw.len();
-            if bytes > budget && !found.is_empty() {
-                return Ok(found);
+            if bytes > budget && !records.is_empty() {
+                return Ok(records);
             }
-            found.push(log.read(at)?);
+            records.push(log.read(position)?);
             next = next.next();
             if next > to {
-                return Ok(found);
+                return Ok(records);
             }
-            if until == Some(next) {
+
+            // The search restarts at each mark, because truncated entries may precede it.
+            if next_mark == Some(next) {
                 continue 'marks;
             }
         }
     }
-    Ok(found)
+    Ok(records)
 }
 
 #[cfg(test)]

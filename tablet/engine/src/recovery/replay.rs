@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use stela_runs::DiskAccess;
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::{Applied, ApplyError};
-use stela_storage::log::{self, Log};
+use stela_storage::log::{self, Log, RecordRef};
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::offset_index::{self, LookupError, OffsetIndex};
@@ -80,10 +80,15 @@ impl ReplaySource<'_> {
     pub fn has_deletion_by_position(self, from: Offset, to: Offset) -> Result<bool, ReplayError> {
         let mut next = from;
         while next <= to {
-            let (log, index) = (self.log, self.offset_index);
-            for record in
-                offset_index::read_entries(log, index, self.key, next, to, READ_BATCH_BYTES)?
-            {
+            let records = offset_index::read_entries(
+                self.log,
+                self.offset_index,
+                self.key,
+                next,
+                to,
+                READ_BATCH_BYTES,
+            )?;
+            for record in records {
                 // The replay reports malformed entries.
                 if let Ok(entry) = Entry::parse(record.body())
                     && let Content::Deletes(deletes) = entry.content()
@@ -129,6 +134,7 @@ impl ReplaySource<'_> {
     ) -> Result<Offset, ReplayError> {
         let mut next = *entries.start();
         let to = *entries.end();
+
         while next <= to && should_continue(store) {
             let records = offset_index::read_entries(
                 self.log,
@@ -138,28 +144,15 @@ impl ReplaySource<'_> {
                 to,
                 READ_BATCH_BYTES,
             )?;
+
             for record in records {
                 let offset = next;
-                match log::parse(record.raw()).next() {
-                    Some(Ok(_)) => {}
-                    Some(Err(cause)) => return Err(ReplayError::CorruptRecord { offset, cause }),
-                    None => return Err(ReplayError::Missing { offset }),
-                }
-                loop {
-                    let (at, body) = (record.position(), record.body());
-                    let applied = store.apply_step(self.log, at, body, DiskAccess::Wait);
-                    match applied.map_err(|cause| ReplayError::Apply { offset, cause })? {
-                        outcome @ (Applied::Done | Applied::Existed) => {
-                            on_applied(offset, outcome, store);
-                            break;
-                        }
-                        Applied::NotYet => return Err(ReplayError::UnknownIndex { offset }),
-                        Applied::Partly => {}
-                    }
-                    if store.is_applying_long_entry() && !should_continue(store) {
-                        return Ok(Offset(offset.0 - 1));
-                    }
-                }
+                let Some(outcome) = self.apply_record(offset, &record, store, should_continue)?
+                else {
+                    return Ok(Offset(offset.0 - 1));
+                };
+                on_applied(offset, outcome, store);
+
                 if let Some(dedup) = dedup.as_deref_mut() {
                     let entry = Entry::parse(record.body())
                         .map_err(|cause| ReplayError::MalformedEntry { offset, cause })?;
@@ -170,5 +163,34 @@ impl ReplaySource<'_> {
             }
         }
         Ok(Offset(next.0.saturating_sub(1)))
+    }
+
+    /// Verifies and applies one record. Returns `None` if `should_continue` has interrupted a long entry.
+    fn apply_record(
+        self,
+        offset: Offset,
+        record: &RecordRef,
+        store: &mut Store,
+        should_continue: &dyn Fn(&Store) -> bool,
+    ) -> Result<Option<Applied>, ReplayError> {
+        match log::parse(record.raw()).next() {
+            Some(Ok(_)) => {}
+            Some(Err(cause)) => return Err(ReplayError::CorruptRecord { offset, cause }),
+            None => return Err(ReplayError::Missing { offset }),
+        }
+
+        loop {
+            let applied =
+                store.apply_step(self.log, record.position(), record.body(), DiskAccess::Wait);
+            match applied.map_err(|cause| ReplayError::Apply { offset, cause })? {
+                outcome @ (Applied::Done | Applied::Existed) => return Ok(Some(outcome)),
+                Applied::NotYet => return Err(ReplayError::UnknownIndex { offset }),
+                Applied::Partly => {}
+            }
+
+            if store.is_applying_long_entry() && !should_continue(store) {
+                return Ok(None);
+            }
+        }
     }
 }

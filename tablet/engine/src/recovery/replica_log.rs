@@ -49,8 +49,10 @@ pub struct ReplicaLog {
     /// Whether the log may drop this replica's records, because everything outside its snapshot has been saved to
     /// separate files (R29).
     pub released: bool,
-    /// The offset of the first recent entry, and the positions of all entries from there to the end.
-    recent: (Offset, VecDeque<RecentEntry>),
+    /// The offset of the first entry in `recent`.
+    first_recent: Offset,
+    /// The positions of all entries from `first_recent` to the end.
+    recent: VecDeque<RecentEntry>,
     /// The position from which the log is replayed when the replica is reloaded (R26).
     replay_from: Position,
     /// Whether the record at `replay_from` is the snapshot's `Installed` record, which must be retained.
@@ -60,76 +62,89 @@ pub struct ReplicaLog {
 impl ReplicaLog {
     /// Creates the index from the state recovered from the log.
     #[must_use]
-    pub fn new(loaded: &mut RecoveredReplica) -> Self {
+    pub fn new(recovered: &mut RecoveredReplica) -> Self {
         Self {
-            offset_index: std::mem::take(&mut loaded.offset_index),
-            epochs: loaded.epochs.clone(),
-            epoch: loaded.epoch,
-            released: loaded.released,
-            recent: (loaded.last.next(), VecDeque::new()),
-            replay_from: loaded.replay_from,
-            installed: loaded.installed,
+            offset_index: std::mem::take(&mut recovered.offset_index),
+            epochs: recovered.epochs.clone(),
+            epoch: recovered.epoch,
+            released: recovered.released,
+            first_recent: recovered.last.next(),
+            recent: VecDeque::new(),
+            replay_from: recovered.replay_from,
+            installed: recovered.installed,
         }
     }
 
     /// The last entry in the log.
     #[must_use]
     pub fn last(&self) -> Offset {
-        Offset(self.recent.0.0 + self.recent.1.len() as u64 - 1)
+        Offset(self.first_recent.0 + self.recent.len() as u64 - 1)
     }
 
     /// Returns the position and epoch of an entry near the end of the log.
     #[must_use]
     pub fn recent(&self, offset: Offset) -> Option<RecentEntry> {
-        let at = offset.0.checked_sub(self.recent.0.0)?;
-        self.recent.1.get(usize::try_from(at).ok()?).copied()
+        let index = offset.0.checked_sub(self.first_recent.0)?;
+        self.recent.get(usize::try_from(index).ok()?).copied()
     }
 
     /// Sets the positions of the last entries after loading.
     pub fn set_recent(&mut self, tail: VecDeque<RecentEntry>) {
-        self.recent = (Offset(self.last().0 + 1 - tail.len() as u64), tail);
+        self.first_recent = Offset(self.last().0 + 1 - tail.len() as u64);
+        self.recent = tail;
     }
 
     /// Records an appended entry. `base` is the last offset in the snapshot, and `applied` the last applied offset.
-    pub fn appended(&mut self, offset: Offset, new: RecentEntry, base: Offset, applied: Offset) {
+    pub fn appended(&mut self, offset: Offset, entry: RecentEntry, base: Offset, applied: Offset) {
         debug_assert_eq!(offset, self.last().next());
+
         if offset == base.next() && !self.installed {
-            self.replay_from = new.at;
+            self.replay_from = entry.at;
         }
-        self.recent.1.push_back(new);
-        self.offset_index.push(offset, new.at);
-        self.epochs.appended(new.epoch, offset);
-        self.epoch = self.epoch.max(new.epoch);
-        while self.recent.1.len() > RECENT_ENTRY_COUNT && self.recent.0 <= applied {
-            self.recent.1.pop_front();
-            self.recent.0 = self.recent.0.next();
+
+        self.recent.push_back(entry);
+        self.offset_index.push(offset, entry.at);
+        self.epochs.appended(entry.epoch, offset);
+        self.epoch = self.epoch.max(entry.epoch);
+
+        // Entries that have not been applied stay, however many there are.
+        while self.recent.len() > RECENT_ENTRY_COUNT && self.first_recent <= applied {
+            self.recent.pop_front();
+            self.first_recent = self.first_recent.next();
         }
     }
 
     /// Discards the entries after `to`, following the truncate record at `record_at`.
     pub fn truncated(&mut self, to: Offset, record_at: Position) {
-        if to < self.recent.0 {
-            self.recent = (to.next(), VecDeque::new());
+        if to < self.first_recent {
+            self.first_recent = to.next();
+            self.recent = VecDeque::new();
         } else {
-            let left = usize::try_from(to.0 + 1 - self.recent.0.0).unwrap_or(usize::MAX);
-            self.recent.1.truncate(left);
+            let kept_entries =
+                usize::try_from(to.0 + 1 - self.first_recent.0).unwrap_or(usize::MAX);
+            self.recent.truncate(kept_entries);
         }
+
         self.offset_index.truncate(to, record_at);
         self.epochs.truncate(to);
     }
 
     /// Records that a local snapshot is active, so that records before `replay_from` are no longer needed.
     pub fn mark_snapshotted(&mut self, replay_from: Position) {
-        (self.replay_from, self.installed) = (replay_from, false);
+        self.replay_from = replay_from;
+        self.installed = false;
     }
 
-    /// Records that a leader's snapshot has replaced all entries. `at` is the position of the `Installed` record.
-    pub fn installed(&mut self, header: &Header, at: Position) {
+    /// Records that a leader's snapshot has replaced all entries. `position` is the position of the `Installed` record.
+    pub fn installed(&mut self, header: &Header, position: Position) {
         self.epochs = header.epochs.clone();
         self.epoch = self.epoch.max(header.last_epoch);
         self.offset_index = OffsetIndex::default();
-        self.recent = (header.offset.next(), VecDeque::new());
-        (self.replay_from, self.installed, self.released) = (at, true, false);
+        self.first_recent = header.offset.next();
+        self.recent = VecDeque::new();
+        self.replay_from = position;
+        self.installed = true;
+        self.released = false;
     }
 
     /// Returns the position from which the log is replayed when the replica is reloaded (R26).
@@ -147,15 +162,17 @@ impl ReplicaLog {
     /// Returns the entries after `offset`, which must not be below the last applied offset.
     #[must_use]
     pub fn entries_after(&self, offset: Offset) -> Vec<EntryLocation> {
-        let all = (self.recent.0.0..).map(Offset).zip(&self.recent.1);
-        let later = all.filter(|(o, _)| *o > offset);
-        later.map(|(offset, r)| EntryLocation { offset, epoch: r.epoch, at: r.at }).collect()
+        let entries = (self.first_recent.0..).map(Offset).zip(&self.recent);
+        let later = entries.filter(|(entry_offset, _)| *entry_offset > offset);
+        later
+            .map(|(offset, entry)| EntryLocation { offset, epoch: entry.epoch, at: entry.at })
+            .collect()
     }
 
     /// Returns the first offset that is still in the log. A follower that needs an earlier entry needs a snapshot.
     #[must_use]
     pub fn floor(&self) -> Offset {
-        self.offset_index.first().map_or(self.recent.0, |first| first.min(self.recent.0))
+        self.offset_index.first().map_or(self.first_recent, |first| first.min(self.first_recent))
     }
 
     /// Returns the last offset that is no longer in the log.
@@ -167,14 +184,16 @@ impl ReplicaLog {
     /// Forgets the positions before `start`, where the log is about to be trimmed. `base` and `applied` are as for
     /// [`appended`](Self::appended).
     pub fn trim(&mut self, start: Position, base: Offset, applied: Offset) {
+        // The first entry after the snapshot must remain findable, even if its mark is trimmed.
         let first = base.next();
-        let needed = (self.last() >= first && self.replay_from >= start)
-            .then_some((first, self.replay_from))
-            .filter(|_| !self.installed);
-        self.offset_index.trim(start, needed);
-        while self.recent.1.front().is_some_and(|r| r.at < start) && self.recent.0 <= applied {
-            self.recent.1.pop_front();
-            self.recent.0 = self.recent.0.next();
+        let is_needed = self.last() >= first && self.replay_from >= start && !self.installed;
+        self.offset_index.trim(start, is_needed.then_some((first, self.replay_from)));
+
+        while self.recent.front().is_some_and(|entry| entry.at < start)
+            && self.first_recent <= applied
+        {
+            self.recent.pop_front();
+            self.first_recent = self.first_recent.next();
         }
     }
 
@@ -191,8 +210,9 @@ impl ReplicaLog {
         if let Some(recent) = self.recent(offset) {
             return Ok(recent.at);
         }
-        let found = offset_index::read_entries(log, &self.offset_index, key, offset, offset, 0)?;
-        found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
+
+        let records = offset_index::read_entries(log, &self.offset_index, key, offset, offset, 0)?;
+        records.first().map(|record| record.position()).ok_or(EntryReadError::Missing)
     }
 
     /// Reads up to `budget` bytes of records starting at offset `from`, and at least one record.
@@ -216,6 +236,7 @@ impl ReplicaLog {
                 budget,
             )?);
         }
+
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut next = from;
