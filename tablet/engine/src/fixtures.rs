@@ -97,7 +97,7 @@ impl Store {
         now: u64,
     ) -> Result<Scanned, Refusal> {
         self.find_range(log, index, key, range, now)
-            .map(|found| found.read().expect("the rows are readable"))
+            .map(|rows| rows.read().expect("the rows are readable"))
     }
 
     /// Reads the row of a key with the timestamp `ts`.
@@ -109,8 +109,8 @@ impl Store {
         ts: u64,
         now: u64,
     ) -> Result<(u64, Bytes), Refusal> {
-        let found = self.find(log, index, key, &Get::at(ts), now)?;
-        Ok(found.read().expect("the rows are readable").rows.remove(0))
+        let rows = self.find(log, index, key, &Get::at(ts), now)?;
+        Ok(rows.read().expect("the rows are readable").rows.remove(0))
     }
 
     /// Reads at most `limit` rows of an index, from a cursor on.
@@ -132,34 +132,38 @@ impl Store {
 
     /// Counts the rows of a key that have not expired.
     pub fn visible(&self, index: u32, key: &[u8], now: u64) -> Result<u64, Refusal> {
-        let all = CountFilter {
+        let filter = CountFilter {
             newest: 0,
             newest_kind: Match::Le,
             oldest: 0,
             oldest_kind: Match::Ge,
             distinct: false,
         };
-        self.count(index, key, Some(&all), now)
+        self.count(index, key, Some(&filter), now)
     }
 }
 
 /// Returns the key ranges in which the periodic sweep finds expired rows.
 pub fn expired_ranges(store: &Store, now: u64) -> Vec<ExpiryRange> {
-    let (mut ranges, mut from) = (Vec::new(), Some(ExpiryCursor::default()));
-    while let Some(at) = from {
-        let (range, next) = match store.find_expired(at, now) {
+    let mut ranges = Vec::new();
+    let mut next_cursor = Some(ExpiryCursor::default());
+    while let Some(cursor) = next_cursor {
+        let (range, next) = match store.find_expired(cursor, now) {
             ExpiryStep::Scanned(range, next) => (range, next),
-            ExpiryStep::Deferred(scan) => {
-                scan.run().map(|(range, at)| (range, Some(at))).expect("the rows are readable")
-            }
+            ExpiryStep::Deferred(scan) => scan
+                .run()
+                .map(|(range, cursor)| (range, Some(cursor)))
+                .expect("the rows are readable"),
         };
         ranges.extend(range);
-        from = next;
+        next_cursor = next;
     }
     ranges
 }
 
 /// Removes all expired rows from a store without runs, as the periodic sweep does.
 pub fn remove_expired(store: &mut Store, now: u64) {
-    expired_ranges(store, now).iter().for_each(|range| store.expire(range, now));
+    for range in &expired_ranges(store, now) {
+        store.expire(range, now);
+    }
 }

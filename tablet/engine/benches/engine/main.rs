@@ -37,7 +37,7 @@ fn nanos_per_op(total: Duration, count: u64) -> f64 {
     total.as_nanos() as f64 / count as f64
 }
 
-/// Maps `n` to a pseudo-random number that is the same in every run.
+/// Maps `n` to a pseudo-random number that is the same in every execution.
 fn scramble(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20
 }
@@ -51,28 +51,31 @@ fn bench_reads(log: &Log, stores: &[Store], shape: Shape) {
         &stores[pid.0 as usize]
     };
     let keys: Vec<String> = (0..count).map(key).collect();
+
     let start = Instant::now();
     for key in &keys {
         let view = store(key).view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
-        let found = view.find(log, &Get::at(0)).unwrap();
-        std::hint::black_box(found.read().unwrap());
+        let located = view.find(log, &Get::at(0)).unwrap();
+        std::hint::black_box(located.read().unwrap());
     }
-    let get = start.elapsed();
+    let get_time = start.elapsed();
+
     let scans = count / 20;
     let start = Instant::now();
     let mut rows = 0;
     for key in &keys[..usize::try_from(scans).unwrap()] {
         let range = Range { limit: 100, bytes: 1 << 20, ..Range::default() };
-        let found =
+        let located =
             store(key).view_key(0, key.as_bytes(), 0).unwrap().find_range(log, range).unwrap();
-        rows += found.read().unwrap().rows.len();
+        rows += located.read().unwrap().rows.len();
     }
-    let scan = start.elapsed();
+    let scan_time = start.elapsed();
+
     println!(
         "get latest {:.0} ns; scan 100 {:.1} us, {:.0} ns per row",
-        nanos_per_op(get, count),
-        nanos_per_op(scan, scans) / 1000.0,
-        nanos_per_op(scan, rows as u64),
+        nanos_per_op(get_time, count),
+        nanos_per_op(scan_time, scans) / 1000.0,
+        nanos_per_op(scan_time, rows as u64),
     );
 }
 
@@ -80,6 +83,7 @@ fn write_snapshot(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset
     let path = dir.join(format!("{pid}.snap"));
     let mut writer = Writer::create(&Disk::real(), &path, Format::Summed).unwrap();
     store.save(log, &mut writer, &|| true).unwrap();
+
     let mut dedup = Dedup::default();
     dedup.committed(offset);
     let header = Header {
@@ -103,6 +107,7 @@ fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -
     let queue = std::sync::Mutex::new(items);
     let work = &work;
     let queue = &queue;
+
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..cores)
             .map(|_| {
@@ -118,7 +123,7 @@ fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -
                 })
             })
             .collect();
-        threads.into_iter().flat_map(|t| t.join().unwrap()).collect()
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     })
 }
 
@@ -126,16 +131,18 @@ fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -
 fn bench_restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     let snapshot_dir = dir.join("snapshots");
     stela_storage::fs::create_dir_all(&Disk::real(), &snapshot_dir).unwrap();
+
     let start = Instant::now();
     parallel_map((0u32..).zip(&stores).collect(), |(pid, store)| {
         write_snapshot(&log, store, pid, &snapshot_dir, Offset(store.records()));
     });
     println!("snapshots written in {:.2?}", start.elapsed());
+
     drop(stores);
     log.close().unwrap();
 
     let start = Instant::now();
-    let found: u64 = parallel_map((0..PARTITIONS).collect(), |pid| {
+    let loaded_rows: u64 = parallel_map((0..PARTITIONS).collect(), |pid| {
         let snapshot =
             Snapshot::open(&Disk::real(), &snapshot_dir.join(format!("{pid}.snap"))).unwrap();
         Store::load(table(), Arc::new(snapshot)).unwrap().records()
@@ -143,34 +150,36 @@ fn bench_restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     .iter()
     .sum();
     println!("ready from snapshots after {:.2?}", start.elapsed());
-    assert_eq!(found, rows);
+    assert_eq!(loaded_rows, rows);
 
     let start = Instant::now();
     let (log, recovery) = open(&dir.join("log"));
     let opened = start.elapsed();
-    let loaded = replay(&log, &recovery, &BTreeMap::<PartitionKey, FoundSnapshots>::new());
+    let recovered = replay(&log, &recovery, &BTreeMap::<PartitionKey, FoundSnapshots>::new());
     let walked = start.elapsed();
-    let mut pending: Vec<PendingLoad> = loaded
+
+    let mut pending: Vec<PendingLoad> = recovered
         .into_iter()
-        .map(|(key, mut loaded)| {
-            loaded.commit = loaded.last;
-            PendingLoad::new(key, table(), &mut loaded)
+        .map(|(key, mut recovered)| {
+            recovered.commit = recovered.last;
+            PendingLoad::new(key, table(), &mut recovered)
         })
         .collect();
     let half = pending.split_off(PARTITIONS as usize / 2);
     let ready = parallel_map(vec![pending, half], |batch| {
-        let mut built = Vec::new();
-        loading::load_group(batch, &log, || true, |_, _, ready| built.push(ready));
-        built
+        let mut stores = Vec::new();
+        loading::load_group(batch, &log, || true, |_, _, ready| stores.push(ready));
+        stores
     });
     let elapsed = start.elapsed();
-    let found: u64 = ready.iter().flatten().map(|ready| ready.store.records()).sum();
+
+    let loaded_rows: u64 = ready.iter().flatten().map(|ready| ready.store.records()).sum();
     println!(
         "ready from the log alone after {:.2?} (opened {opened:.2?}, walked {:.2?})",
         elapsed,
         walked - opened
     );
-    assert_eq!(found, rows);
+    assert_eq!(loaded_rows, rows);
 }
 
 fn main() {
@@ -182,6 +191,7 @@ fn main() {
         shape.rows(),
         shape.keys
     );
+
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open(&dir.path().join("log"));
     let start = Instant::now();
@@ -196,6 +206,7 @@ fn main() {
         nanos_per_op(costs.apply, rows),
         start.elapsed(),
     );
+
     bench_reads(&log, &stores, shape);
     threads::compare(shape);
     println!(

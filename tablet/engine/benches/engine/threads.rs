@@ -16,10 +16,10 @@ use super::workload::{BATCH_RECORDS, PARTITIONS, Partitions, PutCosts, Shape, op
 
 /// The maximum number of rows. It is capped because all requests are built before the measurement starts.
 const MAX_ROWS: u64 = 1_000_000;
-/// The number of runs per configuration. The best run counts, since the machine may be busy with other work.
-const RUNS: usize = 3;
+/// The number of trials per configuration. The best one counts, since the machine may be busy with other work.
+const TRIALS: usize = 3;
 
-/// The rates of one run, in operations per second.
+/// The rates of one trial, in operations per second.
 #[derive(Clone, Copy, Default)]
 struct Rates {
     put: f64,
@@ -52,35 +52,40 @@ struct Workload {
 
 /// Distributes the rows over the threads by partition.
 fn build_workloads(dir: &Path, shape: Shape, threads: u32, sharing: Sharing) -> Vec<Workload> {
-    let (table, of) = (table(), |key: &[u8]| partition_of(key, PARTITIONS).0 % threads);
+    let table = table();
+    let thread_of = |key: &[u8]| partition_of(key, PARTITIONS).0 % threads;
     let shared = open(&dir.join("log")).0;
     let log = |thread: u32| match sharing {
         Sharing::Log => shared.clone(),
         Sharing::Nothing => open(&dir.join(thread.to_string())).0,
     };
-    let new =
+    let new_workload =
         |n| Workload { log: log(n), partitions: Partitions::new(), requests: vec![], keys: vec![] };
-    let mut work: Vec<Workload> = (0..threads).map(new).collect();
+    let mut work: Vec<Workload> = (0..threads).map(new_workload).collect();
+
     for n in 0..shape.rows().min(MAX_ROWS) {
         let row = shape.row(&table, n);
-        let workload = &mut work[of(&row.dimensions[0].key) as usize];
+        let workload = &mut work[thread_of(&row.dimensions[0].key) as usize];
         let request = workload.partitions.next_request(row);
         workload.requests.push(request);
+
         let key = format!("key-{:012}", scramble(n) % shape.keys);
-        work[of(key.as_bytes()) as usize].keys.push(key);
+        work[thread_of(key.as_bytes()) as usize].keys.push(key);
     }
     work
 }
 
-/// Runs `each` on all workloads concurrently, one thread per workload, and returns the elapsed time.
-fn run_concurrently(work: &mut [Workload], each: impl Fn(&mut Workload) + Sync) -> Duration {
-    let (start, each) = (&Barrier::new(work.len() + 1), &each);
+/// Runs `task` on all workloads concurrently, one thread per workload, and returns the elapsed time.
+fn run_concurrently(work: &mut [Workload], task: impl Fn(&mut Workload) + Sync) -> Duration {
+    let start = &Barrier::new(work.len() + 1);
+    let task = &task;
     let mut started_at = Instant::now();
+
     std::thread::scope(|scope| {
         for workload in work {
             scope.spawn(move || {
                 start.wait();
-                each(workload);
+                task(workload);
             });
         }
         start.wait();
@@ -93,25 +98,29 @@ fn read_keys(work: &Workload) {
     for key in &work.keys {
         let store = &work.partitions.stores[partition_of(key.as_bytes(), PARTITIONS).0 as usize];
         let view = store.view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
-        let found = view.find(&work.log, &Get::at(0)).unwrap();
-        std::hint::black_box(found.read().unwrap());
+        let located = view.find(&work.log, &Get::at(0)).unwrap();
+        std::hint::black_box(located.read().unwrap());
     }
 }
 
-fn run(shape: Shape, threads: u32, sharing: Sharing) -> Rates {
+fn run_trial(shape: Shape, threads: u32, sharing: Sharing) -> Rates {
     let dir = tempfile::tempdir().unwrap();
     let mut work = build_workloads(dir.path(), shape, threads, sharing);
     let rows = shape.rows().min(MAX_ROWS) as f64;
+
     let put_time = run_concurrently(&mut work, |workload| {
         for requests in workload.requests.chunks(BATCH_RECORDS) {
             workload.partitions.put(&workload.log, requests, &mut PutCosts::default());
         }
     });
     let appending = work[0].log.append_lock_time();
+
+    // The reads start once the log is synced, so that they do not compete with its writes.
     while work.iter().any(|workload| workload.log.synced() < workload.log.end()) {
         std::thread::sleep(Duration::from_millis(1));
     }
     let get_time = run_concurrently(&mut work, |workload| read_keys(workload));
+
     Rates {
         put: rows / put_time.as_secs_f64(),
         get: rows / get_time.as_secs_f64(),
@@ -121,22 +130,25 @@ fn run(shape: Shape, threads: u32, sharing: Sharing) -> Rates {
 
 /// Prints the speedup of two threads over one, and the number of threads at which the log's lock would saturate.
 pub(crate) fn compare(shape: Shape) {
-    let (mut one, mut two, mut unshared) = (Rates::default(), Rates::default(), Rates::default());
-    for _ in 0..RUNS {
-        one = one.best(run(shape, 1, Sharing::Log));
-        two = two.best(run(shape, 2, Sharing::Log));
-        unshared = unshared.best(run(shape, 2, Sharing::Nothing));
+    let mut one_thread = Rates::default();
+    let mut two_threads = Rates::default();
+    let mut unshared = Rates::default();
+    for _ in 0..TRIALS {
+        one_thread = one_thread.best(run_trial(shape, 1, Sharing::Log));
+        two_threads = two_threads.best(run_trial(shape, 2, Sharing::Log));
+        unshared = unshared.best(run_trial(shape, 2, Sharing::Nothing));
     }
-    for (rates, label) in [(two, "2 threads"), (unshared, "2 threads that share nothing")] {
+
+    for (rates, label) in [(two_threads, "2 threads"), (unshared, "2 threads that share nothing")] {
         println!(
             "{label}: put {:.2} times, get {:.2} times as fast as 1",
-            rates.put / one.put,
-            rates.get / one.get,
+            rates.put / one_thread.put,
+            rates.get / one_thread.get,
         );
     }
     println!(
         "of the time of a put, {:.1} % are in the lock of the log: at most {:.0} threads can put at a time",
-        two.lock_share * 100.0,
-        1.0 / two.lock_share,
+        two_threads.lock_share * 100.0,
+        1.0 / two_threads.lock_share,
     );
 }

@@ -59,7 +59,8 @@ impl Shape {
 
     /// Returns the `n`th row in timestamp order.
     pub(crate) fn row(self, table: &Table, n: u64) -> pb::Row {
-        let (key, ts) = (format!("key-{:012}", n % self.keys), 1 + n / self.keys);
+        let key = format!("key-{:012}", n % self.keys);
+        let ts = 1 + n / self.keys;
         let text = "v".repeat(ROW_BYTES - 40);
         #[allow(clippy::cast_possible_wrap)]
         let values =
@@ -127,6 +128,7 @@ impl Partitions {
             })
             .collect();
         costs.check += start.elapsed();
+
         let start = Instant::now();
         for (pid, request) in requests {
             std::hint::black_box(self.dedups[*pid].lookup(9, request.seq, false));
@@ -134,6 +136,7 @@ impl Partitions {
             self.dedups[*pid].committed(Offset(request.seq));
         }
         costs.dedup += start.elapsed();
+
         let start = Instant::now();
         let records: Vec<[&[u8]; 1]> = bodies.iter().map(|body| [&body[..]]).collect();
         let records: Vec<BatchRecord<'_>> = requests
@@ -153,6 +156,7 @@ impl Partitions {
         let positions: Vec<Position> =
             log.append_within(&records, MAX_SYNC_DELAY).unwrap().positions;
         costs.append += start.elapsed();
+
         let start = Instant::now();
         for (((pid, _), body), at) in requests.iter().zip(&bodies).zip(&positions) {
             self.stores[*pid].apply(log, *at, body).unwrap();
@@ -164,7 +168,9 @@ impl Partitions {
 
 /// Writes all rows of `shape` to new partitions in `log`.
 pub(crate) fn fill(log: &Log, shape: Shape) -> (Vec<Store>, PutCosts) {
-    let (table, mut partitions, mut costs) = (table(), Partitions::new(), PutCosts::default());
+    let table = table();
+    let mut partitions = Partitions::new();
+    let mut costs = PutCosts::default();
     let mut n = 0;
     while n < shape.rows() {
         let to = shape.rows().min(n + BATCH_RECORDS as u64);

@@ -97,7 +97,8 @@ impl LogFixture {
         lag: u32,
         body: &[u8],
     ) -> Position {
-        let (offset, epoch) = (Offset(offset), Epoch(epoch));
+        let offset = Offset(offset);
+        let epoch = Epoch(epoch);
         let record = NewRecord { kind, partition, offset, epoch, commit_lag: lag, body: &[body] };
         self.log.append(&[record]).unwrap().positions[0]
     }
@@ -229,7 +230,8 @@ fn size_limited_scan_resumes_below_its_last_timestamp() {
         scene.put(1, 0, "k", 1 + i / 3, &"x".repeat(100));
     }
     let store = scene.store(schemaless_table());
-    let (mut st, mut seen) = (0, 0);
+    let mut st = 0;
+    let mut seen = 0;
     loop {
         let range = Range { newest: st, bytes: 2000, ..Range::default() };
         let found = store.scan(&scene.log, 0, b"k", range, 0).unwrap();
@@ -254,7 +256,8 @@ fn pages_resume_after_their_last_row_despite_inserts() {
         scene.put(1, 0, "k", ts, value);
     }
     let page = |scene: &LogFixture, range: Range| {
-        let (store, mut rows) = (scene.store(schemaless_table()), String::new());
+        let store = scene.store(schemaless_table());
+        let mut rows = String::new();
         let found = store.find_range(&scene.log, 0, b"k", range, 0).unwrap();
         let add = |_, value: &[u8]| rows += std::str::from_utf8(value).unwrap();
         let ScanRemainder { finished, left } = found.visit(add).unwrap();
@@ -542,7 +545,8 @@ proptest! {
     #[test]
     fn entries_are_found_by_their_offset(steps in history(), asked in prop::collection::vec((1u64..40, 1u64..40, 1usize..9000), 8)) {
         let mut scene = LogFixture::new();
-        let (mut positions, mut epoch) = (offset_index::OffsetIndex::default(), 1);
+        let mut positions = offset_index::OffsetIndex::default();
+        let mut epoch = 1;
         for (n, step) in (0u64..).zip(steps) {
             match step {
                 LogOperation::Append(bytes) => {
@@ -589,7 +593,9 @@ proptest! {
         let mut scene = LogFixture::new();
         let mut naive: BTreeMap<String, Vec<(u64, String)>> = BTreeMap::new();
         for (key, ts, value, deletes) in rows {
-            let (key, ts, value) = (format!("k{key}"), ts + 1, format!("v{value}"));
+            let key = format!("k{key}");
+            let ts = ts + 1;
+            let value = format!("v{value}");
             if deletes == 0 {
                 let mut writer = entry::Writer::delete(0, 0, 0, true);
                 writer.deletion(0, RowSelector::Key(key.as_bytes()), &Ttl::default().into());
@@ -625,7 +631,8 @@ fn pages(
     mut between_pages: impl FnMut(&mut Store),
 ) -> Vec<(String, u64, String)> {
     let text = |b: &Bytes| String::from_utf8_lossy(b).into_owned();
-    let (mut rows, mut cursor) = (Vec::new(), Bytes::new());
+    let mut rows = Vec::new();
+    let mut cursor = Bytes::new();
     loop {
         let page = store.traverse(log, 0, limit, &cursor, now).unwrap();
         assert!(page.rows.len() <= if limit == 0 { traverse::MAX_PAGE_ROWS } else { limit });
@@ -907,7 +914,8 @@ fn batched_inserts_match_sequential_inserts() {
             _ => _ = scene.put(1, 0, &key, ts, &(n % 9).to_string()),
         }
     }
-    let (ready, one_by_one) = (scene.ready(), scene.store(schemaless_table()));
+    let ready = scene.ready();
+    let one_by_one = scene.store(schemaless_table());
     assert_eq!((ready.applied, ready.corruption), (Offset(5000), None));
     for key in (0..40).map(|k| format!("k{k}")) {
         let rows = |store: &Store| {

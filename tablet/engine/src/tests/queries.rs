@@ -12,8 +12,9 @@ fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, 
     let min = Aggregate { function: Function::Min, column: Some(0) };
     let every = TimeBuckets::parse("1ms").unwrap();
     let query = Query::new(&columns, vec![rows, min], vec![], every, None).unwrap();
-    let (mut answer, mut cursor, mut requests) =
-        (QueryResult::new(&query, &columns), Bytes::new(), 0);
+    let mut answer = QueryResult::new(&query, &columns);
+    let mut cursor = Bytes::new();
+    let mut requests = 0;
     loop {
         let range = QueryRange { key, cursor: &cursor, ..QueryRange::default() };
         let view = store.view_query(0, &(&query).into(), range, 0).unwrap();
@@ -86,7 +87,8 @@ fn request_ends_at_a_timestamp_boundary_if_possible() {
         let query =
             Query::new(columns, vec![all; 64], vec![], TimeBuckets::parse("1d").unwrap(), None)
                 .unwrap();
-        let (mut counts, mut cursor) = (Vec::new(), Bytes::new());
+        let mut counts = Vec::new();
+        let mut cursor = Bytes::new();
         while counts.is_empty() || !cursor.is_empty() {
             let range =
                 QueryRange { cursor: &cursor, concurrent_writes: true, ..QueryRange::default() };

@@ -56,10 +56,8 @@ fn apply_in_steps(
 fn populated_store(scene: &mut LogFixture, table: &Table) -> Store {
     let mut store = Store::new(Arc::new(table.clone()));
     let row = |n: u64| {
-        let (a, b) = (
-            if n.is_multiple_of(2) { "even" } else { "odd" },
-            format!("b{}", n % SECOND_INDEX_KEYS),
-        );
+        let a = if n.is_multiple_of(2) { "even" } else { "odd" };
+        let b = format!("b{}", n % SECOND_INDEX_KEYS);
         row(table, a, &b, 1 + n)
     };
     let rows = (0..2 * ROWS_PER_KEY).map(row).collect();
@@ -83,7 +81,8 @@ fn deletion(store: &Store, request: pb::DeleteRequest) -> Bytes {
 
 #[test]
 fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = populated_store(&mut scene, &table);
     let even = pb::Dimension { index: 0, key: Bytes::from_static(b"even") };
     let body = deletion(&store, pb::DeleteRequest { dimensions: vec![even], ..Default::default() });
@@ -108,7 +107,8 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
 /// Regression test: a step searched over 200 keys, and so delayed the puts to other tables of the shard.
 #[test]
 fn a_step_of_a_deletion_searches_few_keys_of_another_index() {
-    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(by_two_columns())));
+    let mut scene = large_log();
+    let mut store = Store::new(Arc::new(by_two_columns()));
     put_same_time_rows(&mut scene, &mut store, 0..1000);
     let key = pb::Dimension { index: 0, key: Bytes::from_static(b"a") };
     let body = deletion(&store, pb::DeleteRequest { dimensions: vec![key], ..Default::default() });
@@ -124,7 +124,8 @@ fn a_step_of_a_deletion_searches_few_keys_of_another_index() {
 /// Regression test: the deletion scanned all rows with the same timestamp for each row that it deleted.
 #[test]
 fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
     const ROWS: u64 = 10_000;
     let rows: Vec<pb::Row> = (0..ROWS).map(|n| row(&table, "a", &format!("b{n}"), 1)).collect();
@@ -163,7 +164,8 @@ fn put_same_time_rows(
 /// Regression test: each row was compared with all others of its timestamp, which blocked the tablet for minutes.
 #[test]
 fn a_put_if_absent_reads_the_rows_with_its_timestamp_once() {
-    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(by_two_columns())));
+    let mut scene = large_log();
+    let mut store = Store::new(Arc::new(by_two_columns()));
     // A step reads at most 8,192 stored values, so few steps mean few reads.
     assert_eq!(put_same_time_rows(&mut scene, &mut store, (0..9000).chain(0..1000)), 5);
     assert_eq!(store.take_skipped_rows().pop(), Some(9000..10_000));
@@ -175,7 +177,8 @@ fn a_put_if_absent_reads_the_rows_with_its_timestamp_once() {
 
 #[test]
 fn reads_wait_while_a_short_put_searches_for_duplicates() {
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
     put_same_time_rows(&mut scene, &mut store, 0..5000);
     store.same_time_rows = None;
@@ -192,14 +195,16 @@ fn reads_wait_while_a_short_put_searches_for_duplicates() {
 fn a_row_that_expires_during_a_put_if_absent_is_stored_again() {
     let mut table = by_two_columns();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 20 };
-    let (mut scene, mut store) = (large_log(), Store::new(Arc::new(table)));
+    let mut scene = large_log();
+    let mut store = Store::new(Arc::new(table));
     put_same_time_rows(&mut scene, &mut store, (0..30).chain([25, 0]));
     assert_eq!(store.take_skipped_rows().pop(), Some(30..31));
 }
 
 #[test]
 fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
     const KEYS: u64 = 3000;
     let row = |n: u64| row(&table, &format!("a{}", n % KEYS), "b", 1 + n / KEYS);
@@ -222,7 +227,8 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
 #[test]
 fn the_steps_of_a_long_entry_decode_each_item_only_a_few_times() {
     const ITEMS: usize = 30_000;
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
     let rows: Vec<pb::Row> = (0..ITEMS).map(|n| row(&table, &format!("a{n}"), "b", 1)).collect();
     let named = |row: &pb::Row| pb::DeletedRow {
@@ -250,7 +256,8 @@ fn the_steps_of_a_long_entry_decode_each_item_only_a_few_times() {
 #[test]
 fn rows_without_a_timestamp_are_searched_step_by_step() {
     const ROWS: u64 = 40_000;
-    let (mut scene, table) = (large_log(), by_two_columns());
+    let mut scene = large_log();
+    let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
     let row = |n: u64| row(&table, "a", &format!("b{}", n % 4), 1 + n);
     let put = pb::PutRequest { rows: (0..ROWS).map(row).collect(), ..Default::default() };

@@ -144,8 +144,10 @@ impl<'a> History<'a> {
 
     fn flush(&mut self) {
         self.trim_subject();
-        let (max_merged_bytes, id) = (self.pick(&[0, 0, 0, 4 << 10]), self.rng.random());
-        let (dir, log) = (self.run_dir.path(), &self.fixture.log);
+        let max_merged_bytes = self.pick(&[0, 0, 0, 4 << 10]);
+        let id = self.rng.random();
+        let dir = self.run_dir.path();
+        let log = &self.fixture.log;
         let mut create = |fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>| {
             create_run(dir, self.rng.random(), fill)
         };
@@ -166,7 +168,8 @@ impl<'a> History<'a> {
     /// Flushes a slice: the subject continues with the new runs, which no manifest lists.
     fn flush_slice(&mut self) {
         self.subject.trim_memtable_keys(&|| false).unwrap();
-        let (dir, log) = (self.run_dir.path(), &self.fixture.log);
+        let dir = self.run_dir.path();
+        let log = &self.fixture.log;
         let runs = self.subject.flush(log, 0, &mut |fill| create_run(dir, self.rng.random(), fill));
         self.subject.adopt_flushed_runs(runs.unwrap());
     }
@@ -268,7 +271,8 @@ impl<'a> History<'a> {
 fn check_histories(kind: TableKind, level: Level) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first_seed = number("STELA_SEED").unwrap_or_else(rand::random);
-    let (histories, mut coverage) = (number("STELA_HISTORIES").unwrap_or(4), Coverage::default());
+    let histories = number("STELA_HISTORIES").unwrap_or(4);
+    let mut coverage = Coverage::default();
     let is_covered = |coverage: &Coverage| {
         let Coverage { page_faults, rows_removed_during_merges, unmet_conditions, .. } = coverage;
         let mut counts = vec![page_faults, rows_removed_during_merges, unmet_conditions];

@@ -43,12 +43,16 @@ impl History<'_> {
     /// Compares a get, a scan and the counts of one key.
     pub(super) fn compare_key_reads(&mut self, context: &str) {
         use Match::{Eq, Ge, Gt, Le, Lt};
-        let (pb::Dimension { index, key }, now) = (self.earlier_key(), self.now);
-        let (a, b) = (self.time(), self.time());
-        let (newest, oldest) = (self.pick(&[0, a.max(b), a.max(b)]), self.pick(&[0, a.min(b)]));
+        let pb::Dimension { index, key } = self.earlier_key();
+        let now = self.now;
+        let a = self.time();
+        let b = self.time();
+        let newest = self.pick(&[0, a.max(b), a.max(b)]);
+        let oldest = self.pick(&[0, a.min(b)]);
         let context = (context, index, &key);
 
-        let (kind, oldest_kind) = (self.pick(&[Eq, Le, Lt, Gt, Ge]), self.pick(&[Eq, Gt, Ge, Ge]));
+        let kind = self.pick(&[Eq, Le, Lt, Gt, Ge]);
+        let oldest_kind = self.pick(&[Eq, Gt, Ge, Ge]);
         let get = Get { ts: newest, kind, oldest, oldest_kind };
         _ = self.compare((context, get), |store, log| {
             store.find(log, index, &key, &get, now).map(|found| found.read().unwrap())
@@ -66,13 +70,15 @@ impl History<'_> {
             bytes: self.pick(&[200, 1 << 20, 1 << 20]),
         };
         let scanned = self.compare((context, range), |store, log| {
-            let (found, mut rows) = (store.find_range(log, index, &key, range, now).ok()?, vec![]);
+            let found = store.find_range(log, index, &key, range, now).ok()?;
+            let mut rows = vec![];
             let rest = found.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))));
             Some((rows, rest.unwrap()))
         });
         self.coverage.rows_read += scanned.map_or(0, |(rows, _)| rows.len() as u64);
 
-        let (newest_kind, oldest_kind) = (self.pick(&[Le, Lt]), self.pick(&[Gt, Ge]));
+        let newest_kind = self.pick(&[Le, Lt]);
+        let oldest_kind = self.pick(&[Gt, Ge]);
         let filter =
             CountFilter { newest, newest_kind, oldest, oldest_kind, distinct: self.rng.random() };
         self.compare((context, filter), |store, _| {
@@ -86,7 +92,8 @@ impl History<'_> {
 
     /// Reads an index to its end, taking each page from the next of `stores`.
     fn traverse(&self, stores: &[&Store], index: u32, first: PageRequest<'_>) -> Vec<PageRow> {
-        let (mut rows, mut cursor) = (Vec::new(), Bytes::copy_from_slice(first.cursor));
+        let mut rows = Vec::new();
+        let mut cursor = Bytes::copy_from_slice(first.cursor);
         for (number, store) in stores.iter().cycle().enumerate() {
             let skip_key = first.skip_key && number == 0;
             let request = PageRequest { cursor: &cursor, skip_key, ..first };
@@ -112,7 +119,8 @@ impl History<'_> {
                 distinct: self.rng.random_ratio(1, 4),
                 newest: self.rng.random_ratio(1, 6),
             };
-            let (oracle, subject) = (&self.oracle, &self.subject);
+            let oracle = &self.oracle;
+            let subject = &self.subject;
             let expected = self.traverse(&[oracle], index, request);
             // A cursor must stay valid on a replica that stores its rows differently.
             for stores in [&[subject][..], &[subject, oracle]] {
@@ -143,7 +151,9 @@ impl History<'_> {
         let columns = self.oracle.table().columns.clone();
         let valid = (0..20).find_map(|_| self.query_text().to_query(&columns, None).ok());
         let Some(query): Option<Query> = valid else { return };
-        let (pb::Dimension { index, key }, a, b) = (self.earlier_key(), self.time(), self.time());
+        let pb::Dimension { index, key } = self.earlier_key();
+        let a = self.time();
+        let b = self.time();
         let range = QueryRange {
             key: self.rng.random_bool(0.5).then_some(&key[..]),
             start: self.pick(&[0, a.min(b)]),
@@ -163,7 +173,8 @@ impl History<'_> {
     ) {
         let columns = &self.oracle.table().columns;
         let run = |store: &Store| -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
-            let (mut result, mut cursor) = (QueryResult::new(query, columns), Bytes::new());
+            let mut result = QueryResult::new(query, columns);
+            let mut cursor = Bytes::new();
             loop {
                 let range = QueryRange { cursor: &cursor, ..range };
                 let view = store.view_query(index, &query.into(), range, self.now)?;

@@ -120,7 +120,8 @@ impl History<'_> {
 
     /// Puts enough rows to span several blocks and several steps, under either few or many keys.
     pub(super) fn bulk_put(&mut self) {
-        let (keys, if_absent) = (self.pick(&[1, 2, 2000]), self.rng.random_ratio(1, 4));
+        let keys = self.pick(&[1, 2, 2000]);
+        let if_absent = self.rng.random_ratio(1, 4);
         let rows = (0..self.rng.random_range(300..800)).map(|_| self.new_row(keys)).collect();
         self.submit_put(rows, if_absent, None);
     }
@@ -183,7 +184,8 @@ impl History<'_> {
     /// Deletes a time range from all keys.
     pub(super) fn delete_times(&mut self) {
         let names: Vec<_> = self.schema.live_indexes().map(|(_, it)| it.ts.clone()).collect();
-        let (ts_name, times) = (self.pick(&names).unwrap_or_default(), self.time_range());
+        let ts_name = self.pick(&names).unwrap_or_default();
+        let times = self.time_range();
         self.submit_delete(pb::DeleteRequest { ts_name, ..times });
     }
 
@@ -213,11 +215,13 @@ impl History<'_> {
     /// Adds a column, adds an index, or deletes an index other than the first.
     pub(super) fn change_schema(&mut self) {
         use ColumnType::{BigInt, Bool, Float, Varchar};
-        let (columns, indexes) = (self.schema.columns.len(), self.schema.indexes.len());
+        let columns = self.schema.columns.len();
+        let indexes = self.schema.indexes.len();
         match self.rng.random_range(0..5) {
             0..2 if indexes < MAX_INDEXES => {
                 let index = self.schema.indexes[self.rng.random_range(0..indexes)].clone();
-                let (name, added) = (format!("i{indexes}"), Added { version: 1, filling: false });
+                let name = format!("i{indexes}");
+                let added = Added { version: 1, filling: false };
                 self.schema.indexes.push(schema::Index { name, added, deleted: false, ..index });
             }
             2 => self.schema.indexes[self.rng.random_range(1..indexes)].deleted = true,
