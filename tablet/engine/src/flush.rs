@@ -67,9 +67,9 @@ impl Store {
         };
         let merged_runs = layers.iter().take_while(fits).count();
 
-        let points = memtable.iter_from(b"").flat_map(|(_, list)| list.iter_from(0));
+        let pointers = memtable.iter_from(b"").flat_map(|(_, list)| list.iter_from(0));
         let values =
-            ValueFiles::new(log, self.snapshot.as_ref(), points.map(|point| point.position));
+            ValueFiles::new(log, self.snapshot.as_ref(), pointers.map(|pointer| pointer.position));
         let file = create_run(&mut |sink| {
             write_run(sink, &self.table, Some((memtable, &values)), &layers[..merged_runs])
         })?;

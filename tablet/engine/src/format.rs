@@ -15,7 +15,7 @@ pub enum Format {
 /// The format level from which log entries determine which rows expire.
 pub const LOGGED_EXPIRY_LEVEL: Level = Level(2);
 
-/// The format level from which every entry records its admission time.
+/// The format level from which every entry records when its leader accepted it.
 pub(crate) const TIMED_ENTRIES_LEVEL: Level = Level(2);
 
 /// The format level from which a put can use a single-request session.

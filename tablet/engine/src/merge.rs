@@ -76,8 +76,8 @@ impl<'a> Splice<'a> {
     }
 }
 
-/// Returns the dead rows of a merged run: those that have died since the merge read its inputs. `inputs` are the inputs as
-/// the merge saw them, and `current` the same runs now.
+/// Returns the dead rows of a merged run: those that have died since the merge read its inputs. `inputs` are the inputs
+/// as the merge saw them, and `current` the same runs now.
 ///
 /// # Errors
 /// Fails if a run is corrupt.

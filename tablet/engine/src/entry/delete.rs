@@ -12,7 +12,7 @@ use super::{
 pub struct Deletes<'a> {
     pub(super) cursor: Cursor<'a>,
     pub(super) plain: bool,
-    /// The wall-clock time of admission in milliseconds, or 0 if unknown.
+    /// The wall-clock time at which the leader accepted the entry in milliseconds, or 0 if unknown.
     pub now: u64,
     /// Whether the rows are removed from all indexes.
     pub everywhere: bool,

@@ -10,7 +10,7 @@ use super::Cursor;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expiry<'a> {
     pub(super) cursor: Cursor<'a>,
-    /// The wall-clock time of admission, in milliseconds.
+    /// The wall-clock time at which the leader accepted the entry, in milliseconds.
     pub now: u64,
 }
 

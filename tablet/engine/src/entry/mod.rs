@@ -19,17 +19,17 @@
 //!
 //! Integers are little endian. Kinds 1 and 2 come from earlier versions and can still be read.
 //!
-//! [`writer`] encodes a body, and [`Entry::parse`] reads it with a [`cursor`]. Its content is described by [`put`] (with
-//! [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`] or [`markers`].
+//! [`writer`] encodes a body, and [`Entry::parse`] reads it with a [`cursor`]. Its content is described by [`put`]
+//! (with [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`] or [`markers`].
 //!
 //! **Invariants**
-//! * From format level 2, every entry records when its leader admitted it, which enables point-in-time restore.
+//! * From format level 2, every entry records when its leader accepted it, which enables point-in-time restore.
 //! * Each dimension contains its timestamp, so a put can be applied without a schema and without decoding rows.
 //! * Deletions and conditional puts record the leader's wall-clock time and the TTL, so that every replica matches the
 //!   same rows.
 //! * Only entries make rows expire, so that every replica removes the same rows. From format level 5 they set rules for
 //!   entire indexes, and before that each covers a range of key hashes.
-//! * A value keeps the checksum from the leader that admitted it. The tablet that serves a read verifies it.
+//! * A value keeps the checksum from the leader that accepted it. The tablet that serves a read verifies it.
 //! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
 //! * An index entry needs only the position of a value's length field ([`Row::value_offset`]) to read the value.
 
@@ -90,7 +90,7 @@ const NO_TIMESTAMP: u64 = u64::MAX;
 #[error("malformed entry: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// Returns the wall-clock time (ms) at which the leader admitted an entry, or 0 if the entry does not record it.
+/// Returns the wall-clock time (ms) at which the leader accepted an entry, or 0 if the entry does not record it.
 #[must_use]
 pub fn admitted_at(body: &[u8]) -> u64 {
     let time = body.get(HEADER_BYTES..).and_then(|rest| rest.first_chunk());

@@ -14,7 +14,8 @@ pub struct Rows<'a> {
     pub(super) merge: Option<MergeTerms<'a>>,
 }
 
-/// The condition under which a put stores its rows. The `u64` is the wall-clock time of admission, in milliseconds.
+/// The condition under which a put stores its rows. The `u64` is the wall-clock time at which the leader accepted the
+/// entry, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PutCondition {
     /// All rows are stored unconditionally.

@@ -16,7 +16,7 @@ use super::{Cursor, Expected, PutCondition, REPLACING, Rows, Writer};
 /// The time and the TTL of each index that apply when replaced rows are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplaceTerms<'a> {
-    /// The wall-clock time of admission, in milliseconds.
+    /// The wall-clock time at which the leader accepted the entry, in milliseconds.
     pub now: u64,
     ttls: Cursor<'a>,
 }

@@ -1,6 +1,6 @@
 //! The expiry rules that the log has set for one index, and how far this replica has acted on them.
 //!
-//! From format level 5, the leader logs rules instead of the keys that have expired rows (R42). While a rule is in force,
+//! From format level 5, the leader logs rules instead of the keys that have expired rows (R42). While a rule is active,
 //! every row that it selects counts as removed, including rows that are put later. No read or entry can observe such a
 //! row, so each replica frees its space whenever that is cheapest.
 //!
@@ -9,7 +9,7 @@
 //! * A lifted rule by position would hide more rows with every put, so the entry that lifts it removes its rows.
 //!
 //! **Invariants**
-//! * The rules in force are the same on all replicas. The other fields describe only this replica's files.
+//! * The active rules are the same on all replicas. The other fields describe only this replica's files.
 //! * The [effective](IndexExpiry::effective) rules cover `trimmed` and the rules of the pass.
 
 use std::ops::RangeInclusive;
@@ -68,7 +68,7 @@ impl IndexExpiry {
         self.in_force.iter().filter(|rule| rule.position > 0 && !new_rules.cover(*rule)).collect()
     }
 
-    /// Puts new rules in force. The rows of the [rules by position that they lift](Self::lifted_by_position) must be
+    /// Activates new rules. The rows of the [rules by position that they lift](Self::lifted_by_position) must be
     /// gone. `oldest` is a lower bound of the timestamps in the index.
     pub(crate) fn set_rules(&mut self, new_rules: ExpiryRules, oldest: Option<u64>) {
         let is_still_needed = |cutoff: &u64| {

@@ -1,10 +1,10 @@
-//! The rows of one key, as points (timestamp and value position). They are ordered newest first, and for equal
+//! The rows of one key, as pointers (timestamp and value position). They are ordered newest first, and for equal
 //! timestamps the latest insert comes first.
 //!
-//! The newest point is stored inline, so a key with one row needs no allocation. Older points are in a [`Tree`], which
-//! is a single array until it grows large. List positions count from the newest row, which has position 0.
+//! The newest pointer is stored inline, so a key with one row needs no allocation. Older pointers are in a [`Tree`],
+//! which is a single array until it grows large. List positions count from the newest row, which has position 0.
 //!
-//! **Invariant**: no point in the tree is newer than `newest`.
+//! **Invariant**: no pointer in the tree is newer than `newest`.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -24,8 +24,8 @@ pub(crate) struct List {
 impl List {
     /// Creates a list with one row.
     #[must_use]
-    pub(crate) fn new(point: RowPointer) -> Self {
-        Self { newest: point, older: Tree::default() }
+    pub(crate) fn new(pointer: RowPointer) -> Self {
+        Self { newest: pointer, older: Tree::default() }
     }
 
     /// Builds a list, without spare capacity, from rows ordered newest first. Returns `None` if `rows` is empty or out
@@ -35,22 +35,22 @@ impl List {
         mut rows: impl DoubleEndedIterator<Item = RowPointer> + ExactSizeIterator,
     ) -> Option<Self> {
         let newest = rows.next()?;
-        let mut points = Vec::with_capacity(rows.len());
-        points.extend(rows.rev());
+        let mut pointers = Vec::with_capacity(rows.len());
+        pointers.extend(rows.rev());
 
-        let second_newest_ts = points.last().map_or(0, |point: &RowPointer| point.ts);
-        if second_newest_ts > newest.ts || !points.is_sorted_by_key(|point| point.ts) {
+        let second_newest_ts = pointers.last().map_or(0, |pointer: &RowPointer| pointer.ts);
+        if second_newest_ts > newest.ts || !pointers.is_sorted_by_key(|pointer| pointer.ts) {
             return None;
         }
-        Some(Self { newest, older: Tree::new(points) })
+        Some(Self { newest, older: Tree::new(pointers) })
     }
 
     /// Adds a row.
-    pub(crate) fn insert(&mut self, point: RowPointer) {
-        let older = if point.ts >= self.newest.ts {
-            std::mem::replace(&mut self.newest, point)
+    pub(crate) fn insert(&mut self, pointer: RowPointer) {
+        let older = if pointer.ts >= self.newest.ts {
+            std::mem::replace(&mut self.newest, pointer)
         } else {
-            point
+            pointer
         };
         self.older.insert(older);
     }
@@ -96,7 +96,7 @@ impl List {
         newest.into_iter().chain(self.older.descend(self.older.len().saturating_sub(skip)))
     }
 
-    /// Returns a list that has at least the `count` newest rows, and the number of points that were copied for it.
+    /// Returns a list that has at least the `count` newest rows, and the number of pointers that were copied for it.
     #[must_use]
     pub(crate) fn copy_newest(&self, count: usize) -> (Self, usize) {
         if count > LEAF_CAPACITY {
@@ -105,11 +105,11 @@ impl List {
 
         let count = count.clamp(1, self.len());
         let older = match &self.older {
-            Tree::Leaf(points) => points[points.len() - (count - 1)..].to_vec(),
+            Tree::Leaf(pointers) => pointers[pointers.len() - (count - 1)..].to_vec(),
             Tree::Node(_) => {
-                let mut points: Vec<_> = self.iter_from(1).take(count - 1).collect();
-                points.reverse();
-                points
+                let mut pointers: Vec<_> = self.iter_from(1).take(count - 1).collect();
+                pointers.reverse();
+                pointers
             }
         };
         (Self { newest: self.newest, older: Tree::Leaf(older) }, count)
@@ -160,9 +160,9 @@ mod tests {
     struct Naive(Vec<RowPointer>);
 
     impl Naive {
-        fn insert(&mut self, point: RowPointer) {
-            let at = self.0.iter().position(|p| p.ts <= point.ts).unwrap_or(self.0.len());
-            self.0.insert(at, point);
+        fn insert(&mut self, pointer: RowPointer) {
+            let at = self.0.iter().position(|p| p.ts <= pointer.ts).unwrap_or(self.0.len());
+            self.0.insert(at, pointer);
         }
     }
 
@@ -178,11 +178,11 @@ mod tests {
         let mut naive = Naive::default();
         let mut list = None;
         for (position, ts) in (0u64..).zip(times) {
-            let point = RowPointer { ts, position };
-            naive.insert(point);
+            let pointer = RowPointer { ts, position };
+            naive.insert(pointer);
             match &mut list {
-                None => list = Some(List::new(point)),
-                Some(list) => list.insert(point),
+                None => list = Some(List::new(pointer)),
+                Some(list) => list.insert(pointer),
             }
         }
         (list.unwrap(), naive)
@@ -211,17 +211,17 @@ mod tests {
             // Insert a long ascending sequence, followed by some random timestamps.
             let (mut list, mut naive) = inserted((0..3000).map(|i| i * span / 3000));
             for (position, ts) in (10_000..).zip(times) {
-                let point = RowPointer { ts: ts * span / 400, position };
-                list.insert(point);
-                naive.insert(point);
+                let pointer = RowPointer { ts: ts * span / 400, position };
+                list.insert(pointer);
+                naive.insert(pointer);
             }
             check(&list, &naive, at, span / 2);
             list.keep(keep);
             naive.0.truncate(keep.max(1));
             check(&list, &naive, at, span / 2);
-            let point = RowPointer { ts: span / 3, position: 1 };
-            list.insert(point);
-            naive.insert(point);
+            let pointer = RowPointer { ts: span / 3, position: 1 };
+            list.insert(pointer);
+            naive.insert(pointer);
             check(&list, &naive, 0, span / 3);
         }
     }
@@ -234,15 +234,15 @@ mod tests {
                 List::ordered(list.iter_from(0).collect::<Vec<_>>().into_iter()).unwrap();
             check(&again, &naive, 3, 50);
             assert!(again.heap() <= list.heap());
-            let point = RowPointer { ts: 51, position: 1 };
-            again.insert(point);
-            naive.insert(point);
+            let pointer = RowPointer { ts: 51, position: 1 };
+            again.insert(pointer);
+            naive.insert(pointer);
             check(&again, &naive, 0, 50);
         }
-        let point = |ts| RowPointer { ts, position: 0 };
+        let pointer = |ts| RowPointer { ts, position: 0 };
         assert!(List::ordered([].into_iter()).is_none());
-        assert!(List::ordered([point(1), point(2)].into_iter()).is_none());
-        assert!(List::ordered([point(9), point(1), point(2)].into_iter()).is_none());
+        assert!(List::ordered([pointer(1), pointer(2)].into_iter()).is_none());
+        assert!(List::ordered([pointer(9), pointer(1), pointer(2)].into_iter()).is_none());
     }
 
     #[test]

@@ -74,14 +74,14 @@ struct Slot {
 pub(crate) struct PendingRow {
     hash: u64,
     key: Key,
-    point: RowPointer,
+    pointer: RowPointer,
 }
 
 impl PendingRow {
     /// Creates a pending row and hashes its key.
     #[must_use]
-    pub(crate) fn new(key: &[u8], point: RowPointer) -> Self {
-        Self { hash: hash(key), key: Key::from_slice(key), point }
+    pub(crate) fn new(key: &[u8], pointer: RowPointer) -> Self {
+        Self { hash: hash(key), key: Key::from_slice(key), pointer }
     }
 
     /// Returns the hash of the row's key.
@@ -183,7 +183,7 @@ impl Memtable {
 
     /// Inserts a row of a batch.
     pub(crate) fn insert_pending(&mut self, row: &PendingRow) {
-        self.insert_hashed(row.hash, &row.key, row.point);
+        self.insert_hashed(row.hash, &row.key, row.pointer);
     }
 
     /// Inserts a row. Returns the key's hash if the key now has clearly more than `row_limit` rows, and should be
@@ -191,28 +191,28 @@ impl Memtable {
     pub(crate) fn insert(
         &mut self,
         key: &[u8],
-        point: RowPointer,
+        pointer: RowPointer,
         row_limit: usize,
     ) -> Option<u64> {
         let hash = hash(key);
-        let rows = self.insert_hashed(hash, key, point);
+        let rows = self.insert_hashed(hash, key, pointer);
         (rows == row_limit.saturating_add(row_limit / 8 + SURPLUS_ROWS)).then_some(hash)
     }
 
     /// Inserts a row and returns the key's new row count.
-    fn insert_hashed(&mut self, hash: u64, key: &[u8], point: RowPointer) -> usize {
+    fn insert_hashed(&mut self, hash: u64, key: &[u8], pointer: RowPointer) -> usize {
         self.rows += 1;
-        self.note_timestamp(point.ts);
+        self.note_timestamp(pointer.ts);
 
         let Some(slot) = self.bucket(hash).and_then(|bucket| bucket.find(tag(hash), key)) else {
-            self.add(hash, Slot { key: Key::from_slice(key), list: List::new(point) });
+            self.add(hash, Slot { key: Key::from_slice(key), list: List::new(pointer) });
             return 1;
         };
 
         let entry = self.entry(hash);
         let list = &mut self.buckets[self.directory[entry] as usize].slots[slot].list;
         let heap_before = list.heap();
-        list.insert(point);
+        list.insert(pointer);
         self.heap = self.heap + list.heap() - heap_before;
         list.len()
     }
@@ -528,10 +528,10 @@ mod tests {
     }
 
     /// Newest first; with equal times the newest insert first.
-    fn ordered(points: &[RowPointer]) -> Vec<RowPointer> {
-        let mut points: Vec<RowPointer> = points.iter().rev().copied().collect();
-        points.sort_by_key(|p| std::cmp::Reverse(p.ts));
-        points
+    fn ordered(pointers: &[RowPointer]) -> Vec<RowPointer> {
+        let mut pointers: Vec<RowPointer> = pointers.iter().rev().copied().collect();
+        pointers.sort_by_key(|p| std::cmp::Reverse(p.ts));
+        pointers
     }
 
     fn sweep(index: &mut Memtable, ttl: &Retention, now: u64) {
@@ -587,12 +587,12 @@ mod tests {
                     }
                     Operation::Take(number, from, to) if !swept => {
                         index.change(&key(number), |list| list.remove(from..to));
-                        let points = naive.entry(key(number)).or_default();
-                        let mut kept = ordered(points);
+                        let pointers = naive.entry(key(number)).or_default();
+                        let mut kept = ordered(pointers);
                         let to = to.min(kept.len());
                         kept.drain(from.min(to)..to);
-                        points.retain(|p| kept.contains(p));
-                        naive.retain(|_, points| !points.is_empty());
+                        pointers.retain(|p| kept.contains(p));
+                        naive.retain(|_, pointers| !pointers.is_empty());
                     }
                     Operation::Take(..) => {}
                     // The sweep may leave expired rows, but must keep all others.
@@ -602,9 +602,9 @@ mod tests {
                     }
                 }
             }
-            for (key, points) in &naive {
+            for (key, pointers) in &naive {
                 let list = index.get(key).unwrap();
-                let expected = ordered(points);
+                let expected = ordered(pointers);
                 let kept: Vec<RowPointer> = list.iter_from(0).collect();
                 let live = if swept { expected.len().min(usize::try_from(lat).unwrap()) } else { expected.len() };
                 prop_assert!(kept.len() >= live);

@@ -1,14 +1,14 @@
-//! A counted B+ tree of row pointers (points), which starts as a single array. Points are sorted by ascending
+//! A counted B+ tree of row pointers, which starts as a single array. Pointers are sorted by ascending
 //! timestamp, and equal timestamps by insertion order.
 //!
-//! The tree is designed for keys with many rows: an insertion shifts the points of at most one leaf. Finding the point
-//! with a given rank, or counting the points up to a timestamp, takes O(log n). The oldest points are removed leaf by
-//! leaf. Appending to a full leaf starts a new leaf instead of splitting it in half, because new points are usually the
-//! newest.
+//! The tree is designed for keys with many rows: an insertion shifts the pointers of at most one leaf. Finding the
+//! pointer with a given rank, or counting the pointers up to a timestamp, takes O(log n). The oldest pointers are
+//! removed leaf by leaf. Appending to a full leaf starts a new leaf instead of splitting it in half, because new
+//! pointers are usually the newest.
 //!
 //! **Invariants**: Only the root may be empty. A leaf has at most `LEAF_CAPACITY` points, and a node at most
-//! `MAX_CHILDREN` children. A child's `min_ts` is not newer than any of its own points, and not older than any point of
-//! the previous child. Leaves may be at different depths after a removal.
+//! `MAX_CHILDREN` children. A child's `min_ts` is not newer than any of its own pointers, and not older than any
+//! pointer of the previous child. Leaves may be at different depths after a removal.
 //!
 //! This is an order-statistic tree (Cormen et al., *Introduction to Algorithms*, ch. 14) built on a B+ tree.
 
@@ -17,17 +17,17 @@ use std::sync::Arc;
 
 use super::list::RowPointer;
 
-/// The maximum number of points in a leaf.
+/// The maximum number of pointers in a leaf.
 pub(crate) const LEAF_CAPACITY: usize = 512;
 /// The maximum number of children of a node.
 const MAX_CHILDREN: usize = 64;
 
-/// A tree of points. A clone copies at most one leaf, and shares the nodes until either tree changes them.
+/// A tree of pointers. A clone copies at most one leaf, and shares the nodes until either tree changes them.
 #[derive(Clone, Debug)]
 pub(crate) enum Tree {
-    /// All points in one array.
+    /// All pointers in one array.
     Leaf(Vec<RowPointer>),
-    /// Points in several subtrees.
+    /// Pointers in several subtrees.
     Node(Arc<Node>),
 }
 
@@ -52,34 +52,34 @@ impl Default for Tree {
     }
 }
 
-/// Reserves space for one more point. A full leaf array grows by a quarter.
-fn grow(points: &mut Vec<RowPointer>) {
-    if points.len() == points.capacity() {
-        points.reserve_exact((points.len() / 4).max(2).min(LEAF_CAPACITY - points.len()));
+/// Reserves space for one more pointer. A full leaf array grows by a quarter.
+fn grow(pointers: &mut Vec<RowPointer>) {
+    if pointers.len() == pointers.capacity() {
+        pointers.reserve_exact((pointers.len() / 4).max(2).min(LEAF_CAPACITY - pointers.len()));
     }
 }
 
-/// Returns the index at which to insert a point with timestamp `ts`, which is after all points that are not newer.
-fn insertion_index(points: &[RowPointer], ts: u64) -> usize {
-    // New points are usually the newest.
-    match points.last() {
-        Some(last) if last.ts > ts => points.partition_point(|point| point.ts <= ts),
-        _ => points.len(),
+/// Returns the index at which to insert a pointer with timestamp `ts`, which is after all pointers that are not newer.
+fn insertion_index(pointers: &[RowPointer], ts: u64) -> usize {
+    // New pointers are usually the newest.
+    match pointers.last() {
+        Some(last) if last.ts > ts => pointers.partition_point(|pointer| pointer.ts <= ts),
+        _ => pointers.len(),
     }
 }
 
 impl Tree {
-    /// Builds a tree from sorted points, without spare capacity.
+    /// Builds a tree from sorted pointers, without spare capacity.
     #[must_use]
-    pub(crate) fn new(mut points: Vec<RowPointer>) -> Self {
-        if points.len() <= LEAF_CAPACITY {
-            points.shrink_to_fit();
-            return Self::Leaf(points);
+    pub(crate) fn new(mut pointers: Vec<RowPointer>) -> Self {
+        if pointers.len() <= LEAF_CAPACITY {
+            pointers.shrink_to_fit();
+            return Self::Leaf(pointers);
         }
 
         // Each level groups the trees of the one below, until only the root remains.
         let mut level: Vec<Self> =
-            points.chunks(LEAF_CAPACITY).map(|chunk| Self::Leaf(chunk.to_vec())).collect();
+            pointers.chunks(LEAF_CAPACITY).map(|chunk| Self::Leaf(chunk.to_vec())).collect();
         while level.len() > 1 {
             let mut rest = level.into_iter();
             level = std::iter::from_fn(|| {
@@ -101,21 +101,21 @@ impl Tree {
 
     fn min_ts(&self) -> u64 {
         match self {
-            Self::Leaf(points) => points.first().map_or(0, |point| point.ts),
+            Self::Leaf(pointers) => pointers.first().map_or(0, |pointer| pointer.ts),
             Self::Node(node) => node.children.first().map_or(0, |child| child.min_ts),
         }
     }
 
-    /// Returns the number of points.
+    /// Returns the number of pointers.
     #[must_use]
     pub(crate) fn len(&self) -> usize {
         match self {
-            Self::Leaf(points) => points.len(),
+            Self::Leaf(pointers) => pointers.len(),
             Self::Node(node) => node.len,
         }
     }
 
-    /// Returns whether the tree has no points.
+    /// Returns whether the tree has no pointers.
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
@@ -125,55 +125,55 @@ impl Tree {
     #[must_use]
     pub(crate) fn heap_bytes(&self) -> usize {
         match self {
-            Self::Leaf(points) => points.capacity() * size_of::<RowPointer>(),
+            Self::Leaf(pointers) => pointers.capacity() * size_of::<RowPointer>(),
             Self::Node(node) => node.heap_bytes,
         }
     }
 
-    /// Inserts a point after all points that are not newer.
-    pub(crate) fn insert(&mut self, point: RowPointer) {
-        if let Some(right) = self.insert_or_split(point) {
+    /// Inserts a pointer after all pointers that are not newer.
+    pub(crate) fn insert(&mut self, pointer: RowPointer) {
+        if let Some(right) = self.insert_or_split(pointer) {
             let left = std::mem::take(self);
             *self = Self::from_children(vec![left, right]);
         }
     }
 
-    /// Inserts a point. If the leaf or node overflows, splits it and returns the new right sibling.
-    fn insert_or_split(&mut self, point: RowPointer) -> Option<Self> {
-        let points = match self {
-            Self::Leaf(points) => points,
-            Self::Node(node) => return Arc::make_mut(node).insert_or_split(point),
+    /// Inserts a pointer. If the leaf or node overflows, splits it and returns the new right sibling.
+    fn insert_or_split(&mut self, pointer: RowPointer) -> Option<Self> {
+        let pointers = match self {
+            Self::Leaf(pointers) => pointers,
+            Self::Node(node) => return Arc::make_mut(node).insert_or_split(pointer),
         };
 
-        let index = insertion_index(points, point.ts);
-        if points.len() < LEAF_CAPACITY {
-            grow(points);
-            points.insert(index, point);
+        let index = insertion_index(pointers, pointer.ts);
+        if pointers.len() < LEAF_CAPACITY {
+            grow(pointers);
+            pointers.insert(index, pointer);
             return None;
         }
 
         // Appending to a full leaf starts a new one, so that rows in time order fill every leaf.
         if index == LEAF_CAPACITY {
-            return Some(Self::Leaf(vec![point]));
+            return Some(Self::Leaf(vec![pointer]));
         }
 
-        let mut right = points.split_off(LEAF_CAPACITY / 2);
-        points.shrink_to_fit();
+        let mut right = pointers.split_off(LEAF_CAPACITY / 2);
+        pointers.shrink_to_fit();
         let (half, index) = if index <= LEAF_CAPACITY / 2 {
-            (points, index)
+            (pointers, index)
         } else {
             (&mut right, index - LEAF_CAPACITY / 2)
         };
         grow(half);
-        half.insert(index, point);
+        half.insert(index, pointer);
         Some(Self::Leaf(right))
     }
 
-    /// Returns the number of points with a timestamp of at most `ts`.
+    /// Returns the number of pointers with a timestamp of at most `ts`.
     #[must_use]
     pub(crate) fn count_up_to(&self, ts: u64) -> usize {
         match self {
-            Self::Leaf(points) => insertion_index(points, ts),
+            Self::Leaf(pointers) => insertion_index(pointers, ts),
             Self::Node(node) => {
                 let index = node.child_index(ts);
                 let earlier_rows: usize =
@@ -184,10 +184,11 @@ impl Tree {
         }
     }
 
-    /// Returns the leaf that contains the point with this rank (0 is the oldest), and the point's index in that leaf.
+    /// Returns the leaf that contains the pointer with this rank (0 is the oldest), and the pointer's index in that
+    /// leaf.
     fn find_leaf(&self, mut rank: usize) -> (&[RowPointer], usize) {
         match self {
-            Self::Leaf(points) => (points, rank),
+            Self::Leaf(pointers) => (pointers, rank),
             Self::Node(node) => {
                 for child in &node.children {
                     let len = child.tree.len();
@@ -201,13 +202,13 @@ impl Tree {
         }
     }
 
-    /// Iterates over the `count` oldest points, newest first.
+    /// Iterates over the `count` oldest pointers, newest first.
     #[must_use]
     pub(crate) fn descend(&self, count: usize) -> DescendingIter<'_> {
         DescendingIter { tree: self, leaf: [].iter(), remaining: count.min(self.len()) }
     }
 
-    /// Removes the newest point.
+    /// Removes the newest pointer.
     pub(crate) fn pop(&mut self) -> Option<RowPointer> {
         let last = self.descend(self.len()).next();
         let len = self.len();
@@ -215,19 +216,19 @@ impl Tree {
         last
     }
 
-    /// Removes the points with these ranks, and frees their memory.
+    /// Removes the pointers with these ranks, and frees their memory.
     pub(crate) fn remove(&mut self, ranks: Range<usize>) {
         if ranks.is_empty() {
             return;
         }
 
         match self {
-            Self::Leaf(points) if ranks.start == 0 => {
-                *points = points.split_off(ranks.end.min(points.len()));
+            Self::Leaf(pointers) if ranks.start == 0 => {
+                *pointers = pointers.split_off(ranks.end.min(pointers.len()));
             }
-            Self::Leaf(points) => {
-                drop(points.drain(ranks.start..ranks.end.min(points.len())));
-                points.shrink_to_fit();
+            Self::Leaf(pointers) => {
+                drop(pointers.drain(ranks.start..ranks.end.min(pointers.len())));
+                pointers.shrink_to_fit();
             }
             Self::Node(node) => {
                 let node = Arc::make_mut(node);
@@ -248,13 +249,13 @@ impl Node {
             children_bytes + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
     }
 
-    /// Returns the index of the child for a point with timestamp `ts`, which is the last child whose lower bound is not
-    /// newer.
+    /// Returns the index of the child for a pointer with timestamp `ts`, which is the last child whose lower bound is
+    /// not newer.
     fn child_index(&self, ts: u64) -> usize {
         self.children.partition_point(|child| child.min_ts <= ts).saturating_sub(1)
     }
 
-    /// Removes the points with these ranks, and the children that become empty.
+    /// Removes the pointers with these ranks, and the children that become empty.
     fn remove(&mut self, ranks: Range<usize>) {
         let mut first_rank = 0;
         for child in &mut self.children {
@@ -274,13 +275,13 @@ impl Node {
         self.recompute_sizes();
     }
 
-    /// Inserts a point. If the node overflows, splits it and returns the new right sibling.
-    fn insert_or_split(&mut self, point: RowPointer) -> Option<Tree> {
-        let index = self.child_index(point.ts);
+    /// Inserts a pointer. If the node overflows, splits it and returns the new right sibling.
+    fn insert_or_split(&mut self, pointer: RowPointer) -> Option<Tree> {
+        let index = self.child_index(pointer.ts);
         let child = self.children.get_mut(index)?;
         let heap_before = child.tree.heap_bytes();
-        let right = child.tree.insert_or_split(point);
-        child.min_ts = child.min_ts.min(point.ts);
+        let right = child.tree.insert_or_split(pointer);
+        child.min_ts = child.min_ts.min(pointer.ts);
         self.len += 1;
         self.heap_bytes = self.heap_bytes + child.tree.heap_bytes() - heap_before;
 
@@ -289,7 +290,7 @@ impl Node {
         self.children.insert(index + 1, Child { min_ts: tree.min_ts(), tree });
         let mut sibling = None;
         if self.children.len() > MAX_CHILDREN {
-            // New points are usually the newest, so a split at the end leaves the left node full.
+            // New pointers are usually the newest, so a split at the end leaves the left node full.
             let split_at =
                 if index + 2 == self.children.len() { MAX_CHILDREN } else { MAX_CHILDREN / 2 };
             let mut right_node =
@@ -304,11 +305,11 @@ impl Node {
     }
 }
 
-/// An iterator over the points below a rank, newest first.
+/// An iterator over the pointers below a rank, newest first.
 pub(crate) struct DescendingIter<'a> {
     tree: &'a Tree,
     leaf: std::slice::Iter<'a, RowPointer>,
-    /// The number of points before those in `leaf`.
+    /// The number of pointers before those in `leaf`.
     remaining: usize,
 }
 
@@ -318,14 +319,14 @@ impl Iterator for DescendingIter<'_> {
     #[inline]
     fn next(&mut self) -> Option<RowPointer> {
         loop {
-            if let Some(point) = self.leaf.next_back() {
-                return Some(*point);
+            if let Some(pointer) = self.leaf.next_back() {
+                return Some(*pointer);
             }
 
-            let (points, index) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
-            let points = points.get(..=index)?;
-            self.remaining -= points.len();
-            self.leaf = points.iter();
+            let (pointers, index) = self.tree.find_leaf(self.remaining.checked_sub(1)?);
+            let pointers = pointers.get(..=index)?;
+            self.remaining -= pointers.len();
+            self.leaf = pointers.iter();
         }
     }
 }
@@ -334,18 +335,18 @@ impl Iterator for DescendingIter<'_> {
 mod tests {
     use super::*;
 
-    fn points(tree: &Tree) -> Vec<RowPointer> {
-        let mut points: Vec<RowPointer> = tree.descend(usize::MAX).collect();
-        points.reverse();
-        points
+    fn pointers(tree: &Tree) -> Vec<RowPointer> {
+        let mut pointers: Vec<RowPointer> = tree.descend(usize::MAX).collect();
+        pointers.reverse();
+        pointers
     }
 
     /// Checks every bound, count and size, and returns the depth.
     fn check(tree: &Tree, root: bool) -> usize {
         match tree {
-            Tree::Leaf(points) => {
-                assert!(points.len() <= LEAF_CAPACITY && points.capacity() <= LEAF_CAPACITY);
-                assert!(root || !points.is_empty());
+            Tree::Leaf(pointers) => {
+                assert!(pointers.len() <= LEAF_CAPACITY && pointers.capacity() <= LEAF_CAPACITY);
+                assert!(root || !pointers.is_empty());
                 1
             }
             Tree::Node(node) => {
@@ -355,7 +356,7 @@ mod tests {
                     assert!(last.ts <= pair[1].min_ts);
                 }
                 for child in &node.children {
-                    assert!(points(&child.tree).iter().all(|p| p.ts >= child.min_ts));
+                    assert!(pointers(&child.tree).iter().all(|p| p.ts >= child.min_ts));
                 }
                 let len = node.len;
                 let heap = node.heap_bytes;
@@ -386,9 +387,9 @@ mod tests {
                 naive.push(RowPointer { ts: *ts, position });
             }
             naive.sort_by_key(|p| p.ts);
-            assert!(points(&tree) == naive);
+            assert!(pointers(&tree) == naive);
             assert!(check(&tree, true) <= 4);
-            assert!(points(&Tree::new(naive.clone())) == naive);
+            assert!(pointers(&Tree::new(naive.clone())) == naive);
             for ts in [0, 3, 99, count / 2, count, u64::MAX] {
                 assert_eq!(tree.count_up_to(ts), naive.partition_point(|p| p.ts <= ts));
             }
@@ -397,12 +398,12 @@ mod tests {
                 let from = from.min(to);
                 tree.remove(from..to);
                 naive.drain(from..to);
-                assert!(points(&tree) == naive);
+                assert!(pointers(&tree) == naive);
                 check(&tree, true);
-                if let Some(point) = naive.pop() {
-                    assert_eq!(tree.pop(), Some(point));
-                    tree.insert(point);
-                    naive.push(point);
+                if let Some(pointer) = naive.pop() {
+                    assert_eq!(tree.pop(), Some(pointer));
+                    tree.insert(pointer);
+                    naive.push(pointer);
                 }
             }
             assert_eq!((tree.len(), tree.heap_bytes(), tree.pop()), (0, 0, None));

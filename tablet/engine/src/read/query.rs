@@ -116,8 +116,8 @@ pub struct ScanRemainder {
 /// Rows whose values must still be read.
 #[derive(Debug)]
 pub struct FoundRows {
-    points: Vec<RowPointer>,
-    /// The remainder of the range after `points`.
+    pointers: Vec<RowPointer>,
+    /// The remainder of the range after `pointers`.
     rest: ScanRemainder,
     oldest_first: bool,
     bytes: usize,
@@ -131,7 +131,7 @@ impl FoundRows {
     /// # Errors
     /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Scanned, ReadError> {
-        let mut rows = Vec::with_capacity(self.points.len());
+        let mut rows = Vec::with_capacity(self.pointers.len());
         let rest = self.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
         Ok(Scanned { rows, finished: rest.finished })
     }
@@ -161,35 +161,35 @@ impl FoundRows {
         let mut wants_more = true;
         let mut values = self.files.reader();
 
-        for (i, point) in self.points.iter().enumerate() {
-            let is_new_timestamp = last_ts.is_some_and(|last_ts| last_ts != point.ts);
+        for (i, pointer) in self.pointers.iter().enumerate() {
+            let is_new_timestamp = last_ts.is_some_and(|last_ts| last_ts != pointer.ts);
             let is_full =
                 bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4));
             if !wants_more || is_full {
                 return Ok(self.remainder_from(i, last_ts));
             }
 
-            if let Some(upcoming) = self.points.get(i + PREFETCHED_ROWS)
+            if let Some(upcoming) = self.pointers.get(i + PREFETCHED_ROWS)
                 && !is_in_run(upcoming.position)
             {
                 values.values.prefetch_head(upcoming.position);
             }
 
             bytes += ROW_OVERHEAD_BYTES
-                + values.with_value(&self.points[i..], |value| {
-                    wants_more = row(point.ts, value);
+                + values.with_value(&self.pointers[i..], |value| {
+                    wants_more = row(pointer.ts, value);
                     value.len()
                 })?;
-            last_ts = Some(point.ts);
+            last_ts = Some(pointer.ts);
         }
         Ok(self.rest)
     }
 
     /// Returns the remainder of a scan that stops before the row at `position`, after one with the timestamp `last_ts`.
     fn remainder_from(&self, position: usize, last_ts: Option<u64>) -> ScanRemainder {
-        let unread = &self.points[position..];
+        let unread = &self.pointers[position..];
         let mut same_time_rows =
-            unread.iter().take_while(|point| last_ts == Some(point.ts)).count();
+            unread.iter().take_while(|pointer| last_ts == Some(pointer.ts)).count();
 
         // The timestamp may continue beyond the rows that were located.
         if same_time_rows > 0 && same_time_rows == unread.len() {
@@ -203,9 +203,10 @@ impl FoundRows {
     #[must_use]
     pub fn prefetch(&self) -> usize {
         let values = self.files.values.reader();
-        let first = &self.points[..self.points.len().min(PREFETCHED_ROWS)];
-        let in_memtable =
-            || first.iter().map(|point| point.position).filter(|position| !is_in_run(*position));
+        let first = &self.pointers[..self.pointers.len().min(PREFETCHED_ROWS)];
+        let in_memtable = || {
+            first.iter().map(|pointer| pointer.position).filter(|position| !is_in_run(*position))
+        };
         for position in in_memtable() {
             values.prefetch_head(position);
         }
@@ -214,7 +215,7 @@ impl FoundRows {
         let average_len = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
         let newest_len =
             in_memtable().next().and_then(|position| self.files.values.value_len(position));
-        average_len.or(newest_len).unwrap_or(0).saturating_mul(self.points.len()).min(self.bytes)
+        average_len.or(newest_len).unwrap_or(0).saturating_mul(self.pointers.len()).min(self.bytes)
     }
 
     /// Returns whether the rows are in ascending order.
@@ -226,13 +227,13 @@ impl FoundRows {
     /// The number of rows.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.points.len()
+        self.pointers.len()
     }
 
     /// Whether there is nothing to read.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.points.is_empty()
+        self.pointers.is_empty()
     }
 }
 
@@ -275,8 +276,8 @@ impl Store {
         };
 
         // The runs need not be read if none can have a newer row than the memtable.
-        let is_newest = |point: RowPointer| {
-            index.runs.layers().iter().all(|layer| *layer.run().times().end() <= point.ts)
+        let is_newest = |pointer: RowPointer| {
+            index.runs.layers().iter().all(|layer| *layer.run().times().end() <= pointer.ts)
         };
         if candidate.is_some_and(is_newest) {
             index.runs = Default::default();
@@ -332,9 +333,10 @@ impl KeyView {
         let mut rows = self.rows();
         let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
         rows.seek(get.newest_candidate());
-        let is_live = |point: &RowPointer| !self.index.expiry.is_expired(point.ts, position);
-        let point = rows.next_row()?.filter(|point| get.matches(point.ts) && is_live(point));
-        Ok(self.found(log, vec![point.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
+        let is_live = |pointer: &RowPointer| !self.index.expiry.is_expired(pointer.ts, position);
+        let pointer =
+            rows.next_row()?.filter(|pointer| get.matches(pointer.ts) && is_live(pointer));
+        Ok(self.found(log, vec![pointer.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
     }
 
     /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
@@ -354,12 +356,12 @@ impl KeyView {
             return Err(invalid(INVALID_ARGS).into());
         }
 
-        let (points, rest) = if range.oldest_first {
+        let (pointers, rest) = if range.oldest_first {
             self.find_oldest_first(&range)?
         } else {
             self.find_newest_first(&range)?
         };
-        let rows = self.found(log, points, rest, range.bytes);
+        let rows = self.found(log, pointers, rest, range.bytes);
         Ok(FoundRows { oldest_first: range.oldest_first, ..rows })
     }
 
@@ -386,9 +388,9 @@ impl KeyView {
             limit => MAX_ROWS_PER_SCAN.min(limit as usize),
         };
         let begin = to.saturating_sub(limit).max(from);
-        let mut points = rows.rows_at(begin..to)?;
-        points.reverse();
-        Ok((points, ScanRemainder { finished: begin <= from, left: 0 }))
+        let mut pointers = rows.rows_at(begin..to)?;
+        pointers.reverse();
+        Ok((pointers, ScanRemainder { finished: begin <= from, left: 0 }))
     }
 
     fn find_newest_first(
@@ -408,42 +410,42 @@ impl KeyView {
             _ => range.skip as usize,
         };
 
-        let mut points = Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS));
+        let mut pointers = Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS));
         let mut finished = true;
         let mut last_ts = None;
         let mut passed_rows = 0;
         let mut position = self.position_for_ttl(&mut rows, newest)?;
         rows.seek(newest);
-        rows.visit(usize::MAX, |point| {
-            if self.index.expiry.is_expired(point.ts, position) {
+        rows.visit(usize::MAX, |pointer| {
+            if self.index.expiry.is_expired(pointer.ts, position) {
                 return false;
             }
             position += 1;
-            if point.ts <= range.oldest && points.len() >= at_least {
+            if pointer.ts <= range.oldest && pointers.len() >= at_least {
                 // A client that wants rows with timestamp 0 sets `at_least` to its limit.
                 finished = range.oldest != 0 || limit == 0 || at_least != limit;
                 return false;
             }
 
-            let same_timestamp = last_ts == Some(point.ts);
+            let same_timestamp = last_ts == Some(pointer.ts);
             if range.distinct && same_timestamp {
                 return true;
             }
 
             // Unlike the client's limit, the server's yields a little to keep the rows of one timestamp together.
-            let is_full = points.len() >= MAX_ROWS_PER_SCAN
-                && (!same_timestamp || points.len() >= MAX_ROWS_PER_SCAN * 4);
-            if (limit != 0 && points.len() >= limit) || is_full {
+            let is_full = pointers.len() >= MAX_ROWS_PER_SCAN
+                && (!same_timestamp || pointers.len() >= MAX_ROWS_PER_SCAN * 4);
+            if (limit != 0 && pointers.len() >= limit) || is_full {
                 finished = false;
                 return false;
             }
 
             passed_rows += 1;
-            if skip > 0 && range.newest != 0 && point.ts == range.newest {
+            if skip > 0 && range.newest != 0 && pointer.ts == range.newest {
                 skip -= 1;
             } else {
-                last_ts = Some(point.ts);
-                points.push(point);
+                last_ts = Some(pointer.ts);
+                pointers.push(pointer);
             }
             true
         })?;
@@ -451,7 +453,7 @@ impl KeyView {
         // The client continues with the unreturned rows of the last timestamp, so it needs their number.
         let up_to_last =
             last_ts.map_or(Ok(0), |last_ts| self.count_unremoved(&mut rows, last_ts..=newest))?;
-        Ok((points, ScanRemainder { finished, left: up_to_last.saturating_sub(passed_rows) }))
+        Ok((pointers, ScanRemainder { finished, left: up_to_last.saturating_sub(passed_rows) }))
     }
 
     /// Counts the rows in a range of time that do not count as removed.
@@ -471,12 +473,12 @@ impl KeyView {
     fn found(
         &self,
         log: &Log,
-        points: Vec<RowPointer>,
+        pointers: Vec<RowPointer>,
         rest: ScanRemainder,
         bytes: usize,
     ) -> FoundRows {
-        let files = self.index.pin(log, &points);
-        FoundRows { points, rest, oldest_first: false, bytes, files }
+        let files = self.index.pin(log, &pointers);
+        FoundRows { pointers, rest, oldest_first: false, bytes, files }
     }
 
     /// Counts the rows. Without a filter, expired rows are included until the log removes them. With one, only matching
@@ -515,8 +517,8 @@ impl KeyView {
         let mut last_ts = None;
         let mut distinct = 0;
         rows.seek_position(from)?;
-        rows.visit(count, |point| {
-            distinct += u64::from(last_ts.replace(point.ts) != Some(point.ts));
+        rows.visit(count, |pointer| {
+            distinct += u64::from(last_ts.replace(pointer.ts) != Some(pointer.ts));
             true
         })?;
         Ok(distinct)

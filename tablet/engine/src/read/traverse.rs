@@ -1,8 +1,9 @@
 //! Reads all rows of one index, page by page.
 //!
-//! Keys are returned in the order of [`Memtable::iter_from`](crate::memtable::table::Memtable::iter_from), and the rows of each key newest first.
-//! This order is the same on every replica, and does not change when rows are added or removed. A client that reads all
-//! pages therefore gets each row that existed throughout exactly once, even if the leader changes between pages.
+//! Keys are returned in the order of [`Memtable::iter_from`](crate::memtable::table::Memtable::iter_from), and the rows
+//! of each key newest first. This order is the same on every replica, and does not change when rows are added or
+//! removed. A client that reads all pages therefore gets each row that existed throughout exactly once, even if the
+//! leader changes between pages.
 //!
 //! A cursor identifies the next row, and is encoded as `version u8 | time u64 | left u32 | key` in little endian.
 //! `left` is the number of remaining rows with that key and timestamp, including the next row. Later inserts with the
@@ -14,7 +15,9 @@ use stela_storage::log::Log;
 use stela_types::code::Refusal;
 use stela_types::wire::Malformed;
 
-use super::view::{IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableWindow, RowFiles};
+use super::view::{
+    IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableExcerpt, RowFiles,
+};
 use crate::expiry::ttl::ExpiryRules;
 use crate::memtable::list::{List, RowPointer};
 use crate::memtable::table::start_hash;
@@ -70,8 +73,8 @@ pub struct Page {
 pub struct FoundPage {
     /// The key of each row.
     keys: Vec<Bytes>,
-    points: Vec<RowPointer>,
-    /// The cursor of the first row after `points`.
+    pointers: Vec<RowPointer>,
+    /// The cursor of the first row after `pointers`.
     next: Option<Cursor>,
     files: RowFiles,
 }
@@ -82,7 +85,7 @@ pub struct PageView {
     /// The request, with its effective limit and without its cursor.
     request: PageRequest<'static>,
     cursor: Cursor,
-    window: MemtableWindow,
+    excerpt: MemtableExcerpt,
     index: IndexView,
 }
 
@@ -143,8 +146,8 @@ impl Cursor {
         Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), ts, remaining_rows }))
     }
 
-    /// Returns a cursor that resumes at rows which were found but not returned. `unread_rows` of these rows have this key and
-    /// timestamp, and `next` is the cursor after all found rows.
+    /// Returns a cursor that resumes at rows which were found but not returned. `unread_rows` of these rows have this
+    /// key and timestamp, and `next` is the cursor after all found rows.
     fn for_unread_rows(key: &Bytes, (ts, unread_rows): (u64, usize), next: Option<&Self>) -> Self {
         let after_next = next
             .filter(|next| next.key == *key && next.ts == ts)
@@ -202,9 +205,9 @@ impl Store {
             (needed_rows, page_rows)
         };
 
-        let window = MemtableWindow::copy(memtable, cursor.start(), limit, select);
+        let excerpt = MemtableExcerpt::copy(memtable, cursor.start(), limit, select);
         let request = PageRequest { limit, cursor: &[], skip_key, distinct, newest };
-        Ok(PageView { request, cursor, window, index })
+        Ok(PageView { request, cursor, excerpt, index })
     }
 }
 
@@ -214,16 +217,16 @@ impl PageView {
     /// # Errors
     /// Fails if a run is corrupt.
     pub fn find(&self, log: &Log) -> Result<FoundPage, ReadError> {
-        let mut walk = self.window.walk(&self.index.runs)?;
+        let mut walk = self.excerpt.walk(&self.index.runs)?;
         let mut keys = Vec::new();
-        let mut points = Vec::new();
+        let mut pointers = Vec::new();
         let mut visited_keys = 0;
         let mut key_bytes = 0;
 
         let next = loop {
             // The page ends where the copy of the memtable does, even if the runs have more keys.
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
-            if let Some((_, key)) = self.window.end_before(reached) {
+            if let Some((_, key)) = self.excerpt.end_before(reached) {
                 break Some(Cursor::first(key));
             }
             let Some((_, key)) = reached else { break None };
@@ -237,31 +240,31 @@ impl PageView {
 
             visited_keys += 1;
             key_bytes += key.len();
-            let next = self.add_rows(walk.rows(), &mut points)?;
-            if points.len() > keys.len() {
-                keys.resize(points.len(), Bytes::copy_from_slice(key));
+            let next = self.add_rows(walk.rows(), &mut pointers)?;
+            if pointers.len() > keys.len() {
+                keys.resize(pointers.len(), Bytes::copy_from_slice(key));
             }
             if next.is_some() {
                 break next;
             }
         };
-        Ok(FoundPage { files: self.index.pin(log, &points), keys, points, next })
+        Ok(FoundPage { files: self.index.pin(log, &pointers), keys, pointers, next })
     }
 
     /// Adds the rows of a key to the page. Returns the cursor of the first row that does not fit.
     fn add_rows(
         &self,
         rows: &mut KeyRows<'_>,
-        points: &mut Vec<RowPointer>,
+        pointers: &mut Vec<RowPointer>,
     ) -> Result<Option<Cursor>, ReadError> {
         let PageRequest { limit, distinct, newest, .. } = self.request;
         let live = rows.count_live(&self.index.expiry)?;
 
         if newest {
-            if live > 0 && points.len() >= limit {
+            if live > 0 && pointers.len() >= limit {
                 return Ok(Some(Cursor::first(rows.key())));
             }
-            points.extend(rows.rows_at(0..live.min(1))?);
+            pointers.extend(rows.rows_at(0..live.min(1))?);
             return Ok(None);
         }
 
@@ -271,14 +274,14 @@ impl PageView {
 
         let mut is_full = false;
         rows.seek_position(position)?;
-        rows.visit(live.saturating_sub(position), |point| {
-            let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
+        rows.visit(live.saturating_sub(position), |pointer| {
+            let is_duplicate = last.replace(pointer).is_some_and(|last| last.ts == pointer.ts);
             if !(distinct && is_duplicate) {
-                is_full = points.len() >= limit;
+                is_full = pointers.len() >= limit;
                 if is_full {
                     return false;
                 }
-                points.push(point);
+                pointers.push(pointer);
             }
             position += 1;
             true
@@ -294,25 +297,25 @@ impl FoundPage {
     /// # Errors
     /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Page, ReadError> {
-        let Self { keys, points, mut next, files } = self;
+        let Self { keys, pointers, mut next, files } = self;
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut values = files.reader();
         values.values = files.values.reader().with_read_ahead();
 
-        for (i, (key, point)) in keys.iter().zip(&points).enumerate() {
+        for (i, (key, pointer)) in keys.iter().zip(&pointers).enumerate() {
             if bytes >= MAX_PAGE_BYTES {
-                let unread = keys[i..].iter().zip(&points[i..]);
+                let unread = keys[i..].iter().zip(&pointers[i..]);
                 let unread = unread
-                    .take_while(|(other_key, other)| *other_key == key && other.ts == point.ts)
+                    .take_while(|(other_key, other)| *other_key == key && other.ts == pointer.ts)
                     .count();
-                next = Some(Cursor::for_unread_rows(key, (point.ts, unread), next.as_ref()));
+                next = Some(Cursor::for_unread_rows(key, (pointer.ts, unread), next.as_ref()));
                 break;
             }
 
-            let value = values.with_value(&points[i..], Bytes::copy_from_slice)?;
+            let value = values.with_value(&pointers[i..], Bytes::copy_from_slice)?;
             bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
-            rows.push(PageRow { key: key.clone(), ts: point.ts, value });
+            rows.push(PageRow { key: key.clone(), ts: pointer.ts, value });
         }
         Ok(Page { rows, next: next.as_ref().map(Cursor::encode) })
     }
@@ -332,8 +335,8 @@ mod tests {
         for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
-        let point = |ts| RowPointer { ts, position: 0 };
-        let rows = [9, 7, 7, 7, 1].map(point);
+        let pointer = |ts| RowPointer { ts, position: 0 };
+        let rows = [9, 7, 7, 7, 1].map(pointer);
         let mut list = List::ordered(rows.into_iter()).unwrap();
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
         // them.
@@ -344,8 +347,8 @@ mod tests {
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.ts, cursor.remaining_rows), (&b"key"[..], 7, 2));
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
-        list.insert(point(7));
-        list.insert(point(8));
+        list.insert(pointer(7));
+        list.insert(pointer(8));
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 4);
         // The older rows expire.
         list.keep(3);

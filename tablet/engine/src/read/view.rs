@@ -23,7 +23,7 @@ pub(crate) const MAX_KEYS_PER_PAGE: usize = 16_384;
 /// The approximate limit on the total length of the keys that are copied for one page.
 pub(crate) const MAX_KEY_BYTES_PER_PAGE: usize = 1 << 20;
 /// The approximate limit on the row pointers that are copied for one view.
-const MAX_COPIED_POINTS: usize = 65_536;
+const MAX_COPIED_POINTERS: usize = 65_536;
 
 /// The stored rows of an index, and the rules by which they expire.
 #[derive(Clone, Debug)]
@@ -39,8 +39,8 @@ pub(crate) struct IndexView {
 
 impl IndexView {
     /// Pins the files that contain the values of these rows.
-    pub(crate) fn pin(&self, log: &Log, points: &[RowPointer]) -> RowFiles {
-        let positions = || points.iter().map(|point| point.position);
+    pub(crate) fn pin(&self, log: &Log, pointers: &[RowPointer]) -> RowFiles {
+        let positions = || pointers.iter().map(|pointer| pointer.position);
         let needs_runs = !self.runs.is_empty() && positions().any(is_in_run);
         RowFiles {
             values: ValueFiles::new(log, self.snapshot.as_ref(), positions()),
@@ -65,16 +65,16 @@ impl KeyView {
 
 /// A copy of consecutive keys of a memtable.
 #[derive(Debug)]
-pub(crate) struct MemtableWindow {
+pub(crate) struct MemtableExcerpt {
     start: (u64, Key),
     keys: Vec<(Key, List)>,
-    /// The memtable's first key after the window. A walk must stop there, because it lacks the later rows.
+    /// The memtable's first key after the excerpt. A walk must stop there, because it lacks the later rows.
     end: Option<(u64, Key)>,
 }
 
-impl MemtableWindow {
+impl MemtableExcerpt {
     /// Copies keys from `start` on. For each, `select` returns how many of its newest rows are needed and how much of
-    /// `budget` they use. The window ends once the budget is exceeded.
+    /// `budget` they use. The excerpt ends once the budget is exceeded.
     pub(crate) fn copy(
         memtable: &Memtable,
         start: (u64, &[u8]),
@@ -90,7 +90,7 @@ impl MemtableWindow {
         for (key, list) in memtable.iter_from_hash(start.0, start.1) {
             let has_enough_keys =
                 keys.len() == MAX_KEYS_PER_PAGE || key_bytes > MAX_KEY_BYTES_PER_PAGE;
-            if total_cost > budget || copied_rows >= MAX_COPIED_POINTS || has_enough_keys {
+            if total_cost > budget || copied_rows >= MAX_COPIED_POINTERS || has_enough_keys {
                 end = Some((key_hash(key), Key::from_slice(key)));
                 break;
             }
@@ -106,7 +106,7 @@ impl MemtableWindow {
         Self { start: (start.0, Key::from_slice(start.1)), keys, end }
     }
 
-    /// Starts a walk over the window and the runs.
+    /// Starts a walk over the excerpt and the runs.
     pub(crate) fn walk<'a>(
         &'a self,
         runs: &'a IndexRuns,
@@ -115,7 +115,7 @@ impl MemtableWindow {
         KeyWalk::new(keys, runs.layers(), (self.start.0, &self.start.1), DiskAccess::Wait)
     }
 
-    /// Returns the hash and the key at which the next window starts, if a walk that has reached `reached` must stop.
+    /// Returns the hash and the key at which the next excerpt starts, if a walk that has reached `reached` must stop.
     /// `None` means that the walk has no more keys.
     #[inline]
     pub(crate) fn end_before(&self, reached: Option<(u64, &[u8])>) -> Option<(u64, &[u8])> {
@@ -123,7 +123,7 @@ impl MemtableWindow {
         end.filter(|end| reached.is_none_or(|reached| reached >= *end))
     }
 
-    /// Returns a hash below which all keys are in this window or an earlier one.
+    /// Returns a hash below which all keys are in this excerpt or an earlier one.
     pub(crate) fn hash_limit(&self) -> u64 {
         self.end.as_ref().map_or(u64::MAX, |(hash, _)| *hash)
     }
@@ -155,17 +155,17 @@ pub(crate) struct RowReader<'a> {
 }
 
 impl RowReader<'_> {
-    /// Passes the value of the first of `points` to the callback. The others should be the rows that are read next.
+    /// Passes the value of the first of `pointers` to the callback. The others should be the rows that are read next.
     #[inline(always)]
     pub(crate) fn with_value<R>(
         &mut self,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         read: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, ReadError> {
-        if is_in_run(points[0].position) {
-            self.runs.run_value(points).map(read)
+        if is_in_run(pointers[0].position) {
+            self.runs.run_value(pointers).map(read)
         } else {
-            Ok(self.values.with_value(points[0].position, read)?)
+            Ok(self.values.with_value(pointers[0].position, read)?)
         }
     }
 }

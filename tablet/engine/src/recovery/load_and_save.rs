@@ -26,8 +26,8 @@ use crate::store::size_estimate::SizeEstimate;
 /// The number of keys written between two checks for cancellation.
 const KEYS_PER_CANCEL_CHECK: usize = 256;
 
-/// Decodes the keys of a file with their rows, and validates their order. `translate` translates a stored value position,
-/// or returns `None` if it is out of range.
+/// Decodes the keys of a file with their rows, and validates their order. `translate` translates a stored value
+/// position, or returns `None` if it is out of range.
 fn validated_keys(
     keys: Keys<'_>,
     is_ordered: impl Fn(&[u8], &[u8]) -> bool,
@@ -43,9 +43,9 @@ fn validated_keys(
             return Err("a row is beyond the values");
         }
 
-        let rows = rows.iter().map(|point| RowPointer {
-            position: translate(point.position).unwrap_or(point.position),
-            ..point
+        let rows = rows.iter().map(|pointer| RowPointer {
+            position: translate(pointer.position).unwrap_or(pointer.position),
+            ..pointer
         });
         Ok((key, List::ordered(rows).ok_or("rows are not in order")?))
     })
@@ -150,7 +150,8 @@ impl Store {
         Ok(key_bytes)
     }
 
-    /// Writes all rows of a store without runs to a full snapshot, unless `should_continue` returns `false` in the meantime.
+    /// Writes all rows of a store without runs to a full snapshot, unless `should_continue` returns `false` in the
+    /// meantime.
     ///
     /// # Errors
     /// Fails on an I/O error, if a value cannot be read, or if the write is cancelled.
@@ -163,7 +164,7 @@ impl Store {
         let format = writer.format();
         let positions = || {
             let keys = self.memtables.iter().flat_map(|index| index.iter_from(b""));
-            keys.flat_map(|(_, list)| list.iter_from(0).map(|point| point.position))
+            keys.flat_map(|(_, list)| list.iter_from(0).map(|pointer| pointer.position))
         };
         let values = ValueFiles::new(log, self.snapshot.as_ref(), positions());
         let mut reader = values.reader().with_read_ahead();
@@ -178,13 +179,13 @@ impl Store {
                 return Err(io::ErrorKind::Interrupted.into());
             }
 
-            for point in list.iter_from(0) {
+            for pointer in list.iter_from(0) {
                 let mut write = || {
-                    let written = reader.with_value(point.position, |value| writer.value(value));
+                    let written = reader.with_value(pointer.position, |value| writer.value(value));
                     written.map_err(io::Error::other)?
                 };
                 match &mut relocations {
-                    Some(relocations) => relocations.write_once(point.position, write)?,
+                    Some(relocations) => relocations.write_once(pointer.position, write)?,
                     None => _ = write()?,
                 }
             }
@@ -219,8 +220,10 @@ impl Store {
             writer.index();
             for (key, list) in keys_in_file_order(index, format) {
                 let rows = list.iter_from(0);
-                let rows = rows
-                    .map(|point| RowPointer { ts: point.ts, position: relocate(point.position) });
+                let rows = rows.map(|pointer| RowPointer {
+                    ts: pointer.ts,
+                    position: relocate(pointer.position),
+                });
                 writer.key(key, list.len(), rows)?;
             }
         }

@@ -24,7 +24,7 @@ use crate::store::Store;
 use crate::write::bulk::InsertBatch;
 
 /// The replicas of a group take turns reading this much of the log, so that it stays cached.
-const LOG_WINDOW_BYTES: u64 = 1 << 20;
+const LOG_STEP_BYTES: u64 = 1 << 20;
 /// The maximum number of replicas that one thread loads together.
 const MAX_GROUP_SIZE: usize = 8;
 /// How many entries ahead to prefetch. A partition's entries are too far apart for the CPU to predict.
@@ -366,8 +366,8 @@ impl ReplicaLoader {
     }
 }
 
-/// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `on_loaded` for
-/// each loaded replica, and stops early if `should_continue` returns false.
+/// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `on_loaded`
+/// for each loaded replica, and stops early if `should_continue` returns false.
 pub fn load_group(
     pending: Vec<PendingLoad>,
     log: &Log,
@@ -395,7 +395,7 @@ pub fn load_group(
             if !should_continue() {
                 return;
             }
-            loader.advance(&mut reader, Position(next.0 + LOG_WINDOW_BYTES));
+            loader.advance(&mut reader, Position(next.0 + LOG_STEP_BYTES));
         }
         for loader in loaders.extract_if(.., |loader| loader.next().is_none()) {
             on_loaded(loader.key, &loader.progress.clone(), loader.finish(&mut reader));

@@ -1,7 +1,7 @@
 //! Rebuilds stores from their snapshots and the log.
 //!
-//! At startup, [`log_scan`] reads the shared log once to find the live entries of each partition, and [`loading`] builds
-//! the stores from them. The other modules also serve a running tablet:
+//! At startup, [`log_scan`] reads the shared log once to find the live entries of each partition, and [`loading`]
+//! builds the stores from them. The other modules also serve a running tablet:
 //!
 //! * [`load_and_save`] loads a store from a snapshot, and saves it as a full snapshot.
 //! * [`replay`] applies a range of entries again.

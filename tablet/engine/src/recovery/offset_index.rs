@@ -71,8 +71,8 @@ impl OffsetIndex {
         }
     }
 
-    /// Returns the part of the index that finds at least the `bytes` of log from the entry `offset` on. Later entries are
-    /// not found reliably, so the second result is the last offset that may be looked up, unless all may.
+    /// Returns the part of the index that finds at least the `bytes` of log from the entry `offset` on. Later entries
+    /// are not found reliably, so the second result is the last offset that may be looked up, unless all may.
     #[must_use]
     pub fn slice(&self, offset: Offset, bytes: u64) -> (Self, Option<Offset>) {
         let first = self.0.partition_point(|(mark, _)| *mark <= offset).saturating_sub(1);

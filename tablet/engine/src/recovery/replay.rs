@@ -104,8 +104,8 @@ impl ReplaySource<'_> {
     }
 
     /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
-    /// `should_continue` returns false, which is called before each batch and during a long entry. Returns the offset of
-    /// the last completely applied entry, after which another call can resume.
+    /// `should_continue` returns false, which is called before each batch and during a long entry. Returns the offset
+    /// of the last completely applied entry, after which another call can resume.
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied, or refers to an index that the store's table does not have.

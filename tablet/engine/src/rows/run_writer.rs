@@ -1,6 +1,7 @@
 //! Writes the rows of an index as one run, for a flush or a merge.
 //!
-//! Dead rows are omitted. Expired rows are kept unless they have been trimmed, because only the log can remove them (R42).
+//! Dead rows are omitted. Expired rows are kept unless they have been trimmed, because only the log can remove them
+//! (R42).
 
 use std::io::{self, Write};
 use std::ops::Range;

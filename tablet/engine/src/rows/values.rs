@@ -330,15 +330,15 @@ impl<'a> ValueReader<'a> {
         self.values.with_value_in(self.bytes_from(position), position, visit)
     }
 
-    /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
-    /// and at most `max_rows` and as many as fit in the L1 cache. The following rows are prefetched.
+    /// Passes the timestamps and values of the first rows in `pointers` to the callback. The batch has at least one
+    /// row, and at most `max_rows` and as many as fit in the L1 cache. The following rows are prefetched.
     ///
     /// # Errors
     /// Fails if a value is corrupt.
     #[inline(never)]
     pub(crate) fn with_batch<R>(
         &mut self,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         max_rows: usize,
         visit: impl FnOnce(&[(u64, &[u8])]) -> R,
     ) -> Result<R, CorruptValue> {
@@ -349,14 +349,14 @@ impl<'a> ValueReader<'a> {
         // A local copy of the reader can stay in registers.
         let mut reader =
             ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
-        self.read_ahead(points.first().map_or(0, |first| first.position));
+        self.read_ahead(pointers.first().map_or(0, |first| first.position));
 
-        while count < MAX_BATCH_ROWS.min(max_rows).min(points.len()) && bytes < MAX_BATCH_BYTES {
-            if let Some(upcoming) = points.get(count + PREFETCH_DISTANCE_ROWS) {
+        while count < MAX_BATCH_ROWS.min(max_rows).min(pointers.len()) && bytes < MAX_BATCH_BYTES {
+            if let Some(upcoming) = pointers.get(count + PREFETCH_DISTANCE_ROWS) {
                 reader.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
             }
 
-            let RowPointer { ts, position } = points[count];
+            let RowPointer { ts, position } = pointers[count];
             let value = verified_value(reader.bytes_from(position), position)?;
             rows[count] = (ts, value);
             count += 1;
@@ -366,8 +366,8 @@ impl<'a> ValueReader<'a> {
 
         // A disk error in a value without a checksum shows only after the value has been accessed.
         let result = visit(&rows[..count]);
-        for (point, (_, value)) in points.iter().zip(&rows[..count]) {
-            self.values.check_readable(point.position, value)?;
+        for (pointer, (_, value)) in pointers.iter().zip(&rows[..count]) {
+            self.values.check_readable(pointer.position, value)?;
         }
         Ok(result)
     }

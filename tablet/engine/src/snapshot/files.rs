@@ -9,8 +9,8 @@
 //! snapshots/<tid>_<pid>/*.tmp                      being written: removed at the next start
 //! ```
 //!
-//! A snapshot gets its final name once it is durable, and is removed once its replacement has been verified and activated.
-//! A crash in between leaves two snapshots, each of which is valid together with the subsequent log.
+//! A snapshot gets its final name once it is durable, and is removed once its replacement has been verified and
+//! activated. A crash in between leaves two snapshots, each of which is valid together with the subsequent log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -41,7 +41,8 @@ impl Layer {
         self.dead.count_live(row..row + 1) == 0
     }
 
-    /// Returns the share of the rows that are dead, or their share of the bytes if a sample shows that it is far higher.
+    /// Returns the share of the rows that are dead, or their share of the bytes if a sample shows that it is far
+    /// higher.
     #[must_use]
     pub fn dead_share(&self) -> f64 {
         let share = self.dead.len() as f64 / self.run().rows().max(1) as f64;

@@ -16,8 +16,8 @@
 //! **Invariants**
 //! * [`Snapshot::open`] verifies every checksum of the snapshot file, and the footer of each run. No input makes it
 //!   panic.
-//! * Before anything relies on a snapshot, its runs are durable. It is written under a temporary name, synced, read back
-//!   from disk and renamed, and the directory is synced (R28).
+//! * Before anything relies on a snapshot, its runs are durable. It is written under a temporary name, synced, read
+//!   back from disk and renamed, and the directory is synced (R28).
 //! * A snapshot records the log position from which its partition is replayed. Earlier records of the partition are
 //!   obsolete (R26).
 //!

@@ -1,7 +1,7 @@
 //! Tracks conditional puts whose condition was not met, because a watch must not report their rows.
 //!
-//! **Invariant**: every applied entry after `since` that skipped a row is listed. Nothing is known about earlier entries,
-//! which were evicted or loaded from a full snapshot.
+//! **Invariant**: every applied entry after `since` that skipped a row is listed. Nothing is known about earlier
+//! entries, which were evicted or loaded from a full snapshot.
 
 use std::collections::VecDeque;
 use std::ops::Range;

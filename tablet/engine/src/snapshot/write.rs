@@ -13,8 +13,8 @@ use crate::format::Format;
 
 const COPY_BLOCK_BYTES: usize = 1 << 20;
 
-/// Copies the snapshot read from `source` to a new, synced file, transforming its header with `header`. `header_at` is the
-/// offset at which the source's header starts.
+/// Copies the snapshot read from `source` to a new, synced file, transforming its header with `header`. `header_at` is
+/// the offset at which the source's header starts.
 ///
 /// # Errors
 /// Fails on an I/O error, or if the input is not a snapshot that this version can read.

@@ -1,11 +1,11 @@
 //! Counts the keys of a store's first index.
 //!
 //! The keys in the runs are counted exactly, and so are those in the memtable. Finding the keys that are in both would
-//! cost each put a lookup in the runs, so a background sample measures their share instead. The sample is complete for a
-//! small memtable, and a flush makes the count exact.
+//! cost each put a lookup in the runs, so a background sample measures their share instead. The sample is complete for
+//! a small memtable, and a flush makes the count exact.
 //!
-//! A run that expires as a whole is not read, so the keys of the other runs are then counted again, or estimated if there
-//! are many.
+//! A run that expires as a whole is not read, so the keys of the other runs are then counted again, or estimated if
+//! there are many.
 
 use stela_runs::{DiskAccess, key_hash};
 
@@ -78,8 +78,8 @@ pub(crate) fn count_new_keys<'a>(
     Ok(new_keys)
 }
 
-/// Counts the keys that have a live row in the runs. If there are many, the first ones stand for the rest, because keys are
-/// ordered by their hash.
+/// Counts the keys that have a live row in the runs. If there are many, the first ones stand for the rest, because keys
+/// are ordered by their hash.
 pub(crate) fn estimate_keys(runs: &IndexRuns) -> Result<u64, ReadError> {
     let mut walk = KeyWalk::new(std::iter::empty(), runs.layers(), (0, &[]), DiskAccess::Wait)?;
     let mut live_keys = 0;

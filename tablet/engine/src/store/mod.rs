@@ -1,18 +1,19 @@
 //! The readable state of a replica: for each index, a memtable over sorted runs.
 //!
-//! The memtable holds the rows since the last snapshot. Each takes a timestamp and the position of its value in the log.
-//! A flush writes them to a new run. Below format level 4 there are no runs: the memtable then holds all rows, and older
-//! values are in a full snapshot.
+//! The memtable holds the rows since the last snapshot. Each takes a timestamp and the position of its value in the
+//! log. A flush writes them to a new run. Below format level 4 there are no runs: the memtable then holds all rows, and
+//! older values are in a full snapshot.
 //!
 //! **Invariants**
 //! * Only committed entries are applied, in offset order. Readers therefore need no visibility filter, a truncation
 //!   needs no undo, and all replicas have the same rows in the same order (R28).
 //! * Reads skip expired rows, so a shorter TTL takes effect immediately. While expiry is disabled
 //!   ([`Store::set_expires`]), no further rows expire.
-//! * Rows that the logged [rules](crate::expiry::index_expiry) select count as removed, whether or not this replica has freed them.
+//! * Rows that the logged [rules](crate::expiry::index_expiry) select count as removed, whether or not this replica has
+//!   freed them.
 //! * A deleted index keeps its number but cannot be read. Its rows stay until a log entry removes them
-//!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must find the same rows on every replica
-//!   and on every replay. An added index is empty until it is backfilled.
+//!   ([`purge_deleted_indexes_entry`](Store::purge_deleted_indexes_entry)), because deletions that used the index must
+//!   find the same rows on every replica and on every replay. An added index is empty until it is backfilled.
 //! * Entries that refer to a new index may arrive before its definition. The replica applies neither these nor any
 //!   later entries until it has the definition ([`NotYet`](stela_shard::replica::Applied::NotYet)), because skipped
 //!   rows would be lost permanently.
@@ -25,7 +26,8 @@
 //! * [`obsolete_runs`] finds the runs that can be deleted without a flush.
 //! * [`unlogged_rules`] holds expiry rules that a leader has yet to log.
 //!
-//! The [front page](crate) lists the operations. The tablet calls them under its shard lock. Snapshots are built from a separate store.
+//! The [front page](crate) lists the operations. The tablet calls them under its shard lock. Snapshots are built from a
+//! separate store.
 
 pub mod key_count;
 mod obsolete_runs;
@@ -184,8 +186,8 @@ impl Store {
         &self.expiry
     }
 
-    /// Returns the state of expiry for the header of a snapshot. It is empty until the log has set a rule, and therefore
-    /// below format level 5.
+    /// Returns the state of expiry for the header of a snapshot. It is empty until the log has set a rule, and
+    /// therefore below format level 5.
     #[must_use]
     pub fn expiry_to_save(&self) -> Vec<IndexExpiry> {
         let last = self.expiry.iter().rposition(|expiry| *expiry != IndexExpiry::default());

@@ -1,7 +1,7 @@
 //! Finds the runs that can be deleted without a flush, for which a full disk may have no space.
 //!
-//! A manifest without these runs still describes the state before the entries that removed their rows. That is safe only
-//! if replaying the entries without the runs gives the same result.
+//! A manifest without these runs still describes the state before the entries that removed their rows. That is safe
+//! only if replaying the entries without the runs gives the same result.
 //!
 //! **Invariant**: a run is obsolete if an applied entry has removed all rows up to its newest timestamp, and no applied
 //! entry has depended on a row that old. Rows that old affect only the positions of rows that are removed with them.

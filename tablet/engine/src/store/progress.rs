@@ -65,7 +65,7 @@ pub(crate) type SecondaryEntries = BTreeMap<(usize, Bytes), Vec<SecondaryEntry>>
 #[derive(Debug)]
 pub(crate) struct ValueSearch {
     /// The number of rows to find for each timestamp and value hash.
-    pub(crate) wanted: BTreeMap<(Option<u64>, u64), usize>,
+    pub(crate) targets: BTreeMap<(Option<u64>, u64), usize>,
     /// The timestamps that remain to be searched, last one first. `None` stands for all rows.
     pub(crate) times: Vec<Option<u64>>,
     /// The rows of the current timestamp that have been examined and kept.
@@ -74,19 +74,19 @@ pub(crate) struct ValueSearch {
 
 impl ValueSearch {
     pub(crate) fn new(secondaries: &[SecondaryEntry]) -> Self {
-        let mut wanted = BTreeMap::new();
+        let mut targets = BTreeMap::new();
         for secondary in secondaries {
-            *wanted.entry((secondary.ts, secondary.hash)).or_default() += 1;
+            *targets.entry((secondary.ts, secondary.hash)).or_default() += 1;
         }
 
         let times: BTreeSet<Option<u64>> =
             secondaries.iter().map(|secondary| secondary.ts).collect();
         let times = if times.contains(&None) { vec![None] } else { times.into_iter().collect() };
-        Self { wanted, times, passed: 0 }
+        Self { targets, times, passed: 0 }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.wanted.is_empty() || self.times.is_empty()
+        self.targets.is_empty() || self.times.is_empty()
     }
 
     /// Returns the timestamp that is searched next, unless all rows must be searched.
@@ -95,9 +95,9 @@ impl ValueSearch {
     }
 
     /// Iterates over the value hashes to find at a timestamp, each with its number of rows.
-    pub(crate) fn wanted_at(&self, ts: u64) -> impl Iterator<Item = (u64, usize)> {
-        let wanted = self.wanted.range((Some(ts), 0)..=(Some(ts), u64::MAX));
-        wanted.map(|((_, hash), count)| (*hash, *count))
+    pub(crate) fn targets_at(&self, ts: u64) -> impl Iterator<Item = (u64, usize)> {
+        let targets = self.targets.range((Some(ts), 0)..=(Some(ts), u64::MAX));
+        targets.map(|((_, hash), count)| (*hash, *count))
     }
 }
 

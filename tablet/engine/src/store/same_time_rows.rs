@@ -182,9 +182,9 @@ impl SameTimeRows {
             if stored.len() == limit {
                 break;
             }
-            let point = RowPointer { ts: dimension.ts, position };
-            if rows.contains(point) {
-                stored.push(point);
+            let pointer = RowPointer { ts: dimension.ts, position };
+            if rows.contains(pointer) {
+                stored.push(pointer);
             } else {
                 removed.push(listed);
             }

@@ -69,8 +69,8 @@ impl RowSample {
                     let block = reader.block_of(row)?;
                     Ok(block.key_of_row((row - block.rows().start) as usize))
                 })?;
-                let point = RowPointer { ts: 0, position: run_position(run, row) };
-                sizes.push(row_bytes(key.len(), reader.run_value(&[point])?.len()));
+                let pointer = RowPointer { ts: 0, position: run_position(run, row) };
+                sizes.push(row_bytes(key.len(), reader.run_value(&[pointer])?.len()));
             }
             first_row += live;
         }
@@ -138,8 +138,8 @@ impl Store {
         }
     }
 
-    /// Estimates the share of the bytes in an index's runs that is dead although their row counts do not show it, because
-    /// the removed rows were larger than the others. The result is 0 while the estimate is being checked.
+    /// Estimates the share of the bytes in an index's runs that is dead although their row counts do not show it,
+    /// because the removed rows were larger than the others. The result is 0 while the estimate is being checked.
     #[must_use]
     pub fn dead_byte_share(&self, index: usize) -> f64 {
         let stored = self.runs[index].row_bytes();

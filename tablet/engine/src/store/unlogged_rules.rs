@@ -1,5 +1,5 @@
-//! The rules of a previous TTL that a leader could not log when the TTL was lengthened, as while too few replicas are in
-//! sync. Its reads skip the rows that these rules select, and it logs them before any other entry.
+//! The rules of a previous TTL that a leader could not log when the TTL was lengthened, as while too few replicas are
+//! in sync. Its reads skip the rows that these rules select, and it logs them before any other entry.
 
 use stela_storage::log::Position;
 use stela_types::ids::{Epoch, Offset};
@@ -12,7 +12,8 @@ use crate::expiry::ttl::ExpiryRules;
 pub struct UnloggedRules {
     /// The rules of each index.
     pub by_index: Vec<ExpiryRules>,
-    /// The leader's epoch and its last offset. After any further entry, the rules could select rows that must be retained.
+    /// The leader's epoch and its last offset. After any further entry, the rules could select rows that must be
+    /// retained.
     pub after: (Epoch, Offset),
     /// The end of the tablet's log, behind which those entries lie.
     pub log_end: Position,

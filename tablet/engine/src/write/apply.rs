@@ -97,8 +97,8 @@ impl Store {
         }
     }
 
-    /// Applies the next step of an entry that the replica has not finished yet in its current store, which this store is
-    /// about to replace. Returns whether all steps are done. The entry then counts as partly applied until one more
+    /// Applies the next step of an entry that the replica has not finished yet in its current store, which this store
+    /// is about to replace. Returns whether all steps are done. The entry then counts as partly applied until one more
     /// step, which only returns its result. This may wait for the disk.
     ///
     /// # Errors
@@ -125,8 +125,8 @@ impl Store {
         self.progress.is_some()
     }
 
-    /// Returns whether a long entry, such as a large deletion, is partly applied. A flush or a merge replaces the store,
-    /// and must apply the entry a second time, so neither should begin now unless it is urgent.
+    /// Returns whether a long entry, such as a large deletion, is partly applied. A flush or a merge replaces the
+    /// store, and must apply the entry a second time, so neither should begin now unless it is urgent.
     #[must_use]
     pub fn is_applying_long_entry(&self) -> bool {
         self.progress.as_ref().is_some_and(|progress| progress.steps >= LONG_ENTRY_STEPS)
@@ -291,8 +291,8 @@ impl Store {
         Ok(Applied::Done)
     }
 
-    /// Evaluates the condition for one row of a put, and removes the rows that it replaces. Returns whether the row must
-    /// be stored, or `None` if that takes another step.
+    /// Evaluates the condition for one row of a put, and removes the rows that it replaces. Returns whether the row
+    /// must be stored, or `None` if that takes another step.
     #[inline]
     fn prepare_row(
         &mut self,
@@ -330,13 +330,13 @@ impl Store {
 
         for dimension in row.dimensions {
             let index = dimension.index;
-            let point = RowPointer { ts: dimension.ts, position };
+            let pointer = RowPointer { ts: dimension.ts, position };
             if let Some(groups) = &mut self.same_time_rows {
                 groups.on_insert(&dimension, row.value, position);
             }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
             if let Some(hash) =
-                self.memtables[index].insert(dimension.key, point, self.row_limits[index])
+                self.memtables[index].insert(dimension.key, pointer, self.row_limits[index])
                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
             {
                 self.overfull_keys.push((index, hash));
@@ -360,16 +360,17 @@ impl Store {
         removal.apply(key, &mut self.memtables[index], &mut self.runs[index]);
     }
 
-    /// Passes each of `points`, which are rows of `rows`, to the callback with its value.
+    /// Passes each of `pointers`, which are rows of `rows`, to the callback with its value.
     pub(crate) fn visit_values(
         &self,
         step: Step<'_>,
         rows: &mut KeyRows<'_>,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         mut visit: impl FnMut(RowPointer, &[u8]),
     ) -> Result<(), ReadError> {
-        let positions =
-            || points.iter().map(|point| point.position).filter(|position| !is_in_run(*position));
+        let positions = || {
+            pointers.iter().map(|pointer| pointer.position).filter(|position| !is_in_run(*position))
+        };
         let files = ValueFiles::new(step.log, self.snapshot.as_ref(), positions());
         if step.access == DiskAccess::NoWait && !files.are_resident(positions()) {
             let read = PendingRead::Values(files, positions().collect());
@@ -377,33 +378,33 @@ impl Store {
         }
 
         #[cfg(test)]
-        crate::tests::VALUES_READ.with(|count| count.set(count.get() + points.len()));
-        for (i, &point) in points.iter().enumerate() {
-            if is_in_run(point.position) {
-                visit(point, rows.run_value(&points[i..])?);
+        crate::tests::VALUES_READ.with(|count| count.set(count.get() + pointers.len()));
+        for (i, &pointer) in pointers.iter().enumerate() {
+            if is_in_run(pointer.position) {
+                visit(pointer, rows.run_value(&pointers[i..])?);
             } else {
-                files.with_value(point.position, |value| visit(point, value))?;
+                files.with_value(pointer.position, |value| visit(pointer, value))?;
             }
         }
         Ok(())
     }
 
-    /// Returns those of `points` whose values satisfy a predicate.
+    /// Returns those of `pointers` whose values satisfy a predicate.
     pub(crate) fn filter_by_value(
         &self,
         step: Step<'_>,
         rows: &mut KeyRows<'_>,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         mut predicate: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<RowPointer>, ReadError> {
         let mut matches = Vec::new();
-        if points.is_empty() {
+        if pointers.is_empty() {
             return Ok(matches);
         }
 
-        self.visit_values(step, rows, points, |point, value| {
+        self.visit_values(step, rows, pointers, |pointer, value| {
             if predicate(value) {
-                matches.push(point);
+                matches.push(pointer);
             }
         })?;
         Ok(matches)

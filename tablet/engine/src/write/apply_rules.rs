@@ -1,4 +1,5 @@
-//! Applies the entries that set [expiry rules](crate::expiry::index_expiry), and removes the rows of the rules that they lift.
+//! Applies the entries that set [expiry rules](crate::expiry::index_expiry), and removes the rows of the rules that
+//! they lift.
 //!
 //! Tightening a rule takes constant time for each run. Lifting a rule by position visits the keys of the memtable, and
 //! all keys if the runs have not been [trimmed](super::trim) by that rule.
@@ -101,8 +102,8 @@ impl Store {
         hidden.map(|dimension| dimension.index)
     }
 
-    /// Removes the rows that effective rules select from the next keys of an index, after `progress.key`. Returns whether
-    /// all keys are done.
+    /// Removes the rows that effective rules select from the next keys of an index, after `progress.key`. Returns
+    /// whether all keys are done.
     fn remove_expired_rows(
         &mut self,
         step: Step<'_>,
@@ -128,8 +129,8 @@ impl Store {
         Ok(is_done)
     }
 
-    /// Removes the expired rows of the next keys from the hash `from` on, after `progress.key`. Returns whether all keys
-    /// are done.
+    /// Removes the expired rows of the next keys from the hash `from` on, after `progress.key`. Returns whether all
+    /// keys are done.
     pub(crate) fn trim_next_keys(
         &mut self,
         step: Step<'_>,

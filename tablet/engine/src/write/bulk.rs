@@ -32,8 +32,9 @@ pub(crate) struct InsertBatch {
 }
 
 impl Store {
-    /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `position` in the log. Its rows
-    /// may only reach the indexes with the next [`flush_batch`](Self::flush_batch). The result is never partial.
+    /// Applies an entry whose indexes the store [knows](Self::knows_indexes_of), and whose record is at `position` in
+    /// the log. Its rows may only reach the indexes with the next [`flush_batch`](Self::flush_batch). The result is
+    /// never partial.
     ///
     /// # Errors
     /// Fails for the same reasons as [`apply`](Self::apply).
@@ -84,8 +85,8 @@ impl Store {
                 if batch.rows.len() <= dimension.index {
                     batch.rows.resize_with(dimension.index + 1, Vec::new);
                 }
-                let point = RowPointer { ts: dimension.ts, position };
-                batch.rows[dimension.index].push(PendingRow::new(dimension.key, point));
+                let pointer = RowPointer { ts: dimension.ts, position };
+                batch.rows[dimension.index].push(PendingRow::new(dimension.key, pointer));
                 batch.count += 1;
             }
         }

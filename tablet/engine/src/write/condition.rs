@@ -54,10 +54,10 @@ impl Store {
         row: &Row<'_>,
     ) -> bool {
         let position = record.0 + (RECORD_HEADER + row.value_offset) as u64;
-        let point = RowPointer { ts: dimension.ts, position };
+        let pointer = RowPointer { ts: dimension.ts, position };
         let list =
             self.memtables.get(dimension.index).and_then(|memtable| memtable.get(dimension.key));
-        list.is_some_and(|list| position_in_list(list, point).is_some())
+        list.is_some_and(|list| position_in_list(list, pointer).is_some())
     }
 
     /// Captures the snapshot's rows with the key and timestamp of `dimension`, for [`KeyView::contains`].
@@ -69,7 +69,7 @@ impl Store {
         let index = self.view_with(dimension.index, ExpiryRules::default());
 
         let in_snapshot =
-            self.memtable_rows_at(dimension).filter(|point| point.position & IN_SNAPSHOT != 0);
+            self.memtable_rows_at(dimension).filter(|pointer| pointer.position & IN_SNAPSHOT != 0);
         let memtable = List::ordered(in_snapshot.collect::<Vec<_>>().into_iter());
         Some(KeyView { key: Key::from_slice(dimension.key), memtable, index })
     }
@@ -79,7 +79,7 @@ impl Store {
             self.memtables.get(dimension.index).and_then(|memtable| memtable.get(dimension.key));
         let ts = dimension.ts;
         let from_ts = list.into_iter().flat_map(move |list| list.iter_from(list.newer_than(ts)));
-        from_ts.take_while(move |point| point.ts == ts)
+        from_ts.take_while(move |pointer| pointer.ts == ts)
     }
 }
 
@@ -89,13 +89,13 @@ impl KeyView {
     /// # Errors
     /// Fails if a value that must be compared cannot be read.
     pub fn contains(&self, log: &Log, ts: u64, value: &[u8]) -> Result<bool, ReadError> {
-        let mut points = Vec::new();
-        self.rows().collect_at_time(ts, 0, usize::MAX, &mut points)?;
+        let mut pointers = Vec::new();
+        self.rows().collect_at_time(ts, 0, usize::MAX, &mut pointers)?;
 
-        let files = self.index.pin(log, &points);
+        let files = self.index.pin(log, &pointers);
         let mut reader = files.reader();
-        for i in 0..points.len() {
-            if reader.with_value(&points[i..], |stored| stored == value)? {
+        for i in 0..pointers.len() {
+            if reader.with_value(&pointers[i..], |stored| stored == value)? {
                 return Ok(true);
             }
         }

@@ -1,12 +1,14 @@
 //! Applies deletions.
 //!
-//! A deletion selects rows by one index, and may also remove their [secondary entries](super::secondary_entries) from the other indexes.
+//! A deletion selects rows by one index, and may also remove their [secondary entries](super::secondary_entries) from
+//! the other indexes.
 //!
 //! **Invariants**
 //! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
 //!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
 //!   beyond the row limit does not reappear when newer rows are deleted.
-//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their secondary entries are gone.
+//! * A large deletion is applied in steps. A key loses a range of rows in one step, after their secondary entries are
+//!   gone.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -68,8 +70,8 @@ fn recorded_ttls(deletes: Deletes<'_>) -> Vec<(usize, Retention)> {
     records.map(|record| (record.index, record.ttl)).collect()
 }
 
-/// Consumes the next items if they select single rows of `target`, and returns the hashes of their values. A key may have
-/// many rows with the same timestamp, which are then read only once.
+/// Consumes the next items if they select single rows of `target`, and returns the hashes of their values. A key may
+/// have many rows with the same timestamp, which are then read only once.
 fn take_hashes_of_target<'a>(remaining: &mut Deletes<'a>, target: RowTarget<'a>) -> Vec<u64> {
     let mut hashes = Vec::new();
     let mut ahead = *remaining;
@@ -269,8 +271,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns the number of rows that this
-    /// step has searched, or `None` if another step is needed.
+    /// Deletes the rows of a key and timestamp whose values have one of these hashes. Returns the number of rows that
+    /// this step has searched, or `None` if another step is needed.
     fn delete_by_value_hash(
         &mut self,
         step: Step<'_>,

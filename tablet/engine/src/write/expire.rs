@@ -1,8 +1,8 @@
 //! Finds and removes expired rows key by key: for entries that depend on a key's rows, and for the scans below format
 //! level 5.
 //!
-//! Expiry removes the same rows wherever they are stored: in a run, it marks them as dead. A run whose rows are all dead
-//! is deleted at the next flush, without being rewritten.
+//! Expiry removes the same rows wherever they are stored: in a run, it marks them as dead. A run whose rows are all
+//! dead is deleted at the next flush, without being rewritten.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -12,7 +12,7 @@ use super::apply::Step;
 use crate::entry::{Dimension, Expiry, ExpiryRange};
 use crate::expiry::ttl::{self, ExpiryRule, ExpiryRules};
 use crate::memtable::table::start_hash;
-use crate::read::view::{IndexView, MemtableWindow};
+use crate::read::view::{IndexView, MemtableExcerpt};
 use crate::rows::error::ReadError;
 use crate::rows::key_rows::{KeyRows, KeyWalk, Removal};
 use crate::store::Store;
@@ -54,7 +54,7 @@ pub enum ExpiryStep {
 /// A step of a scan in an index that has runs.
 pub struct RunExpiryScan {
     cursor: ExpiryCursor,
-    window: MemtableWindow,
+    excerpt: MemtableExcerpt,
     index: IndexView,
     ttl: Retention,
 }
@@ -73,14 +73,14 @@ impl RunExpiryScan {
     /// # Errors
     /// Fails if a run is corrupt.
     pub fn run(&self) -> Result<(Option<ExpiryRange>, ExpiryCursor), ReadError> {
-        let mut walk = self.window.walk(&self.index.runs)?;
+        let mut walk = self.excerpt.walk(&self.index.runs)?;
         let mut hashes = None;
         let mut visited_keys = 0;
 
         let next = loop {
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
             let limit = reached.filter(|_| visited_keys == SCANNED_KEYS_PER_STEP);
-            if let Some((hash, _)) = self.window.end_before(reached).or(limit) {
+            if let Some((hash, _)) = self.excerpt.end_before(reached).or(limit) {
                 // The scan must advance even if all keys of the step have the same hash.
                 break self.cursor.key_hash.checked_add(1).map(|lowest| hash.max(lowest));
             }
@@ -132,11 +132,12 @@ impl Store {
         }
 
         let start = (key_hash, &[][..]);
-        let window =
-            MemtableWindow::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| (list.len(), 1));
+        let excerpt = MemtableExcerpt::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| {
+            (list.len(), 1)
+        });
         ExpiryStep::Deferred(RunExpiryScan {
             cursor,
-            window,
+            excerpt,
             index: self.view_with(index, rules),
             ttl,
         })
@@ -172,7 +173,8 @@ impl Store {
         overfull.into_iter().filter(|_| self.expires).filter_map(range).collect()
     }
 
-    /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no runs.
+    /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no
+    /// runs.
     pub fn expire(&mut self, range: &ExpiryRange, now: u64) {
         if let Some(memtable) = self.memtables.get_mut(usize::from(range.index)) {
             memtable.expire(&range.keys, &ExpiryRules::new(&range.ttl, now));

@@ -1,7 +1,7 @@
 //! Validates writes, and applies log entries to a store.
 //!
-//! On the leader, [`encode`] and [`validate`] turn a request into an entry, without changing the store. On every replica,
-//! [`apply`] then applies the entry in short steps. During recovery, [`bulk`] inserts rows in batches instead.
+//! On the leader, [`encode`] and [`validate`] turn a request into an entry, without changing the store. On every
+//! replica, [`apply`] then applies the entry in short steps. During recovery, [`bulk`] inserts rows in batches instead.
 //!
 //! * Puts: [`condition`] evaluates their conditions, and [`replace`] and [`points`] remove the rows that they replace.
 //!   [`same_time`] finds a row by value among many with the same timestamp.

@@ -1,4 +1,5 @@
-//! Finds rows by their value among many with the same key and timestamp, for conditional puts, replacements and deletions.
+//! Finds rows by their value among many with the same key and timestamp, for conditional puts, replacements and
+//! deletions.
 //!
 //! Comparing each write with all of these rows would take quadratic time. Their values are therefore read once, over
 //! several steps, and indexed by hash until the next flush.
@@ -52,21 +53,21 @@ impl Store {
                 return Ok(None);
             }
 
-            let mut points = Vec::new();
-            rows.collect_at_time(dimension.ts, rows_read, VALUES_PER_STEP, &mut points)?;
-            if rows_read == 0 && points.len() <= MAX_COMPARED_ROWS {
-                let mut matches = self.filter_by_value(step, &mut rows, &points, is_wanted)?;
+            let mut pointers = Vec::new();
+            rows.collect_at_time(dimension.ts, rows_read, VALUES_PER_STEP, &mut pointers)?;
+            if rows_read == 0 && pointers.len() <= MAX_COMPARED_ROWS {
+                let mut matches = self.filter_by_value(step, &mut rows, &pointers, is_wanted)?;
                 matches.truncate(limit);
                 return Ok(Some(matches));
             }
 
             let groups = groups.get_or_insert_default();
             groups.adopt_layout(target);
-            let mut hashed = Vec::with_capacity(points.len());
-            self.visit_values(step, &mut rows, &points, |point, value| {
-                hashed.push((groups.hash(kind, value), point.position));
+            let mut hashed = Vec::with_capacity(pointers.len());
+            self.visit_values(step, &mut rows, &pointers, |pointer, value| {
+                hashed.push((groups.hash(kind, value), pointer.position));
             })?;
-            *values_read += points.len();
+            *values_read += pointers.len();
             groups.extend((groups.locate(dimension), kind), hashed);
         }
 
@@ -81,8 +82,8 @@ impl Store {
         }
     }
 
-    /// Returns whether a deletion should use [`find_same_time`](Self::find_same_time) instead of a scan, to find `hash_count`
-    /// hashes among `rows` rows.
+    /// Returns whether a deletion should use [`find_same_time`](Self::find_same_time) instead of a scan, to find
+    /// `hash_count` hashes among `rows` rows.
     pub(crate) fn prefers_lookups(&self, hash_count: usize, rows: usize) -> bool {
         // A row of a full snapshot cannot always be located by binary search.
         let is_searchable = !self.has_full_snapshot();

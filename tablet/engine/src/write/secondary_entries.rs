@@ -1,8 +1,8 @@
 //! Removes the *secondary entries* of deleted rows: their entries in the partition's other indexes.
 //!
-//! Each row is decoded to compute its other keys. Under such a key, the secondary entry is the newest row with the same value, and
-//! with the same timestamp if that is known. Entries from before format level 4 instead match the position of the value,
-//! which gives a different result only for rows whose bytes are identical.
+//! Each row is decoded to compute its other keys. Under such a key, the secondary entry is the newest row with the same
+//! value, and with the same timestamp if that is known. Entries from before format level 4 instead match the position
+//! of the value, which gives a different result only for rows whose bytes are identical.
 //!
 //! A missing secondary entry is not an error: it has expired, or is stored in another partition.
 
@@ -23,13 +23,14 @@ use crate::store::same_time_rows::ValueMatch;
 
 /// The number of deleted rows that are decoded in one step.
 const ROWS_PER_STEP: usize = 256;
-/// The number of rows of other indexes that are examined in one step, during which the shard is locked. Looking up a key
-/// counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
+/// The number of rows of other indexes that are examined in one step, during which the shard is locked. Looking up a
+/// key counts as `KEY_COST` rows, plus `RUN_LOOKUP_COST` in a search by value.
 const CANDIDATES_PER_STEP: usize = 1024;
 const KEY_COST: usize = 8;
 /// The work of finding a key in the runs and decoding its block, in examined rows.
 const RUN_LOOKUP_COST: usize = 64;
-/// If finding a batch of secondary entries examines many keys or other rows, later batches grow up to this size to share that work.
+/// If finding a batch of secondary entries examines many keys or other rows, later batches grow up to this size to
+/// share that work.
 const MAX_BATCH_ROWS: usize = 16_384;
 
 /// The terms under which an entry removes secondary entries.
@@ -47,14 +48,14 @@ impl Store {
         self.table.has_schema() && self.memtables.len() > 1
     }
 
-    /// Adds the secondary entries of rows of the index `source` to `secondaries`, including those in deleted indexes that still have rows.
-    /// On an error, `secondaries` is unchanged.
+    /// Adds the secondary entries of rows of the index `source` to `secondaries`, including those in deleted indexes
+    /// that still have rows. On an error, `secondaries` is unchanged.
     pub(crate) fn add_secondary_entries(
         &self,
         step: Step<'_>,
         source: usize,
         rows: &mut KeyRows<'_>,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         secondaries: &mut SecondaryEntries,
     ) -> Result<(), ReadError> {
         let other_indexes = (0..self.memtables.len())
@@ -62,15 +63,15 @@ impl Store {
         let other_indexes: Vec<usize> = other_indexes.collect();
         let table = &self.table;
 
-        let mut entries = Vec::with_capacity(points.len() * other_indexes.len());
-        self.visit_values(step, rows, points, |point, value| {
+        let mut entries = Vec::with_capacity(pointers.len() * other_indexes.len());
+        self.visit_values(step, rows, pointers, |pointer, value| {
             // A value that is not a row is in no other index.
             let Ok(values) = row::decode(&table.columns, value) else { return };
-            let position = point.position;
+            let position = pointer.position;
             let hash = entry::hash(value);
             for &number in &other_indexes {
                 let index = &table.indexes[number];
-                let ts = table.time_beside(index, &values, (&table.indexes[source], point.ts));
+                let ts = table.time_beside(index, &values, (&table.indexes[source], pointer.ts));
                 entries.push((
                     (number, table.key(index, &values)),
                     SecondaryEntry { position, ts, hash },
@@ -84,7 +85,8 @@ impl Store {
         Ok(())
     }
 
-    /// Adds the secondary entries of the next rows at the positions `selected` to the current batch, unless it is complete.
+    /// Adds the secondary entries of the next rows at the positions `selected` to the current batch, unless it is
+    /// complete.
     pub(crate) fn collect_secondary_entries(
         &self,
         step: Step<'_>,
@@ -98,14 +100,14 @@ impl Store {
         }
 
         let start = selected.start + search.collected;
-        let points = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
-        self.add_secondary_entries(step, source, rows, &points, &mut search.secondaries)?;
+        let pointers = rows.rows_at(start..selected.end.min(start + ROWS_PER_STEP))?;
+        self.add_secondary_entries(step, source, rows, &pointers, &mut search.secondaries)?;
 
-        search.collected += points.len();
-        search.in_batch += points.len();
+        search.collected += pointers.len();
+        search.in_batch += pointers.len();
         search.is_batch_complete = search.in_batch > search.batch_growth
             || search.collected >= selected.len()
-            || points.is_empty();
+            || pointers.is_empty();
         Ok(())
     }
 
@@ -161,7 +163,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Returns the removal of all secondary entries of a replaced row under one key, or `None` if that takes another step.
+    /// Returns the removal of all secondary entries of a replaced row under one key, or `None` if that takes another
+    /// step.
     pub(crate) fn find_all_secondary_entries(
         &mut self,
         step: Step<'_>,
@@ -176,7 +179,7 @@ impl Store {
             return Ok(Some(removal));
         };
 
-        let targets: Vec<(u64, usize)> = search.wanted_at(ts).collect();
+        let targets: Vec<(u64, usize)> = search.targets_at(ts).collect();
         self.look_up_hashes(step, &Dimension { index, ts, key }, &targets, values_read)
     }
 
@@ -193,7 +196,7 @@ impl Store {
         for &(hash, count) in targets {
             let hash = ValueMatch::Hash(hash);
             match self.find_same_time(step, dimension, hash, count, values_read)? {
-                Some(points) => matches.extend(points),
+                Some(pointers) => matches.extend(pointers),
                 None => return Ok(None),
             }
         }
@@ -215,11 +218,11 @@ impl Store {
             return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
         };
         let rows = self.key_rows(step, index, key).count_between(ts..=ts)?;
-        if !self.prefers_lookups(search.wanted_at(ts).count(), rows) {
+        if !self.prefers_lookups(search.targets_at(ts).count(), rows) {
             return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
         }
 
-        let targets: Vec<(u64, usize)> = search.wanted_at(ts).take(ROWS_PER_STEP).collect();
+        let targets: Vec<(u64, usize)> = search.targets_at(ts).take(ROWS_PER_STEP).collect();
         let dimension = Dimension { index, ts, key };
         let mut values_read = 0;
         let Some(removal) = self.look_up_hashes(step, &dimension, &targets, &mut values_read)?
@@ -229,17 +232,17 @@ impl Store {
         self.finish_same_time_lookups();
 
         for (hash, _) in &targets {
-            search.wanted.remove(&(Some(ts), *hash));
+            search.targets.remove(&(Some(ts), *hash));
         }
-        if search.wanted_at(ts).next().is_none() {
+        if search.targets_at(ts).next().is_none() {
             search.times.pop();
             search.passed = 0;
         }
         Ok((removal, values_read + targets.len()))
     }
 
-    /// Examines up to `limit` more rows of a key. Returns the removal of the secondary entries among them, which the caller must
-    /// apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
+    /// Examines up to `limit` more rows of a key. Returns the removal of the secondary entries among them, which the
+    /// caller must apply before it continues, and the number of examined rows. On an error, `search` is unchanged.
     fn find_by_value(
         &self,
         step: Step<'_>,
@@ -274,13 +277,13 @@ impl Store {
         let mut match_counts = BTreeMap::new();
         let mut matches = Vec::new();
         let mut examined = 0;
-        self.visit_values(step, &mut rows, &candidates, |point, value| {
+        self.visit_values(step, &mut rows, &candidates, |pointer, value| {
             let hash = entry::hash(value);
-            let is_wanted = |id: &(Option<u64>, u64)| search.wanted.get(id) > match_counts.get(id);
-            match [(Some(point.ts), hash), (None, hash)].into_iter().find(is_wanted) {
+            let is_wanted = |id: &(Option<u64>, u64)| search.targets.get(id) > match_counts.get(id);
+            match [(Some(pointer.ts), hash), (None, hash)].into_iter().find(is_wanted) {
                 Some(id) => {
                     *match_counts.entry(id).or_insert(0) += 1;
-                    matches.push(point);
+                    matches.push(pointer);
                 }
                 None => passed += usize::from(examined >= first_of_last),
             }
@@ -290,9 +293,9 @@ impl Store {
 
         // No read can fail from here on, so the search may advance.
         for (id, count) in match_counts {
-            let remaining = search.wanted.remove(&id).unwrap_or(count) - count;
+            let remaining = search.targets.remove(&id).unwrap_or(count) - count;
             if remaining > 0 {
-                search.wanted.insert(id, remaining);
+                search.targets.insert(id, remaining);
             }
         }
         search.times.truncate(search.times.len() - finished);
@@ -300,8 +303,9 @@ impl Store {
         Ok((removal, examined))
     }
 
-    /// Finds secondary entries in the memtable by the position of their value. A row that was backfilled or replaced has its own
-    /// copy of the value, so in such tables the remaining secondary entries match every row with the same hash.
+    /// Finds secondary entries in the memtable by the position of their value. A row that was backfilled or replaced
+    /// has its own copy of the value, so in such tables the remaining secondary entries match every row with the same
+    /// hash.
     fn find_by_position(
         &self,
         step: Step<'_>,
@@ -323,23 +327,23 @@ impl Store {
         let positions: HashSet<u64> =
             secondaries.iter().map(|secondary| secondary.position).collect();
         let (mut matches, others): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|point| positions.contains(&point.position));
+            candidates.into_iter().partition(|pointer| positions.contains(&pointer.position));
 
         let was_added = |number: usize| self.table.indexes[number].added.version > 0;
         let may_be_copied =
             was_added(source) || was_added(index) || !self.table.options.replace.is_nothing();
         if may_be_copied && matches.len() < secondaries.len() {
-            let matched: HashSet<u64> = matches.iter().map(|point| point.position).collect();
+            let matched: HashSet<u64> = matches.iter().map(|pointer| pointer.position).collect();
             let missing =
                 secondaries.iter().filter(|secondary| !matched.contains(&secondary.position));
             let identities: HashSet<(Option<u64>, u64)> =
                 missing.map(|secondary| (secondary.ts, secondary.hash)).collect();
-            self.visit_values(step, &mut rows, &others, |point, value| {
+            self.visit_values(step, &mut rows, &others, |pointer, value| {
                 let hash = entry::hash(value);
-                if identities.contains(&(Some(point.ts), hash))
+                if identities.contains(&(Some(pointer.ts), hash))
                     || identities.contains(&(None, hash))
                 {
-                    matches.push(point);
+                    matches.push(pointer);
                 }
             })?;
         }

@@ -1,8 +1,8 @@
 //! Frees the rows that [count as removed](crate::expiry::index_expiry), at a cost that depends on what expires.
 //!
 //! * A sweep removes them from the memtable, without reading from disk.
-//! * A flush omits them from its run. A row can exceed a limit by count only through a put to its key, so the flush also
-//!   marks such rows as dead in the older runs.
+//! * A flush omits them from its run. A row can exceed a limit by count only through a put to its key, so the flush
+//!   also marks such rows as dead in the older runs.
 //! * A flush continues a pass over all keys once an eighth of the rows in the runs may have expired. Each run estimates
 //!   that from a sample of its timestamps, so an index in which nothing expires is not read.
 
@@ -175,8 +175,8 @@ impl Store {
         bytes as u64 + purged.map(|layer| layer.file.file().bytes()).sum::<u64>()
     }
 
-    /// Performs one step of a sweep of the memtables, at `cursor`. Returns whether `rules_of` its index would remove more
-    /// rows than the step did, and the cursor at which to continue.
+    /// Performs one step of a sweep of the memtables, at `cursor`. Returns whether `rules_of` its index would remove
+    /// more rows than the step did, and the cursor at which to continue.
     pub fn sweep_memtable(
         &mut self,
         cursor: ExpiryCursor,
@@ -245,8 +245,9 @@ impl Store {
         Ok(())
     }
 
-    /// Continues the passes that are due for as long as `should_continue` returns `true`, and corrects stale key counts.
-    /// The [keys of the memtables](Self::trim_memtable_keys) must have been trimmed. This may wait for the disk.
+    /// Continues the passes that are due for as long as `should_continue` returns `true`, and corrects stale key
+    /// counts. The [keys of the memtables](Self::trim_memtable_keys) must have been trimmed. This may wait for the
+    /// disk.
     ///
     /// # Errors
     /// Fails if a run is corrupt.

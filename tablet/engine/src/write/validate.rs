@@ -15,10 +15,10 @@ use stela_types::wire::Malformed;
 use crate::entry::{Expected, MergeTerms, PutCondition, RowSelector, Writer, hash};
 use crate::format::{Format, LOGGED_EXPIRY_LEVEL, RUNS_LEVEL};
 
-/// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
+/// Validates and encodes a put that is accepted at the wall-clock time `now` (ms).
 ///
-/// `ts_columns` holds the timestamp column of each index. With `expected`, the put is applied only if that is the newest row
-/// of its first key. With `timed`, the entry always records `now`, which the first release cannot read.
+/// `ts_columns` holds the timestamp column of each index. With `expected`, the put is applied only if that is the
+/// newest row of its first key. With `timed`, the entry always records `now`, which the first release cannot read.
 ///
 /// # Errors
 /// Fails if the request is invalid.
@@ -243,7 +243,7 @@ fn start_merging_put(
     Ok(Writer::merging(request.session, request.seq, size, now, &terms, ttls))
 }
 
-/// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). From format level 2, the entry
+/// Validates and encodes a deletion that is accepted at the wall-clock time `now` (ms). From format level 2, the entry
 /// records the TTL of every affected index.
 ///
 /// # Errors

@@ -1,8 +1,8 @@
 //! Computes partial aggregates, one page of rows per request. The client requests the next page with a cursor, so a
 //! large query never blocks other work for long, and stops when its client disappears.
 //!
-//! [`page`] locates the rows of a page, and [`columns`] feeds the blocks of runs to the aggregator, with their [`strings`]. Rows are added in the
-//! order of the index, wherever they are stored.
+//! [`page`] locates the rows of a page, and [`columns`] feeds the blocks of runs to the aggregator, with their
+//! [`strings`]. Rows are added in the order of the index, wherever they are stored.
 
 mod columns;
 mod page;
@@ -21,7 +21,7 @@ use stela_types::schema::Table;
 use self::columns::RunFeed;
 use self::page::{LocatedPage, Stretch};
 use super::traverse::Cursor;
-use super::view::{IndexView, MemtableWindow};
+use super::view::{IndexView, MemtableExcerpt};
 use crate::memtable::list::{List, RowPointer};
 use crate::memtable::table::Key;
 use crate::rows::error::{ReadFailure, ReadMemory};
@@ -60,7 +60,7 @@ pub struct QueryRange<'a> {
 #[derive(Debug)]
 enum QueryKeys {
     One(Key, Option<List>),
-    All(MemtableWindow),
+    All(MemtableExcerpt),
 }
 
 /// The [view](super::view) from which one page of a query is computed.
@@ -133,7 +133,7 @@ impl Store {
         let keys = match range.key {
             Some(key) => QueryKeys::One(Key::from_slice(key), memtable.get(key).cloned()),
             None => {
-                QueryKeys::All(MemtableWindow::copy(memtable, cursor.start(), max_rows, select))
+                QueryKeys::All(MemtableExcerpt::copy(memtable, cursor.start(), max_rows, select))
             }
         };
 
@@ -189,11 +189,11 @@ impl QueryView {
         memory: &dyn ReadMemory,
     ) -> Result<usize, ReadFailure> {
         let files =
-            self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.points });
+            self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.pointers });
         let mut values = files.values.reader().with_read_ahead();
         let mut runs = RunFeed::new(self.index.runs.layers(), &self.query, &self.table.columns);
 
-        let mut points = &page.points[..];
+        let mut pointers = &page.pointers[..];
         let mut page_rows = 0;
         let mut read_bytes = 0;
         let mut last_ts = None;
@@ -206,7 +206,7 @@ impl QueryView {
                     state_bytes > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
                 };
                 let ts = match stretch {
-                    Stretch::Memtable(_) => points[0].ts,
+                    Stretch::Memtable(_) => pointers[0].ts,
                     Stretch::Run(run, rows) => {
                         runs.time_of(*run, rows.start + stretch_rows as u64)?
                     }
@@ -219,9 +219,14 @@ impl QueryView {
                 let limit = if is_full { 1 } else { stretch.rows() - stretch_rows };
                 let added = match stretch {
                     Stretch::Memtable(_) => {
-                        let added =
-                            self.add_points(aggregator, &mut values, points, limit, memory)?;
-                        points = &points[added.rows..];
+                        let added = self.add_memtable_rows(
+                            aggregator,
+                            &mut values,
+                            pointers,
+                            limit,
+                            memory,
+                        )?;
+                        pointers = &pointers[added.rows..];
                         added
                     }
                     Stretch::Run(run, rows) => {
@@ -244,29 +249,29 @@ impl QueryView {
         Ok(page_rows)
     }
 
-    /// Adds at least one and at most `limit` of the leading `points`.
-    fn add_points(
+    /// Adds at least one and at most `limit` of the leading `pointers`.
+    fn add_memtable_rows(
         &self,
         aggregator: &mut Aggregator<'_>,
         values: &mut ValueReader<'_>,
-        points: &[RowPointer],
+        pointers: &[RowPointer],
         limit: usize,
         memory: &dyn ReadMemory,
     ) -> Result<Added, ReadFailure> {
         if self.query.needs_only_times() {
             memory.ensure(STATE_COPIES * aggregator.bytes())?;
-            aggregator.add_time(points[0].ts);
-            return Ok(Added { rows: 1, bytes: 0, last_ts: points[0].ts, outcome: Ok(()) });
+            aggregator.add_time(pointers[0].ts);
+            return Ok(Added { rows: 1, bytes: 0, last_ts: pointers[0].ts, outcome: Ok(()) });
         }
 
-        values.with_batch(points, limit, |rows| Added::by_adding(aggregator, rows, memory))?
+        values.with_batch(pointers, limit, |rows| Added::by_adding(aggregator, rows, memory))?
     }
 
     /// Returns the rows of one of the query's keys.
     fn rows_of<'a>(&'a self, key: &'a [u8]) -> KeyRows<'a> {
         let memtable = match &self.keys {
             QueryKeys::One(_, list) => list.as_ref(),
-            QueryKeys::All(window) => window.get(key),
+            QueryKeys::All(excerpt) => excerpt.get(key),
         };
         KeyRows::new(key, memtable, self.index.runs.layers(), DiskAccess::Wait)
     }

@@ -17,7 +17,7 @@ const MAX_EXTRA_ROWS: usize = 65_536;
 
 /// Consecutive rows of a page that are stored together. They may belong to several keys.
 pub(super) enum Stretch {
-    /// This many of the page's points.
+    /// This many of the page's pointers.
     Memtable(usize),
     /// The number of a run, and rows of it.
     Run(usize, Range<u64>),
@@ -46,7 +46,7 @@ enum Owner {
 pub(super) struct LocatedPage {
     pub(super) stretches: Vec<Stretch>,
     /// The rows that are in the memtable.
-    pub(super) points: Vec<RowPointer>,
+    pub(super) pointers: Vec<RowPointer>,
     pub(super) rows: usize,
     pub(super) next: Option<Cursor>,
     /// Each owner, with the number of the page's rows before its first one.
@@ -75,7 +75,7 @@ impl LocatedPage {
     fn push(&mut self, span: Span<'_>) {
         self.rows += span.rows();
         if let Span::Memtable(list, positions) = &span {
-            self.points.extend(list.iter_from(positions.start).take(positions.len()));
+            self.pointers.extend(list.iter_from(positions.start).take(positions.len()));
         }
 
         // A span that continues the last stretch extends it.
@@ -98,8 +98,8 @@ impl LocatedPage {
     /// Returns how many more rows the page may take, or `None` if it is full.
     #[inline]
     fn capacity(&self, max_rows: usize) -> Option<SpanLimit> {
-        let memtable = max_rows.saturating_sub(self.points.len());
-        let run = (max_rows * RUN_ROWS_FACTOR).saturating_sub(self.rows - self.points.len());
+        let memtable = max_rows.saturating_sub(self.pointers.len());
+        let run = (max_rows * RUN_ROWS_FACTOR).saturating_sub(self.rows - self.pointers.len());
         (memtable > 0 && run > 0).then_some(SpanLimit { memtable, run })
     }
 }
@@ -108,14 +108,14 @@ impl QueryView {
     /// Finds the rows of the page, and the cursor of the next one.
     pub(super) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
         let mut page = LocatedPage::default();
-        let window = match &self.keys {
+        let excerpt = match &self.keys {
             QueryKeys::One(key, _) => {
                 return self.locate_key(&mut self.rows_of(key), &mut page).map(|()| page);
             }
-            QueryKeys::All(window) => window,
+            QueryKeys::All(excerpt) => excerpt,
         };
 
-        let mut walk = window.walk(&self.index.runs)?;
+        let mut walk = excerpt.walk(&self.index.runs)?;
         let takes_whole_keys = (self.start, self.end) == (0, None)
             && self.unchecked_unit.is_none()
             && self.index.expiry.is_empty();
@@ -125,7 +125,7 @@ impl QueryView {
             let is_full = visited == MAX_KEYS_PER_PAGE
                 || page.key_bytes.len() > MAX_KEY_BYTES_PER_PAGE
                 || page.capacity(self.max_rows).is_none();
-            if let Some((_, key)) = window.end_before(reached).or(reached.filter(|_| is_full)) {
+            if let Some((_, key)) = excerpt.end_before(reached).or(reached.filter(|_| is_full)) {
                 page.next = Some(Cursor::first(key));
                 break;
             }
@@ -143,7 +143,7 @@ impl QueryView {
 
                 // The following keys that only this run has are taken without visiting them.
                 let max_rows = page.capacity(self.max_rows).map_or(0, |limit| limit.run);
-                let skipped = walk.skip_keys_of(run, window.hash_limit(), max_rows)?;
+                let skipped = walk.skip_keys_of(run, excerpt.hash_limit(), max_rows)?;
                 page.push_skipped_keys(run, skipped);
             } else {
                 self.locate_key(walk.rows(), &mut page)?;

@@ -148,13 +148,13 @@ impl<'a> KeyRows<'a> {
         Ok(Some(rows))
     }
 
-    /// Returns the two sources whose next rows come first. The second may be a run that has not been read, with an upper
-    /// bound as its timestamp.
+    /// Returns the two sources whose next rows come first. The second may be a run that has not been read, with an
+    /// upper bound as its timestamp.
     #[inline]
     fn first_heads(&mut self) -> Result<(Option<Head>, Option<Head>), ReadError> {
         let in_memtable =
             self.memtable.and_then(|list| list.iter_from(self.memtable_position).next());
-        let mut first = in_memtable.map(|point| Head { ts: point.ts, source: None });
+        let mut first = in_memtable.map(|pointer| Head { ts: pointer.ts, source: None });
         let mut second = None;
 
         for (number, run) in self.runs.iter_mut().enumerate() {
@@ -218,12 +218,12 @@ impl<'a> KeyRows<'a> {
     /// Returns the row at the cursor and advances it, or returns `None` at the end.
     pub(crate) fn next_row(&mut self) -> Result<Option<RowPointer>, ReadError> {
         let mut row = None;
-        self.visit(1, |point| row.replace(point).is_none())?;
+        self.visit(1, |pointer| row.replace(pointer).is_none())?;
         Ok(row)
     }
 
-    /// Passes up to `limit` rows from the cursor on to `visit`, for as long as it returns `true`. If it returns `false`,
-    /// the cursor must be placed again before its next use.
+    /// Passes up to `limit` rows from the cursor on to `visit`, for as long as it returns `true`. If it returns
+    /// `false`, the cursor must be placed again before its next use.
     #[inline]
     pub(crate) fn visit(
         &mut self,
@@ -274,24 +274,24 @@ impl<'a> KeyRows<'a> {
         &mut self,
         positions: Range<usize>,
     ) -> Result<Vec<RowPointer>, ReadError> {
-        let mut points = Vec::new();
+        let mut pointers = Vec::new();
         if !positions.is_empty() {
             self.seek_position(positions.start)?;
-            self.visit(positions.len(), |point| {
-                points.push(point);
+            self.visit(positions.len(), |pointer| {
+                pointers.push(pointer);
                 true
             })?;
         }
-        Ok(points)
+        Ok(pointers)
     }
 
-    /// Appends up to `limit` rows with the timestamp `ts` to `points`, after skipping the first `skipped` of them.
+    /// Appends up to `limit` rows with the timestamp `ts` to `pointers`, after skipping the first `skipped` of them.
     pub(crate) fn collect_at_time(
         &mut self,
         ts: u64,
         skipped: usize,
         limit: usize,
-        points: &mut Vec<RowPointer>,
+        pointers: &mut Vec<RowPointer>,
     ) -> Result<(), ReadError> {
         // Counting reads only the runs whose time range includes the timestamp.
         let count = self.count_between(ts..=ts)?.saturating_sub(skipped).min(limit);
@@ -301,8 +301,8 @@ impl<'a> KeyRows<'a> {
 
         self.seek(ts);
         self.skip(skipped)?;
-        self.visit(count, |point| {
-            points.push(point);
+        self.visit(count, |pointer| {
+            pointers.push(pointer);
             true
         })
     }

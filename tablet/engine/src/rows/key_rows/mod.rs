@@ -235,8 +235,8 @@ impl<'a> KeyRows<'a> {
         rules.count_live(self.count()?, |ts| self.newer_than(ts))
     }
 
-    /// Like [`not_older_than`](Self::not_older_than), but omits the rows that `removed` selects. Cursors count back from
-    /// this position, so it must not depend on whether a replica has freed those rows.
+    /// Like [`not_older_than`](Self::not_older_than), but omits the rows that `removed` selects. Cursors count back
+    /// from this position, so it must not depend on whether a replica has freed those rows.
     #[inline]
     pub(crate) fn end_of_time(
         &mut self,
@@ -315,11 +315,11 @@ impl<'a> KeyRows<'a> {
         Ok(times.iter().enumerate().map(row))
     }
 
-    /// Returns the value of the first of `points`, which must be [in a run](is_in_run). It may belong to any key. The
-    /// other points tell which rows to decode along with it.
+    /// Returns the value of the first of `pointers`, which must be [in a run](is_in_run). It may belong to any key. The
+    /// other pointers tell which rows to decode along with it.
     #[inline]
-    pub(crate) fn run_value(&mut self, points: &[RowPointer]) -> Result<&[u8], ReadError> {
-        let (number, row) = run_and_row(points[0].position);
+    pub(crate) fn run_value(&mut self, pointers: &[RowPointer]) -> Result<&[u8], ReadError> {
+        let (number, row) = run_and_row(pointers[0].position);
         let missing = || ReadError::Corrupt("a row refers to a run that does not exist".into());
         let RunRows { layer, reader, values, .. } =
             self.runs.get_mut(number).ok_or_else(missing)?;
@@ -328,7 +328,7 @@ impl<'a> KeyRows<'a> {
             let to_read_error = |error| ReadError::in_run(&layer.file, error);
             let block = reader.block_of(row).map_err(to_read_error)?.rows();
             let in_block = run_position(number, block.start)..run_position(number, block.end);
-            let upcoming = points.iter().take(DECODE_AHEAD_ROWS).map(|point| point.position);
+            let upcoming = pointers.iter().take(DECODE_AHEAD_ROWS).map(|pointer| pointer.position);
             let upcoming = upcoming
                 .filter(|position| in_block.contains(position))
                 .map(|position| position % MAX_ROWS);

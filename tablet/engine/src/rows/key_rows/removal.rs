@@ -93,24 +93,27 @@ impl KeyRows<'_> {
 
     /// Returns whether a row that the key once had has not been removed.
     #[must_use]
-    pub(crate) fn contains(&self, point: RowPointer) -> bool {
-        if !is_in_run(point.position) {
-            return self.memtable.is_some_and(|list| position_in_list(list, point).is_some());
+    pub(crate) fn contains(&self, pointer: RowPointer) -> bool {
+        if !is_in_run(pointer.position) {
+            return self.memtable.is_some_and(|list| position_in_list(list, pointer).is_some());
         }
-        let (run, row) = run_and_row(point.position);
+        let (run, row) = run_and_row(pointer.position);
         self.runs.get(run).is_some_and(|run| run.layer.dead.count_live(row..row + 1) == 1)
     }
 
     /// Plans the removal of distinct rows of the key.
-    pub(crate) fn removal_of_rows(&mut self, points: &[RowPointer]) -> Result<Removal, ReadError> {
+    pub(crate) fn removal_of_rows(
+        &mut self,
+        pointers: &[RowPointer],
+    ) -> Result<Removal, ReadError> {
         let mut removal = Removal::default();
         let (in_runs, mut in_memtable): (Vec<RowPointer>, Vec<_>) =
-            points.iter().partition(|point| is_in_run(point.position));
-        let rows = in_runs.iter().map(|point| run_and_row(point.position));
+            pointers.iter().partition(|pointer| is_in_run(pointer.position));
+        let rows = in_runs.iter().map(|pointer| run_and_row(pointer.position));
         removal.runs.extend(rows.map(|(run, row)| (run, row..row + 1)));
 
         // Sorting the rows newest first yields ascending positions, of which adjacent ones form one range.
-        in_memtable.sort_unstable_by_key(|point| (Reverse(point.ts), point.position));
+        in_memtable.sort_unstable_by_key(|pointer| (Reverse(pointer.ts), pointer.position));
         for same_ts in in_memtable.chunk_by(|a, b| a.ts == b.ts) {
             let Some(list) = self.memtable else { break };
             for position in positions_in_list(list, same_ts) {
@@ -134,44 +137,45 @@ impl KeyRows<'_> {
 }
 
 /// Returns the ascending positions of rows in a list. The rows have one timestamp, and are sorted by value position.
-fn positions_in_list(list: &List, points: &[RowPointer]) -> SmallVec<[usize; 4]> {
-    let ts = points[0].ts;
+fn positions_in_list(list: &List, pointers: &[RowPointer]) -> SmallVec<[usize; 4]> {
+    let ts = pointers[0].ts;
     let same_time = list.newer_than(ts)..list.not_older_than(ts);
 
     // A few rows among many are found faster by binary search than by a scan.
-    let are_in_log = points.iter().all(|point| point.position & IN_SNAPSHOT == 0);
-    if are_in_log && same_time.len() > points.len() * SEARCH_COST_ROWS {
-        let positions = points.iter().filter_map(|point| position_in_list(list, *point));
+    let are_in_log = pointers.iter().all(|pointer| pointer.position & IN_SNAPSHOT == 0);
+    if are_in_log && same_time.len() > pointers.len() * SEARCH_COST_ROWS {
+        let positions = pointers.iter().filter_map(|pointer| position_in_list(list, *pointer));
         let mut positions: SmallVec<[usize; 4]> = positions.collect();
         positions.sort_unstable();
         return positions;
     }
 
-    let is_selected =
-        |position: u64| points.binary_search_by_key(&position, |point| point.position).is_ok();
+    let is_selected = |position: u64| {
+        pointers.binary_search_by_key(&position, |pointer| pointer.position).is_ok()
+    };
     let candidates = same_time.clone().zip(list.iter_from(same_time.start));
-    let matches = candidates.filter(|(_, point)| is_selected(point.position));
-    matches.take(points.len()).map(|(position, _)| position).collect()
+    let matches = candidates.filter(|(_, pointer)| is_selected(pointer.position));
+    matches.take(pointers.len()).map(|(position, _)| position).collect()
 }
 
 /// Returns the position of a row in a list, or `None` if the list does not have it.
 #[must_use]
-pub(crate) fn position_in_list(list: &List, point: RowPointer) -> Option<usize> {
+pub(crate) fn position_in_list(list: &List, pointer: RowPointer) -> Option<usize> {
     // Among equal timestamps, the rows in the log come first, from its end backwards. Those of a full snapshot follow.
     let order = |position: u64| match position & IN_SNAPSHOT {
         0 => (false, !(position & !NO_CHECKSUM)),
         _ => (true, position),
     };
-    let same_time = list.newer_than(point.ts)..list.not_older_than(point.ts);
+    let same_time = list.newer_than(pointer.ts)..list.not_older_than(pointer.ts);
 
     let mut unsearched = same_time.clone();
     while !unsearched.is_empty() {
         let middle = unsearched.start + unsearched.len() / 2;
         let probed = list.iter_from(middle).next()?;
-        if probed == point {
+        if probed == pointer {
             return Some(middle);
         }
-        if order(probed.position) < order(point.position) {
+        if order(probed.position) < order(pointer.position) {
             unsearched.start = middle + 1;
         } else {
             unsearched.end = middle;
@@ -179,9 +183,9 @@ pub(crate) fn position_in_list(list: &List, point: RowPointer) -> Option<usize> 
     }
 
     // The values of a full snapshot are in order only for the first index that refers to them.
-    if point.position & IN_SNAPSHOT == 0 {
+    if pointer.position & IN_SNAPSHOT == 0 {
         return None;
     }
     let mut rows = list.iter_from(same_time.start).take(same_time.len());
-    rows.position(|row| row == point).map(|offset| same_time.start + offset)
+    rows.position(|row| row == pointer).map(|offset| same_time.start + offset)
 }

@@ -82,7 +82,8 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
     /// Skips keys that only the run of the selected key has, without reading their blocks. Returns their rows, which
     /// are all live and at most `max_rows`. The keys have hashes below `hash_limit`.
     ///
-    /// The selected key must be a [single span](KeyRows::as_single_span) of this run. Its rows cannot be read afterwards.
+    /// The selected key must be a [single span](KeyRows::as_single_span) of this run. Its rows cannot be read
+    /// afterwards.
     ///
     /// # Errors
     /// Fails if the run cannot be read.
