@@ -88,6 +88,8 @@ impl Store {
 
     /// Empties the memtables and continues with `runs`, which a [flush](Self::flush) of this store has just returned.
     pub fn adopt_flushed_runs(&mut self, runs: Vec<IndexRuns>) {
+        debug_assert_eq!(runs.len(), self.memtables.len(), "every index must have been flushed");
+
         self.memtables.fill_with(Memtable::default);
         self.runs = runs;
         self.same_time_rows = None;

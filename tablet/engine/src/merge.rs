@@ -45,6 +45,8 @@ impl<'a> Splice<'a> {
     /// # Errors
     /// Fails if rows cannot be [read](ReadError::is_cause_of).
     pub fn plan(runs: &'a [IndexRuns], index: usize, inputs: &[Layer]) -> io::Result<Option<Self>> {
+        assert!(!inputs.is_empty(), "a merge must have an input");
+
         let Some(layers) = runs.get(index).map(IndexRuns::layers) else { return Ok(None) };
         let are_inputs =
             |current: &[Layer]| current.iter().zip(inputs).all(|(a, b)| a.file.id() == b.file.id());
@@ -85,6 +87,8 @@ pub fn rows_removed_during_merge(
     inputs: &[Layer],
     current: &[Layer],
 ) -> Result<Arc<DeadRows>, ReadError> {
+    debug_assert_eq!(inputs.len(), current.len(), "both lists must have the same runs");
+
     let mut unmapped_rows: u64 =
         inputs.iter().zip(current).map(|(a, b)| b.dead.len() - a.dead.len()).sum();
     let mut dead = DeadRows::default();

@@ -149,6 +149,8 @@ impl Writer {
 
     /// Adds a selection of rows to delete. The format of earlier versions always deletes the entire key.
     pub fn deletion(&mut self, index: u16, selector: RowSelector<'_>, ttl: &Retention) {
+        debug_assert!(matches!(self.kind, DELETE | PLAIN_DELETE), "the entry must be a deletion");
+
         self.count += 1;
         let (tag, key, first_operand, second_operand) = match selector {
             RowSelector::Key(key) => (SELECT_KEY, key, 0, 0),
@@ -179,6 +181,8 @@ impl Writer {
 
     /// Adds a key range from which expired rows are removed.
     pub fn expiry_range(&mut self, range: &ExpiryRange) {
+        debug_assert_eq!(self.kind, EXPIRY, "the entry must be an expiry entry");
+
         self.count += 1;
         self.bytes.extend(range.index.to_le_bytes());
         self.bytes.extend(range.keys.start().to_le_bytes());

@@ -90,6 +90,8 @@ impl IndexExpiry {
     fn restrict_to_effective_rules(&mut self) {
         let effective = self.effective();
         self.trimmed = self.trimmed.intersection(&effective);
+        debug_assert!(effective.cover_all(&self.trimmed), "only effective rules count as trimmed");
+
         if let Some(pass) = &mut self.pass {
             pass.rules = pass.rules.intersection(&effective);
         }

@@ -267,6 +267,8 @@ impl Memtable {
 
     /// Splits the bucket of a hash in two.
     fn split(&mut self, hash: u64) {
+        assert_eq!(self.directory.len(), 1 << self.depth, "each hash prefix must have a bucket");
+
         let new_number = self.buckets.len() as u32;
         let Some(bucket) = self.open_bucket(hash) else { return };
         bucket.depth += 1;
@@ -348,6 +350,7 @@ impl Memtable {
             self.keys -= 1;
         }
         self.heap += bucket.heap();
+        debug_assert!(self.rows >= self.keys, "every key must have a row");
 
         if self.keys == 0 {
             *self = Self::default();

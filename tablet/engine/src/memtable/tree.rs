@@ -92,6 +92,8 @@ impl Tree {
     }
 
     fn from_children(trees: Vec<Self>) -> Self {
+        debug_assert!(trees.len() <= MAX_CHILDREN, "the children must fit into one node");
+
         let children =
             trees.into_iter().map(|tree| Child { min_ts: tree.min_ts(), tree }).collect();
         let mut node = Node { len: 0, heap_bytes: 0, children };
@@ -157,6 +159,7 @@ impl Tree {
             return Some(Self::Leaf(vec![pointer]));
         }
 
+        assert_eq!(pointers.len(), LEAF_CAPACITY, "only a full leaf is split");
         let mut right = pointers.split_off(LEAF_CAPACITY / 2);
         pointers.shrink_to_fit();
         let (half, index) = if index <= LEAF_CAPACITY / 2 {

@@ -89,6 +89,7 @@ impl<I: Iterator<Item = RowPointer>> MemtableRows<'_, I> {
                 self.batch.clear();
                 self.batch.extend(self.upcoming.by_ref().take(PREFETCHED_ROWS));
                 self.written_rows = 0;
+                debug_assert!(!self.batch.is_empty(), "the walk must yield each row only once");
             }
 
             let outcome = self.values.with_batch(&self.batch[self.written_rows..], count, |rows| {

@@ -106,6 +106,11 @@ impl Writer {
 
     /// Writes the first `len` bytes of the buffer and records their checksums.
     fn write_buffered(&mut self, len: usize) -> io::Result<()> {
+        assert!(
+            self.file_offset.is_multiple_of(CHECKSUM_CHUNK_BYTES as u64),
+            "only the last chunk may be partial"
+        );
+
         self.file.write_paced(&self.buffer[..len], self.file_offset)?;
         for chunk in self.buffer[..len].chunks(CHECKSUM_CHUNK_BYTES) {
             self.sums.extend(crc32c::crc32c(chunk).to_le_bytes());

@@ -66,6 +66,11 @@ pub fn stage(
     header: &Header,
     runs: &[IndexRuns],
 ) -> io::Result<SnapshotFile> {
+    debug_assert!(
+        runs.iter().all(|runs| runs.layers().len() <= MAX_RUNS),
+        "a manifest with too many runs could not be opened"
+    );
+
     disk.sync_dir(path.parent().unwrap_or(path), SyncReason::Replace)?;
     write(disk, &files::temp_path_for(path), header.clone(), runs)?;
     SnapshotFile::open_staged(disk, path, header)

@@ -266,6 +266,8 @@ impl Store {
     /// Adopts a manifest with the same rows at the same offset, such as one after a merge. The runs must not have
     /// [changed](Self::has_changed_runs).
     pub fn replace_manifest(&mut self, manifest: Arc<Snapshot>) -> Option<Arc<Snapshot>> {
+        debug_assert!(!self.has_changed_runs(), "the manifest would bring back removed rows");
+
         for (runs, new_runs) in self.runs.iter_mut().zip(manifest.runs()) {
             *runs = new_runs.clone();
         }

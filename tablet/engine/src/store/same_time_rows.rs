@@ -147,6 +147,7 @@ impl SameTimeRows {
     /// Adds the next rows of a group, each as the hash and the position of its value.
     pub(crate) fn extend(&mut self, id: GroupId, rows: Vec<(u64, u64)>) {
         let group = self.groups.entry(id).or_default();
+        debug_assert!(!group.is_complete, "a complete group must not be read again");
         group.is_complete = rows.len() < VALUES_PER_STEP;
         self.indexed_rows += rows.len();
 

@@ -45,6 +45,8 @@ impl Store {
         position: Position,
         entry: &Entry<'_>,
     ) -> Result<Applied, ApplyError> {
+        debug_assert!(self.knows_indexes_of(entry), "the store must know the indexes of the entry");
+
         // The groups of rows with equal timestamps must learn of every insertion, and a lifted rule must not hide one.
         let may_batch = self.same_time_rows.is_none() && !self.has_lifted_rules();
         if let Content::Rows(rows) = entry.content()

@@ -186,6 +186,8 @@ impl<'a> KeyRows<'a> {
     /// Returns the rows at the cursor and advances it, or returns `None` at the end.
     #[inline]
     pub(crate) fn next_span(&mut self, limit: SpanLimit) -> Result<Option<Span<'a>>, ReadError> {
+        debug_assert!(limit.memtable > 0 && limit.run > 0, "the limits must allow a row");
+
         let (Some(first), second) = self.first_heads()? else { return Ok(None) };
 
         // The span ends at its first row with a timestamp of at most this.

@@ -319,6 +319,8 @@ impl<'a> KeyRows<'a> {
     /// other pointers tell which rows to decode along with it.
     #[inline]
     pub(crate) fn run_value(&mut self, pointers: &[RowPointer]) -> Result<&[u8], ReadError> {
+        debug_assert!(is_in_run(pointers[0].position), "the row must be in a run");
+
         let (number, row) = run_and_row(pointers[0].position);
         let missing = || ReadError::Corrupt("a row refers to a run that does not exist".into());
         let RunRows { layer, reader, values, .. } =

@@ -56,6 +56,11 @@ impl KeyRows<'_> {
         &mut self,
         ranges: &[Range<usize>],
     ) -> Result<Removal, ReadError> {
+        debug_assert!(
+            ranges.iter().filter(|range| !range.is_empty()).is_sorted_by(|a, b| a.end <= b.start),
+            "the ranges must be ascending and disjoint"
+        );
+
         let mut removal = Removal::default();
         for range in ranges.iter().filter(|range| !range.is_empty()) {
             let (first, starts) = self.split_at(range.start)?;
