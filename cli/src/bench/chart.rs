@@ -23,26 +23,31 @@ pub(super) fn draw(reports: &[Report]) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
-    for (at, report) in reports.iter().enumerate() {
-        chart(&mut svg, HEIGHT * at as f64, report);
+
+    for (i, report) in reports.iter().enumerate() {
+        chart(&mut svg, HEIGHT * i as f64, report);
     }
     svg + "</svg>\n"
 }
 
 /// Appends one chart. The latency axis is logarithmic, and its ends are rounded outwards to powers of ten.
 fn chart(svg: &mut String, top: f64, report: &Report) {
-    let filled = || report.slices.iter().filter(|part| !part.is_empty());
-    let low = filled().map(|p| p.value_at_quantile(0.5)).min().unwrap_or(1).max(1).ilog10();
-    let high = filled().map(|p| p.max()).max().unwrap_or(1).max(1).ilog10() + 1;
+    let filled = || report.slices.iter().filter(|slice| !slice.is_empty());
+    let min_power =
+        filled().map(|slice| slice.value_at_quantile(0.5)).min().unwrap_or(1).max(1).ilog10();
+    let max_power = filled().map(|slice| slice.max()).max().unwrap_or(1).max(1).ilog10() + 1;
+
+    // These map a latency and a time slice to coordinates. In SVG, y grows downwards.
     let y = |us: f64| {
-        let share = (us.max(1.0).log10() - f64::from(low)) / f64::from(high - low);
+        let share = (us.max(1.0).log10() - f64::from(min_power)) / f64::from(max_power - min_power);
         top + HEIGHT - MARGIN_BOTTOM - share * (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM)
     };
-    let x = |part: usize| {
+    let x = |slice: usize| {
         MARGIN_LEFT
-            + (part as f64 + 0.5) / report.slices.len() as f64
+            + (slice as f64 + 0.5) / report.slices.len() as f64
                 * (WIDTH - MARGIN_LEFT - MARGIN_RIGHT)
     };
+
     // Writing to a String cannot fail.
     let _ = writeln!(
         svg,
@@ -50,26 +55,32 @@ fn chart(svg: &mut String, top: f64, report: &Report) {
         top + 24.0,
         escaped(&report.title)
     );
-    for power in low..=high {
-        let (at, label) = (y(10f64.powi(power as i32)), 10f64.powi(power as i32 - 3));
+
+    // Each power of ten gets a grid line, labelled in milliseconds.
+    for power in min_power..=max_power {
+        let grid_y = y(10f64.powi(power as i32));
+        let label = 10f64.powi(power as i32 - 3);
         let _ = writeln!(
             svg,
-            "<path d=\"M{MARGIN_LEFT} {at:.1}H{:.1}\" stroke=\"#ddd\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{label} ms</text>",
+            "<path d=\"M{MARGIN_LEFT} {grid_y:.1}H{:.1}\" stroke=\"#ddd\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{label} ms</text>",
             WIDTH - MARGIN_RIGHT,
             MARGIN_LEFT - 6.0,
-            at + 4.0
+            grid_y + 4.0
         );
     }
+
+    // Each quantile gets a line, with its name beside the last point.
     for (name, colour, quantile) in LINES {
-        let parts = report.slices.iter().enumerate().filter(|(_, part)| !part.is_empty());
+        let slices = report.slices.iter().enumerate().filter(|(_, slice)| !slice.is_empty());
         let points: Vec<(f64, f64)> =
-            parts.map(|(at, part)| (x(at), y(part.value_at_quantile(quantile) as f64))).collect();
+            slices.map(|(i, slice)| (x(i), y(slice.value_at_quantile(quantile) as f64))).collect();
         let line: String = points.iter().map(|(x, y)| format!("{x:.1},{y:.1} ")).collect();
         let _ = writeln!(
             svg,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"/>",
             line.trim_end()
         );
+
         if let Some((x, y)) = points.last() {
             let _ = writeln!(
                 svg,
@@ -79,6 +90,8 @@ fn chart(svg: &mut String, top: f64, report: &Report) {
             );
         }
     }
+
+    // The time axis is labelled only at its ends.
     let _ = writeln!(
         svg,
         "<text x=\"{MARGIN_LEFT}\" y=\"{:.1}\">0 s</text><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{:.0} s</text>",

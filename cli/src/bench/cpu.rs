@@ -14,11 +14,13 @@ const CPU_METRIC: &str = "process_cpu_seconds_total ";
 async fn servers_cpu_time(endpoints: &[String]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     for endpoint in endpoints {
-        total += read(&Security::process_default().get(endpoint, "/metrics").await.ok()?)?;
+        let metrics = Security::process_default().get(endpoint, "/metrics").await.ok()?;
+        total += read(&metrics)?;
     }
     Some(total)
 }
 
+/// Extracts the CPU time from a server's metrics.
 fn read(metrics: &str) -> Option<Duration> {
     let seconds = metrics.lines().find_map(|line| line.strip_prefix(CPU_METRIC))?;
     Duration::try_from_secs_f64(seconds.trim().parse().ok()?).ok()
@@ -26,8 +28,8 @@ fn read(metrics: &str) -> Option<Duration> {
 
 /// Returns the CPU time of a client's thread.
 async fn client_cpu_time(client: &Client) -> Duration {
-    let read = client.runtime().spawn(async { thread_time() });
-    read.await.unwrap_or_default()
+    let task = client.runtime().spawn(async { thread_time() });
+    task.await.unwrap_or_default()
 }
 
 /// The CPU time used by the processes of a benchmark.

@@ -86,14 +86,15 @@ struct LoadPlan {
     interval: Option<Duration>,
     begin: Instant,
     end: Instant,
-    /// Whether the storage quota has rejected a put, which ends the run.
+    /// Whether the storage quota has rejected a put, which ends the measurement.
     is_over_quota: AtomicBool,
 }
 
 impl LoadPlan {
     /// Returns a batch of rows for one random key, with the current time.
     fn rows(&self, table: &TableHandle) -> Vec<Row> {
-        let (key, now) = (key(self.keys.choose()), wall_ms());
+        let key = key(self.keys.choose());
+        let now = wall_ms();
         (0..self.batch).map(|_| table.plain(key.clone(), self.value.clone(), now)).collect()
     }
 
@@ -108,12 +109,13 @@ impl LoadPlan {
         if self.workload == Workload::Metadata {
             return write_metadata(client, table.name(), caller, sent).await;
         }
-        let put = match self.workload {
+
+        let is_put = match self.workload {
             Workload::Put => true,
             Workload::Mixed => rand::random_range(0..100) < self.puts,
             Workload::Get | Workload::Scan | Workload::Metadata => false,
         };
-        if put {
+        if is_put {
             let outcome = retry_rate_limited(|| client.put(table, self.rows(table))).await;
             if matches!(&outcome, Err(WriteError::Refused(error)) if error.code == Code::QuotaExceeded)
             {
@@ -121,16 +123,18 @@ impl LoadPlan {
             }
             return outcome.map(drop).map_err(Error::msg);
         }
+
         let key = key(self.keys.choose());
         if self.workload == Workload::Scan {
             let range = Range { limit: self.scan, ..Range::default() };
-            let found =
+            let page =
                 client.scan(table, 0, &key, range, ReadFrom::Leader).await.map_err(Error::msg)?;
-            return match found.rows.len() {
-                found if found == self.scan as usize => Ok(()),
-                found => bail!("a scan returned {found} rows instead of {}", self.scan),
+            return match page.rows.len() {
+                count if count == self.scan as usize => Ok(()),
+                count => bail!("a scan returned {count} rows instead of {}", self.scan),
             };
         }
+
         match client.get(table, 0, &key, 0, ReadFrom::Leader).await {
             Ok(Some(_)) => Ok(()),
             Ok(None) => bail!("a key has no row"),
@@ -144,14 +148,15 @@ impl LoadPlan {
         client: Client,
         table: Arc<TableHandle>,
         caller: u32,
-        measured: &Mutex<LatencyRecorder>,
+        recorder: &Mutex<LatencyRecorder>,
     ) {
         let phase = f64::from(caller) / f64::from(self.callers);
-        let first = Instant::now() + self.interval.unwrap_or_default().mul_f64(phase);
+        let first_start = Instant::now() + self.interval.unwrap_or_default().mul_f64(phase);
+
         for sent in 0.. {
             let mut start = Instant::now();
             if let Some(interval) = self.interval {
-                let planned = first + interval * sent;
+                let planned = first_start + interval * sent;
                 if planned > start {
                     tokio::time::sleep_until(planned.into()).await;
                     start = Instant::now();
@@ -160,18 +165,20 @@ impl LoadPlan {
                     start = planned;
                 }
             }
+
             if start >= self.end || self.is_over_quota.load(Ordering::Relaxed) {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
                     // The last request created a database, which must be dropped again.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
-                        measured.lock().record_failure(format!("{error:#}"));
+                        recorder.lock().record_failure(format!("{error:#}"));
                     }
                 }
                 return;
             }
+
             match self.send_request(&client, &table, caller, sent).await {
-                Ok(()) => measured.lock().record_success(start),
-                Err(error) => measured.lock().record_failure(format!("{error:#}")),
+                Ok(()) => recorder.lock().record_success(start),
+                Err(error) => recorder.lock().record_failure(format!("{error:#}")),
             }
         }
     }
@@ -179,13 +186,14 @@ impl LoadPlan {
 
 /// Alternately creates and drops the caller's database.
 async fn write_metadata(client: &Client, table: &str, caller: u32, sent: u32) -> Result<()> {
-    let (admin, name) = (client.admin(), format!("{table}_{caller}"));
-    let done = if sent.is_multiple_of(2) {
+    let admin = client.admin();
+    let name = format!("{table}_{caller}");
+    let result = if sent.is_multiple_of(2) {
         admin.create_db(&name).await
     } else {
         admin.drop_db(&name).await
     };
-    done.map(drop).map_err(Error::msg)
+    result.map(drop).map_err(Error::msg)
 }
 
 /// Creates the table that all workloads share, and preloads the rows that they read.
@@ -198,9 +206,11 @@ pub(super) async fn prepare(
     let client = target.client().await?;
     let name = format!("stela_bench_{:08x}", rand::random::<u32>());
     let definition = Table { options, ..Table::new(&name, args.partitions, args.replicas) };
+
     live("creating a table")?;
     client.admin().create(&definition).await.context("cannot create a table")?;
     target.table = Some(name.clone());
+
     replication::wait(
         &client,
         ("", &name),
@@ -210,13 +220,14 @@ pub(super) async fn prepare(
     )
     .await?;
 
+    // Every key needs as many rows as the most demanding workload reads.
     let table = client.table("", &name).await?;
-    let read = args.workloads.iter().map(|workload| match workload {
+    let rows_read = args.workloads.iter().map(|workload| match workload {
         Workload::Put | Workload::Metadata => 0,
         Workload::Get | Workload::Mixed => 1,
         Workload::Scan => args.scan,
     });
-    let rows = read.max().unwrap_or(0).max(args.rows);
+    let rows = rows_read.max().unwrap_or(0).max(args.rows);
     preload_rows(&client, &table, args.keys, rows, &value(args), live).await
 }
 
@@ -231,10 +242,14 @@ pub(super) async fn measure(
     target: &Target,
     live: &mut impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<Report> {
-    let (client, name) = (target.client().await?, target.table.as_deref().unwrap_or_default());
+    let client = target.client().await?;
+    let name = target.table.as_deref().unwrap_or_default();
+
     let before = healthy_partitions(&client, name).await?;
     let report = run(args, workload, target, value(args), &before, live).await?;
     let after = healthy_partitions(&client, name).await?;
+
+    // A leader change pauses its partition, which would distort the result.
     let moved = before.iter().zip(&after).filter(|(a, b)| a.epoch != b.epoch).count();
     ensure!(
         moved == 0,
@@ -246,8 +261,9 @@ pub(super) async fn measure(
 /// Returns the table's partitions, or an error unless all replicas are in sync.
 async fn healthy_partitions(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
     let partitions = replication::partitions(client, "", name).await?;
-    if let Some(missing) =
-        partitions.iter().find_map(|p| replication::missing(p, ReplicationGoal::InSync))
+    if let Some(missing) = partitions
+        .iter()
+        .find_map(|partition| replication::missing(partition, ReplicationGoal::InSync))
     {
         bail!("the cluster is not healthy: {missing}");
     }
@@ -263,7 +279,10 @@ async fn preload_rows(
     value: &Bytes,
     live: &mut impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<()> {
-    let (all, now) = (u64::from(keys) * u64::from(rows), wall_ms());
+    let total_rows = u64::from(keys) * u64::from(rows);
+    let now = wall_ms();
+
+    // Under a write rate quota, batches of about one second's allowance are sent one at a time.
     let rate = write_rate(client, "").await.unwrap_or(0);
     if rate > 0 {
         crate::eprint_status(&format!(
@@ -274,26 +293,32 @@ async fn preload_rows(
         0 => (PRELOAD_BATCH_ROWS, PRELOAD_CONCURRENCY),
         rate => ((rate / value.len().max(1) as u64).clamp(1, PRELOAD_BATCH_ROWS), 1),
     };
-    let mut chunks = futures::stream::iter((0..all).step_by(batch_rows as usize))
+
+    let mut chunks = futures::stream::iter((0..total_rows).step_by(batch_rows as usize))
         .map(|from| {
             // Interleave the keys, as in time series that grow concurrently.
-            let rows = (from..all.min(from + batch_rows)).map(|n| {
-                let (row, number) = (n / u64::from(keys), (n % u64::from(keys)) as u32);
+            let rows = (from..total_rows.min(from + batch_rows)).map(|n| {
+                let row = n / u64::from(keys);
+                let number = (n % u64::from(keys)) as u32;
                 table.plain(key(number), value.clone(), now - u64::from(rows) + row)
             });
-            let (client, table, rows) = (client.clone(), table.clone(), rows.collect::<Vec<_>>());
+            let rows: Vec<_> = rows.collect();
+            let client = client.clone();
+            let table = table.clone();
             async move { retry_rate_limited(|| client.put(&table, rows.clone())).await }
         })
         .buffer_unordered(concurrency);
+
     let mut stored = 0;
     while let Some(outcome) = chunks.next().await {
         outcome.context("cannot store the rows to be read")?;
-        stored = all.min(stored + batch_rows);
-        live(&format!("storing rows: {stored} of {all}"))?;
+        stored = total_rows.min(stored + batch_rows);
+        live(&format!("storing rows: {stored} of {total_rows}"))?;
     }
     Ok(())
 }
 
+/// Runs the callers through the warm-up and the measurement, and reports their combined result.
 async fn run(
     args: &Args,
     workload: Workload,
@@ -304,19 +329,23 @@ async fn run(
 ) -> Result<Report> {
     let name = target.table.as_deref().unwrap_or_default();
     let mut clients = Vec::new();
-    let callers = args.callers * args.pipeline;
     for _ in 0..args.clients {
         let client = target.client().await?;
         let table = client.table("", name).await?;
         clients.push((client, table));
     }
-    let mut tablets: Vec<String> =
-        partitions.iter().flat_map(|p| &p.replicas).map(|r| r.endpoint.clone()).collect();
+
+    let mut tablets: Vec<String> = partitions
+        .iter()
+        .flat_map(|partition| &partition.replicas)
+        .map(|replica| replica.endpoint.clone())
+        .collect();
     tablets.sort_unstable();
     tablets.dedup();
 
+    let callers = args.callers * args.pipeline;
     let begin = Instant::now() + args.warmup();
-    let job = Arc::new(LoadPlan {
+    let plan = Arc::new(LoadPlan {
         workload,
         keys: KeySampler::new(args.keys, args.distribution)?,
         value,
@@ -329,48 +358,88 @@ async fn run(
         end: begin + args.duration(),
         is_over_quota: AtomicBool::new(false),
     });
-    let measured: Vec<Arc<Mutex<LatencyRecorder>>> = clients
+
+    let recorders: Vec<Arc<Mutex<LatencyRecorder>>> = clients
         .iter()
         .map(|_| Arc::new(Mutex::new(LatencyRecorder::new(begin, args.duration()))))
         .collect();
-    let mut running = JoinSet::new();
-    for caller in 0..callers {
-        let at = caller as usize % clients.len();
-        let (client, table) = clients[at].clone();
-        let (job, measured) = (job.clone(), measured[at].clone());
+    let mut tasks = spawn_callers(&plan, &clients, &recorders);
+
+    live("warming up")?;
+    tokio::time::sleep_until(plan.begin.into()).await;
+
+    // CPU time is sampled at both ends of the measurement, so that the warm-up does not count.
+    let started_at = Instant::now();
+    let cpu_before = CpuUsage::now(&tablets, &clients).await;
+    wait_for_end(&plan, live).await?;
+    let cpu = CpuUsage::now(&tablets, &clients).await.since(&cpu_before);
+    let elapsed = started_at.elapsed();
+
+    while let Some(result) = tasks.join_next().await {
+        result.context("a caller failed")?;
+    }
+
+    let mut latencies = LatencyRecorder::new(begin, args.duration());
+    for recorder in &recorders {
+        latencies.add(&recorder.lock());
+    }
+    check_validity(args, &latencies, &cpu, elapsed)?;
+    Ok(Report::new(args, workload, latencies, &cpu, elapsed))
+}
+
+/// Divides the callers among the clients. Each runs on its client's thread and uses that client's recorder.
+fn spawn_callers(
+    plan: &Arc<LoadPlan>,
+    clients: &[(Client, Arc<TableHandle>)],
+    recorders: &[Arc<Mutex<LatencyRecorder>>],
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    for caller in 0..plan.callers {
+        let client_index = caller as usize % clients.len();
+        let (client, table) = clients[client_index].clone();
+        let recorder = recorders[client_index].clone();
+        let plan = plan.clone();
+
         let runtime = client.runtime();
-        running.spawn_on(
-            async move { job.run_caller(client, table, caller, &measured).await },
+        tasks.spawn_on(
+            async move { plan.run_caller(client, table, caller, &recorder).await },
             &runtime,
         );
     }
+    tasks
+}
 
-    live("warming up")?;
-    tokio::time::sleep_until(job.begin.into()).await;
-    let since = Instant::now();
-    let used = CpuUsage::now(&tablets, &clients).await;
-    while Instant::now() < job.end && !job.is_over_quota.load(Ordering::Relaxed) {
-        let left = job.end.saturating_duration_since(Instant::now());
-        live(&format!("measuring, {} s left", left.as_secs() + 1))?;
-        tokio::time::sleep(left.min(Duration::from_millis(500))).await;
+/// Shows a countdown until the measurement ends.
+async fn wait_for_end(
+    plan: &LoadPlan,
+    live: &mut impl FnMut(&str) -> std::io::Result<()>,
+) -> Result<()> {
+    while Instant::now() < plan.end && !plan.is_over_quota.load(Ordering::Relaxed) {
+        let remaining = plan.end.saturating_duration_since(Instant::now());
+        live(&format!("measuring, {} s left", remaining.as_secs() + 1))?;
+        tokio::time::sleep(remaining.min(Duration::from_millis(500))).await;
     }
-    let (used, time) = (CpuUsage::now(&tablets, &clients).await.since(&used), since.elapsed());
-    while let Some(ended) = running.join_next().await {
-        ended.context("a caller failed")?;
-    }
+    Ok(())
+}
 
-    let mut all = LatencyRecorder::new(begin, args.duration());
-    measured.iter().for_each(|one| all.add(&one.lock()));
-    if let Some(first) = &all.first_error {
-        bail!("{} requests failed; the first: {first}", all.failures);
+/// Rejects a measurement in which a request failed, none completed, or the client was the bottleneck.
+fn check_validity(
+    args: &Args,
+    latencies: &LatencyRecorder,
+    cpu: &CpuUsage,
+    elapsed: Duration,
+) -> Result<()> {
+    if let Some(first) = &latencies.first_error {
+        bail!("{} requests failed; the first: {first}", latencies.failures);
     }
-    ensure!(!all.total.is_empty(), "no request was answered in time: increase --duration");
-    let busiest = used.clients.iter().max().copied().unwrap_or_default();
-    if busiest.as_secs_f64() > time.as_secs_f64() * MAX_CLIENT_UTILIZATION {
+    ensure!(!latencies.total.is_empty(), "no request was answered in time: increase --duration");
+
+    let busiest = cpu.clients.iter().max().copied().unwrap_or_default();
+    if busiest.as_secs_f64() > elapsed.as_secs_f64() * MAX_CLIENT_UTILIZATION {
         bail!(
             "the client was the bottleneck: its thread had no time to spare; give more --clients than {}",
             args.clients
         );
     }
-    Ok(Report::new(args, workload, all, &used, time))
+    Ok(())
 }

@@ -30,13 +30,11 @@ fn histogram(digits: u8) -> Histogram<u64> {
 impl LatencyRecorder {
     /// Creates a recorder for a measurement that starts at `begin` and lasts `time`.
     pub(super) fn new(begin: Instant, time: Duration) -> Self {
-        let part = time / u32::try_from(TIME_SLICES).unwrap_or(1);
-        let parts = (0..TIME_SLICES).map(|_| histogram(2)).collect();
         Self {
             begin,
-            slice_duration: part,
+            slice_duration: time / u32::try_from(TIME_SLICES).unwrap_or(1),
             total: histogram(3),
-            slices: parts,
+            slices: (0..TIME_SLICES).map(|_| histogram(2)).collect(),
             failures: 0,
             first_error: None,
         }
@@ -44,11 +42,13 @@ impl LatencyRecorder {
 
     /// Records the completion of a request that was sent at `start`.
     pub(super) fn record_success(&mut self, start: Instant) {
-        let Some(at) = start.checked_duration_since(self.begin) else { return };
-        let at = (at.as_nanos() / self.slice_duration.as_nanos().max(1)) as usize;
-        let Some(part) = self.slices.get_mut(at) else { return };
+        // Requests that started during the warm-up or after the last slice do not count.
+        let Some(offset) = start.checked_duration_since(self.begin) else { return };
+        let index = (offset.as_nanos() / self.slice_duration.as_nanos().max(1)) as usize;
+        let Some(slice) = self.slices.get_mut(index) else { return };
+
         let latency = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
-        part.saturating_record(latency);
+        slice.saturating_record(latency);
         self.total.saturating_record(latency);
     }
 
@@ -62,10 +62,11 @@ impl LatencyRecorder {
     pub(super) fn add(&mut self, other: &Self) {
         let added = self.total.add(&other.total);
         debug_assert!(added.is_ok(), "the bounds are the same");
-        for (part, other) in self.slices.iter_mut().zip(&other.slices) {
-            let added = part.add(other);
+        for (slice, other) in self.slices.iter_mut().zip(&other.slices) {
+            let added = slice.add(other);
             debug_assert!(added.is_ok(), "the bounds are the same");
         }
+
         self.failures += other.failures;
         self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
     }

@@ -1,8 +1,7 @@
 //! `stela bench`: generates load on a cluster and measures throughput, latency and CPU usage.
 //!
-//! ```text
-//! run -> target (a running cluster, or one of its own) -> load (callers -> client -> measure) -> report, picture
-//! ```
+//! [`target`] provides a running cluster or starts one. [`load`] runs the callers of each [`workload`], while
+//! [`measure`] and [`cpu`] record them. [`report`] and [`chart`] present the results.
 //!
 //! Invariants:
 //! * A result is reported only if it is valid: every request succeeded, every replica was in sync before and after, no
@@ -127,43 +126,50 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         "--callers times --pipeline must be at most {MAX_IN_FLIGHT}, and is {in_flight}"
     );
     let options = crate::options::parse_new(&args.options)?;
+
     // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
     // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start")?;
+
     if let Some(path) = &args.chart {
         // Detect an unwritable path before the measurement.
         draw(path, &[])?;
     }
+
     runtime.block_on(Box::pin(async {
         let mut signals = Signals::listen().context("cannot listen for signals")?;
         let mut screen = (args.output == "text").then(Screen::new);
         let mut target = Target::open(args)?;
-        let ended = tokio::select! {
-            ended = Box::pin(measure_all(args, options, &mut target, &mut screen)) => ended,
-            caught = signals.next() => {
+
+        let outcome = tokio::select! {
+            outcome = Box::pin(measure_all(args, options, &mut target, &mut screen)) => outcome,
+            signal = signals.next() => {
                 if let Some(screen) = &mut screen {
                     screen.clear_live();
                 }
-                crate::eprint_error(&format!("bench: {}", caught.name()));
+                crate::eprint_error(&format!("bench: {}", signal.name()));
                 target.close().await?;
-                return Ok(ExitCode::from(caught.status()));
+                return Ok(ExitCode::from(signal.status()));
             }
         };
         if let Some(screen) = &mut screen {
             screen.clear_live();
         }
-        let closed = target.close().await;
-        if let (Err(_), Err(error)) = (&ended, &closed) {
+
+        // Only one error can be returned, so a failed cleanup after a failed measurement is printed here.
+        let cleanup = target.close().await;
+        if let (Err(_), Err(error)) = (&outcome, &cleanup) {
             crate::eprint_error(&format!("bench: {error:#}"));
         }
-        ended.and(closed)?;
+        outcome.and(cleanup)?;
         Ok(ExitCode::SUCCESS)
     }))
 }
 
+/// Prepares the cluster and the table, then measures and reports each workload.
 async fn measure_all(
     args: &Args,
     options: stela_types::schema::Options,
@@ -177,6 +183,7 @@ async fn measure_all(
     live("starting")?;
     target.start(args.leaders_together).await?;
     load::prepare(args, options, target, &mut live).await?;
+
     let mut reports: Vec<Report> = Vec::new();
     for workload in &args.workloads {
         let mut live = |text: &str| match screen {
@@ -186,12 +193,14 @@ async fn measure_all(
         let report = load::measure(args, *workload, target, &mut live)
             .await
             .with_context(|| format!("no figure for {}", workload.word()))?;
+
         match screen {
             Some(screen) => screen.block(&report.text())?,
             None => crate::print_stdout(&format!("{}\n", report.json())),
         }
         reports.push(report);
     }
+
     args.chart.as_deref().map_or(Ok(()), |path| draw(path, &reports))
 }
 

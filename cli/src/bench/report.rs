@@ -38,46 +38,33 @@ impl Report {
     pub(super) fn new(
         args: &Args,
         workload: Workload,
-        mut measured: LatencyRecorder,
-        used: &CpuUsage,
+        mut latencies: LatencyRecorder,
+        cpu: &CpuUsage,
         time: Duration,
     ) -> Self {
-        let requests = measured.total.len();
+        let requests = latencies.total.len();
         // With a fixed rate, latencies already count from the scheduled send time.
         if args.rate.is_none() {
-            measured.correct_omission();
+            latencies.correct_omission();
         }
+
         let per_request = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
         let rows = match workload {
             Workload::Put => args.batch,
             Workload::Scan => args.scan,
             Workload::Get | Workload::Mixed | Workload::Metadata => 1,
         };
-        let in_flight = match args.pipeline {
-            1 => String::new(),
-            many => format!(" x {many} requests"),
-        };
-        let mut title = format!("{}: {} callers{in_flight}", workload.word(), args.callers);
-        if workload != Workload::Metadata {
-            title += &format!(
-                ", {} each, values of {} bytes; {} partitions x {} replicas{}",
-                pluralize(rows, "row", "rows"),
-                args.value_size,
-                args.partitions,
-                args.replicas,
-                args.options.iter().fold(String::new(), |text, option| text + ", " + option),
-            );
-        }
+
         Self {
-            title,
+            title: title(args, workload, rows),
             workload,
             requests,
             rows: requests * u64::from(rows),
             time: args.duration(),
-            latency: measured.total,
-            slices: measured.slices,
-            tablet_cpu_us: used.tablets.map(per_request),
-            client_cpu_us: per_request(used.process),
+            latency: latencies.total,
+            slices: latencies.slices,
+            tablet_cpu_us: cpu.tablets.map(per_request),
+            client_cpu_us: per_request(cpu.process),
         }
         .scale_cpu_times(time)
     }
@@ -95,8 +82,8 @@ impl Report {
         self.time.as_secs_f64()
     }
 
-    fn per_second(&self, of: u64) -> f64 {
-        of as f64 / self.time.as_secs_f64()
+    fn per_second(&self, count: u64) -> f64 {
+        count as f64 / self.time.as_secs_f64()
     }
 
     /// Formats the report as text.
@@ -106,16 +93,19 @@ impl Report {
             // Writing to a String cannot fail.
             let _ = writeln!(text, "  {name:<10}  {value}");
         };
+
         let mut rate = format!("{} requests/s", count(self.per_second(self.requests) as u64));
         if self.rows != self.requests {
             rate += &format!(", {} rows/s", count(self.per_second(self.rows) as u64));
         }
         line("throughput", rate);
-        let quantiles = QUANTILES.map(|(name, at)| {
-            format!("{name} {}", milliseconds(self.latency.value_at_quantile(at)))
+
+        let quantiles = QUANTILES.map(|(name, quantile)| {
+            format!("{name} {}", milliseconds(self.latency.value_at_quantile(quantile)))
         });
         let worst = milliseconds(self.latency.max());
         line("latency", format!("{}  worst {worst} ms", quantiles.join("  ")));
+
         let tablets = match self.tablet_cpu_us {
             // This workload involves only the nameservers.
             _ if self.workload == Workload::Metadata => String::new(),
@@ -133,9 +123,12 @@ impl Report {
     pub(super) fn json(&self) -> serde_json::Value {
         let mut latency: serde_json::Map<String, serde_json::Value> = QUANTILES
             .iter()
-            .map(|(name, at)| ((*name).to_owned(), json!(self.latency.value_at_quantile(*at))))
+            .map(|(name, quantile)| {
+                ((*name).to_owned(), json!(self.latency.value_at_quantile(*quantile)))
+            })
             .collect();
         latency.insert("worst".into(), json!(self.latency.max()));
+
         json!({
             "workload": self.workload.word(),
             "seconds": self.time.as_secs_f64(),
@@ -147,6 +140,27 @@ impl Report {
             "client_cpu_us": self.client_cpu_us,
         })
     }
+}
+
+/// Describes a workload whose requests each carry `rows` rows.
+fn title(args: &Args, workload: Workload, rows: u32) -> String {
+    let in_flight = match args.pipeline {
+        1 => String::new(),
+        depth => format!(" x {depth} requests"),
+    };
+    let mut title = format!("{}: {} callers{in_flight}", workload.word(), args.callers);
+
+    if workload != Workload::Metadata {
+        title += &format!(
+            ", {} each, values of {} bytes; {} partitions x {} replicas{}",
+            pluralize(rows, "row", "rows"),
+            args.value_size,
+            args.partitions,
+            args.replicas,
+            args.options.iter().fold(String::new(), |text, option| text + ", " + option),
+        );
+    }
+    title
 }
 
 fn milliseconds(us: u64) -> String {

@@ -33,6 +33,7 @@ impl Target {
                 table: None,
             });
         }
+
         let cluster = Cluster::plan(ClusterDir::prepare("bench", args.dir.as_deref())?, false)?;
         let nameservers = cluster.endpoints(Role::Nameserver);
         Ok(Self { nameservers, local_cluster: Some(cluster), table: None })
@@ -43,14 +44,16 @@ impl Target {
         let Some(cluster) = &mut self.local_cluster else { return Ok(()) };
         cluster.launch_all(Role::Nameserver).await?;
         cluster.launch_all(Role::Tablet).await?;
+
         let client = self.client().await?;
         let admin = client.admin();
+
         // Wait for the format level, which a new cluster raises immediately, because the tablets reconnect to each
         // other when it rises.
         tokio::time::timeout(REQUEST_TIMEOUT, async {
             let is_raised = |replies: Vec<(String, Result<_, _>)>| {
-                let known = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
-                replies.into_iter().any(|(_, answer)| answer.is_ok_and(known))
+                let is_latest = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
+                replies.into_iter().any(|(_, answer)| answer.is_ok_and(is_latest))
             };
             while !is_raised(admin.show_level().await) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -58,6 +61,7 @@ impl Target {
         })
         .await
         .context("the new cluster does not reach its format level")?;
+
         if leaders_together {
             admin.conf_set("leaders_together", "true").await?;
         }
@@ -77,6 +81,8 @@ impl Target {
         let admin = client.admin();
         let dropped = admin.drop_table("", &table).await;
         dropped.with_context(|| format!("the table {table} of the benchmark is still there"))?;
+
+        // The metadata workload names its databases after the table.
         for database in admin.show_db().await?.names {
             if database.strip_prefix(&table).is_some_and(|rest| rest.starts_with('_')) {
                 admin.drop_db(&database).await.with_context(|| {
@@ -84,6 +90,7 @@ impl Target {
                 })?;
             }
         }
+
         self.table = None;
         Ok(())
     }
@@ -94,6 +101,7 @@ impl Target {
             cluster.stop().await;
             return cluster.remove();
         }
+
         if self.table.is_some() {
             let client = self.client().await?;
             self.clean(&client).await?;

@@ -47,9 +47,9 @@ pub(super) async fn read_back(
     ledger: &Ledger,
     source: ReadSource<'_>,
 ) -> Result<ReadBackResult> {
-    let fold = |mut all: ReadBackResult, one| async move {
-        all.add(one);
-        Ok(all)
+    let fold = |mut total: ReadBackResult, result| async move {
+        total.add(result);
+        Ok(total)
     };
     stream::iter(&ledger.series)
         .map(|(metric, series)| read_series(client, table, metric, series, source))
@@ -65,54 +65,61 @@ async fn read_series(
     series: &Series,
     source: ReadSource<'_>,
 ) -> Result<ReadBackResult> {
-    let found = scan(client, table, metric, source).await.with_context(|| match source {
+    let points = scan(client, table, metric, source).await.with_context(|| match source {
         ReadSource::Leaders => format!("{metric} cannot be read from its leader"),
         ReadSource::Replica(endpoint) => format!("{metric} cannot be read from {endpoint}"),
     })?;
-    Ok(compare_series(metric, series, &found, source))
+    Ok(compare_series(metric, series, &points, source))
 }
 
 fn compare_series(
     metric: &str,
     series: &Series,
-    found: &[DataPoint],
+    points: &[DataPoint],
     source: ReadSource<'_>,
 ) -> ReadBackResult {
     let source = match source {
         ReadSource::Leaders => "the leader",
         ReadSource::Replica(endpoint) => endpoint,
     };
-    let mut finding =
+    let mut result =
         ReadBackResult { rows: series.acked.len() as u64, ..ReadBackResult::default() };
+
+    // Rows after `until` are newer than the ledger, and cannot be judged.
     let mut stored: BTreeMap<u64, f64> = BTreeMap::new();
-    for &DataPoint { time, value } in found.iter().filter(|point| point.time <= series.until) {
+    for &DataPoint { time, value } in points.iter().filter(|point| point.time <= series.until) {
         if stored.insert(time, value).is_some() {
-            finding.unexpected.push(format!("{metric} at {time}: there twice at {source}"));
+            result.unexpected.push(format!("{metric} at {time}: there twice at {source}"));
         }
     }
+
+    // Every acknowledged row must be stored with its exact value.
     for DataPoint { time, value } in &series.acked {
         match stored.remove(time) {
-            None => finding.lost.push(format!("{metric} at {time}: not at {source}")),
+            None => result.lost.push(format!("{metric} at {time}: not at {source}")),
             Some(other) if other.to_bits() != value.to_bits() => {
-                finding
+                result
                     .lost
                     .push(format!("{metric} at {time}: {other} at {source} and not {value}"));
             }
             Some(_) => {}
         }
     }
+
+    // Any remaining row must come from a write with an unknown outcome.
     for (time, value) in stored {
-        let open = series
+        let is_indeterminate = series
             .indeterminate
             .iter()
             .any(|point| point.time == time && point.value.to_bits() == value.to_bits());
-        if !open {
-            finding
+        if !is_indeterminate {
+            result
                 .unexpected
                 .push(format!("{metric} at {time}: {value} at {source} was never written"));
         }
     }
-    finding
+
+    result
 }
 
 /// Returns all rows of a metric, newest first.
@@ -125,7 +132,7 @@ async fn scan(
     let mut rows = Vec::new();
     let mut range = Range::default();
     loop {
-        let scanned = match source {
+        let page = match source {
             ReadSource::Leaders => {
                 client.scan(table, 0, metric.as_bytes(), range, ReadFrom::Leader).await?
             }
@@ -133,12 +140,13 @@ async fn scan(
                 client.scan_at(endpoint, table, 0, metric.as_bytes(), range).await?
             }
         };
-        for (time, bytes) in scanned.rows {
+        for (time, bytes) in page.rows {
             rows.push(DataPoint { time, value: value(table, metric, time, &bytes)? });
         }
+
         match rows.last() {
             // Timestamps are unique, so the next page starts just before the last row's.
-            Some(DataPoint { time, .. }) if !scanned.finished && *time > 1 => range.st = time - 1,
+            Some(DataPoint { time, .. }) if !page.finished && *time > 1 => range.st = time - 1,
             _ => return Ok(rows),
         }
     }

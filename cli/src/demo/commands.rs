@@ -24,10 +24,12 @@ pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &st
         .arg(format!("--cmd={words}"))
         .stdin(Stdio::null())
         .kill_on_drop(true);
+
     let output =
         tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await.with_context(|| {
             format!("ns_client does not answer {words} within {} s", COMMAND_TIMEOUT.as_secs())
         })??;
+
     let text = String::from_utf8_lossy(&output.stdout);
     let answer: String = text
         .lines()
@@ -39,6 +41,7 @@ pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &st
         output.status.success() && !answer.is_empty(),
         "ns_client {words} failed: {answer}{stderr}"
     );
+
     screen.block(&format!("  ns_client > {words}\n{answer}"))?;
     Ok(())
 }
@@ -49,8 +52,13 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
     let nameservers = cluster.nameservers();
     let console = cluster.endpoints(Role::Nameserver).into_iter().next().unwrap_or_default();
     let tablet = cluster.endpoints(Role::Tablet).into_iter().next().unwrap_or_default();
-    let pids: Vec<String> =
-        cluster.servers.iter().filter_map(|s| s.pid()).map(|pid| pid.to_string()).collect();
+    let pids: Vec<String> = cluster
+        .servers
+        .iter()
+        .filter_map(|server| server.pid())
+        .map(|pid| pid.to_string())
+        .collect();
+
     // The image's entry point sets this variable. On the host, the container's process IDs belong to other processes.
     let stop = match std::env::var_os("IN_STELA_IMAGE") {
         Some(_) => "# press Ctrl-C, or stop the container with podman stop or docker stop".into(),
@@ -58,6 +66,7 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
             format!("kill {} && sleep 2 && {}", pids.join(" "), cluster.home().removal_command())
         }
     };
+
     screen.title("The cluster stays up; to continue manually:")?;
     let text = format!(
         "  # see it in a browser\n\

@@ -38,18 +38,25 @@ pub(super) struct Acks {
 
 impl Acks {
     /// Records an acknowledgement from `epoch`.
-    pub(super) fn record_ack(&mut self, epoch: u64, at: Instant) {
+    pub(super) fn record_ack(&mut self, epoch: u64, acked_at: Instant) {
         self.rows += 1;
         let Some(last) = self.last else {
-            (self.epoch, self.last) = (epoch, Some(at));
+            self.epoch = epoch;
+            self.last = Some(acked_at);
             return;
         };
-        self.pause = self.pause.max(at.saturating_duration_since(last));
+
+        self.pause = self.pause.max(acked_at.saturating_duration_since(last));
         if epoch > self.epoch {
-            self.leader_changes.push(LeaderChange { from: self.epoch, to: epoch, last, first: at });
+            self.leader_changes.push(LeaderChange {
+                from: self.epoch,
+                to: epoch,
+                last,
+                first: acked_at,
+            });
             self.epoch = epoch;
         }
-        self.last = Some(at.max(last));
+        self.last = Some(acked_at.max(last));
     }
 
     /// Starts measuring pauses.
@@ -83,7 +90,8 @@ mod tests {
 
     #[test]
     fn gap_spans_last_old_ack_to_first_new_ack() {
-        let (mut acks, t) = (Acks::default(), Instant::now());
+        let mut acks = Acks::default();
+        let t = Instant::now();
         for ms in [0, 1, 2, 10] {
             acks.record_ack(3, at(t, ms));
         }
@@ -100,7 +108,8 @@ mod tests {
 
     #[test]
     fn earlier_leader_changes_are_ignored() {
-        let (mut acks, t) = (Acks::default(), Instant::now());
+        let mut acks = Acks::default();
+        let t = Instant::now();
         acks.record_ack(1, at(t, 0));
         acks.record_ack(2, at(t, 5));
         assert_eq!(acks.leader_change_since(at(t, 6)), None);
@@ -113,7 +122,8 @@ mod tests {
 
     #[test]
     fn pause_is_measured_across_a_reset() {
-        let (mut acks, t) = (Acks::default(), Instant::now());
+        let mut acks = Acks::default();
+        let t = Instant::now();
         acks.record_ack(1, at(t, 0));
         acks.record_ack(1, at(t, 500));
         acks.reset_pause();
@@ -125,7 +135,8 @@ mod tests {
 
     #[test]
     fn late_ack_from_older_epoch_is_not_a_leader_change() {
-        let (mut acks, t) = (Acks::default(), Instant::now());
+        let mut acks = Acks::default();
+        let t = Instant::now();
         acks.record_ack(1, at(t, 0));
         acks.record_ack(2, at(t, 100));
         acks.record_ack(1, at(t, 99));

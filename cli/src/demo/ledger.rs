@@ -68,13 +68,13 @@ impl Ledger {
         row: DataPoint,
         pid: u32,
         epoch: u64,
-        at: Instant,
+        acked_at: Instant,
     ) {
         let series = self.series(metric, row.time);
         series.acked.push(row);
         self.acked += 1;
         if let Some(acks) = self.partitions.get_mut(pid as usize) {
-            acks.record_ack(epoch, at);
+            acks.record_ack(epoch, acked_at);
         }
     }
 
@@ -89,7 +89,9 @@ impl Ledger {
 
     /// Starts measuring pauses.
     pub(super) fn reset_pauses(&mut self) {
-        self.partitions.iter_mut().for_each(Acks::reset_pause);
+        for acks in &mut self.partitions {
+            acks.reset_pause();
+        }
     }
 
     /// The number of metrics per family. The family is the part of the name before the first dot.
@@ -98,7 +100,7 @@ impl Ledger {
         for metric in self.series.keys() {
             *families.entry(metric.split('.').next().unwrap_or(metric)).or_default() += 1;
         }
-        families.into_iter().map(|(family, n)| (family.to_owned(), n)).collect()
+        families.into_iter().map(|(family, count)| (family.to_owned(), count)).collect()
     }
 
     fn series(&mut self, metric: &str, time: u64) -> &mut Series {

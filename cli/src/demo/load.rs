@@ -46,15 +46,23 @@ impl Load {
         samples: &watch::Receiver<Arc<Sample>>,
     ) -> Self {
         let partitions = table.schema().partition_num;
-        let (ledger, stop, mut writers) =
-            (Ledger::new_shared(partitions), CancellationToken::new(), JoinSet::new());
-        for (pid, lane) in
-            (0..partitions).flat_map(|pid| (0..WRITERS_PER_PARTITION).map(move |lane| (pid, lane)))
-        {
-            let (client, table, ledger) = (client.clone(), table.clone(), ledger.clone());
-            let writer = Writer { client, table, ledger, pid, lane };
-            writers.spawn(writer.run(samples.clone(), stop.clone()));
+        let ledger = Ledger::new_shared(partitions);
+        let stop = CancellationToken::new();
+
+        let mut writers = JoinSet::new();
+        for pid in 0..partitions {
+            for lane in 0..WRITERS_PER_PARTITION {
+                let writer = Writer {
+                    client: client.clone(),
+                    table: table.clone(),
+                    ledger: ledger.clone(),
+                    pid,
+                    lane,
+                };
+                writers.spawn(writer.run(samples.clone(), stop.clone()));
+            }
         }
+
         Self { ledger, started: Instant::now(), stop, writers }
     }
 
@@ -65,11 +73,15 @@ impl Load {
 
     /// Runs the load for a time and shows the progress.
     pub(super) async fn run_for(&self, time: Duration, screen: &mut Screen) -> Result<()> {
-        let (until, before) = (Instant::now() + time, (Instant::now(), self.acked()));
+        let started_at = Instant::now();
+        let until = started_at + time;
+        let acked_before = self.acked();
+
         while Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let acked = self.acked();
-            let rate = (acked - before.1) as f64 / before.0.elapsed().as_secs_f64().max(0.001);
+            let rate =
+                (acked - acked_before) as f64 / started_at.elapsed().as_secs_f64().max(0.001);
             screen.live(&format!("writing: {} rows acknowledged, {rate:.0}/s", count(acked)))?;
         }
         Ok(())
@@ -78,8 +90,8 @@ impl Load {
     /// Stops the writers and waits for their last rows.
     pub(super) async fn finish(&mut self) -> Result<()> {
         self.stop.cancel();
-        while let Some(ended) = self.writers.join_next().await {
-            ended??;
+        while let Some(result) = self.writers.join_next().await {
+            result??;
         }
         Ok(())
     }
@@ -97,8 +109,9 @@ impl Writer {
                 if stop.is_cancelled() {
                     return Ok(());
                 }
-                self.write(metric, sample.at, *value).await?;
+                self.write(metric, sample.time_ms, *value).await?;
             }
+
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 changed = samples.changed() => ensure!(changed.is_ok(), "the metrics are not read any more"),
@@ -106,12 +119,14 @@ impl Writer {
         }
     }
 
-    async fn write(&self, metric: &str, at: u64, value: f64) -> Result<()> {
-        let time = Value::Timestamp(i64::try_from(at).unwrap_or(i64::MAX));
-        let row =
-            self.table.row(&[Value::Varchar(metric.to_owned()), time, Value::Double(value)], at)?;
+    async fn write(&self, metric: &str, time_ms: u64, value: f64) -> Result<()> {
+        let time = Value::Timestamp(i64::try_from(time_ms).unwrap_or(i64::MAX));
+        let row = self
+            .table
+            .row(&[Value::Varchar(metric.to_owned()), time, Value::Double(value)], time_ms)?;
         let outcome = self.client.put(&self.table, vec![row]).await;
         let now = Instant::now();
+
         let mut ledger = self.ledger.lock();
         match outcome {
             Ok(stored) => {
@@ -120,9 +135,15 @@ impl Writer {
                     .iter()
                     .find(|part| part.pid == self.pid)
                     .map_or(0, |part| part.epoch);
-                ledger.acknowledged(metric, DataPoint { time: at, value }, self.pid, epoch, now);
+                ledger.acknowledged(
+                    metric,
+                    DataPoint { time: time_ms, value },
+                    self.pid,
+                    epoch,
+                    now,
+                );
             }
-            Err(error) => ledger.failed(metric, DataPoint { time: at, value }, &error),
+            Err(error) => ledger.failed(metric, DataPoint { time: time_ms, value }, &error),
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ const SECTOR_BYTES: f64 = 512.0;
 #[derive(Debug)]
 pub(super) struct Sample {
     /// The time in ms since 1970, strictly increasing from sample to sample.
-    pub(super) at: u64,
+    pub(super) time_ms: u64,
     pub(super) values: Vec<Metric>,
 }
 
@@ -37,25 +37,28 @@ pub(super) struct Sample {
 pub(super) fn sample(
     processes: watch::Receiver<Processes>,
 ) -> Result<watch::Receiver<Arc<Sample>>> {
-    let first = Sample { at: wall_ms(), values: read(&processes.borrow()) };
+    let first = Sample { time_ms: wall_ms(), values: read(&processes.borrow()) };
     ensure!(!first.values.is_empty(), "cannot read /proc, where the demo takes its metrics from");
-    let mut last = first.at;
+
+    let mut last = first.time_ms;
     let (sender, receiver) = watch::channel(Arc::new(first));
     let run = move || {
         while !sender.is_closed() {
             let started = Instant::now();
-            let at = wall_ms();
+            let time_ms = wall_ms();
             // A clock that was set back, or two samples in one millisecond, would give two rows the same time.
-            if at > last {
-                last = at;
+            if time_ms > last {
+                last = time_ms;
                 let running = processes.borrow().clone();
-                sender.send_replace(Arc::new(Sample { at, values: read(&running) }));
+                sender.send_replace(Arc::new(Sample { time_ms, values: read(&running) }));
             }
+
             std::thread::sleep(
                 Duration::from_millis(1000 / SAMPLES_PER_SECOND).saturating_sub(started.elapsed()),
             );
         }
     };
+
     std::thread::Builder::new()
         .name("stela-metrics".into())
         .spawn(run)
@@ -78,6 +81,7 @@ fn read(processes: &Processes) -> Vec<Metric> {
             parse(&text, &mut metrics);
         }
     }
+
     for RunningProcess { name, pid } in processes {
         let file = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         process(name, &file("stat"), &file("status"), &mut metrics);
@@ -88,16 +92,20 @@ fn read(processes: &Processes) -> Vec<Metric> {
 fn cpu(text: &str, out: &mut Vec<Metric>) {
     const STATES: [&str; 8] =
         ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
+
     for line in text.lines() {
         let mut words = line.split_ascii_whitespace();
         let Some(word) = words.next() else { continue };
+
+        // The line `cpu` has the totals, and `cpu0`, `cpu1` and so on have one core each.
         if let Some(number) = word.strip_prefix("cpu") {
-            let which = if number.is_empty() { "all" } else { number };
+            let core = if number.is_empty() { "all" } else { number };
             for (state, ticks) in STATES.into_iter().zip(numbers(words)) {
-                out.push((format!("cpu.{which}.{state}_seconds"), ticks * TICK_SECS));
+                out.push((format!("cpu.{core}.{state}_seconds"), ticks * TICK_SECS));
             }
             continue;
         }
+
         let name = match word {
             "intr" => "interrupts",
             "ctxt" => "context_switches",
@@ -115,7 +123,8 @@ fn memory(text: &str, out: &mut Vec<Metric>) {
         let Some((name, rest)) = line.split_once(':') else { continue };
         let name = name.replace('(', "_").replace(')', "");
         let mut words = rest.split_ascii_whitespace();
-        let Some(value) = words.next().and_then(|v| v.parse::<f64>().ok()) else { continue };
+        let Some(value) = words.next().and_then(|word| word.parse::<f64>().ok()) else { continue };
+
         match words.next() {
             Some("kB") => out.push((format!("memory.{name}_bytes"), value * 1024.0)),
             _ => out.push((format!("memory.{name}"), value)),
@@ -134,17 +143,18 @@ fn disk(text: &str, out: &mut Vec<Metric>) {
     for line in text.lines() {
         let mut words = line.split_ascii_whitespace().skip(2);
         let Some(device) = words.next() else { continue };
-        let n: Vec<f64> = numbers(words).collect();
+        let fields: Vec<f64> = numbers(words).collect();
         // Skip devices that were never used.
-        if n.len() < 11 || n.iter().all(|v| *v == 0.0) {
+        if fields.len() < 11 || fields.iter().all(|field| *field == 0.0) {
             continue;
         }
+
         for (name, value) in [
-            ("reads", n[0]),
-            ("read_bytes", n[2] * SECTOR_BYTES),
-            ("writes", n[4]),
-            ("written_bytes", n[6] * SECTOR_BYTES),
-            ("busy_seconds", n[9] / 1000.0),
+            ("reads", fields[0]),
+            ("read_bytes", fields[2] * SECTOR_BYTES),
+            ("writes", fields[4]),
+            ("written_bytes", fields[6] * SECTOR_BYTES),
+            ("busy_seconds", fields[9] / 1000.0),
         ] {
             out.push((format!("disk.{device}.{name}"), value));
         }
@@ -155,15 +165,16 @@ fn net(text: &str, out: &mut Vec<Metric>) {
     for line in text.lines() {
         let Some((interface, rest)) = line.split_once(':') else { continue };
         let interface = interface.trim();
-        let n: Vec<f64> = numbers(rest.split_ascii_whitespace()).collect();
-        if n.len() < 16 || n.iter().all(|v| *v == 0.0) {
+        let fields: Vec<f64> = numbers(rest.split_ascii_whitespace()).collect();
+        if fields.len() < 16 || fields.iter().all(|field| *field == 0.0) {
             continue;
         }
+
         for (name, value) in [
-            ("received_bytes", n[0]),
-            ("received_packets", n[1]),
-            ("sent_bytes", n[8]),
-            ("sent_packets", n[9]),
+            ("received_bytes", fields[0]),
+            ("received_packets", fields[1]),
+            ("sent_bytes", fields[8]),
+            ("sent_packets", fields[9]),
         ] {
             out.push((format!("net.{interface}.{name}"), value));
         }
@@ -180,16 +191,19 @@ fn vm(text: &str, out: &mut Vec<Metric>) {
 
 /// Parses `/proc/PID/stat` and `/proc/PID/status` of one of the demo's servers.
 fn process(name: &str, stat: &str, status: &str, out: &mut Vec<Metric>) {
-    let mut metric = |what: &str, value: f64| out.push((format!("server.{name}.{what}"), value));
+    let mut metric =
+        |suffix: &str, value: f64| out.push((format!("server.{name}.{suffix}"), value));
     // The process name is in parentheses and may contain any character.
     if let Some((_, rest)) = stat.rsplit_once(')') {
-        let n: Vec<f64> = rest.split_ascii_whitespace().map(|w| w.parse().unwrap_or(0.0)).collect();
-        if n.len() > 17 {
-            metric("page_faults", n[7] + n[9]);
-            metric("cpu_seconds", (n[11] + n[12]) * TICK_SECS);
-            metric("threads", n[17]);
+        let fields: Vec<f64> =
+            rest.split_ascii_whitespace().map(|word| word.parse().unwrap_or(0.0)).collect();
+        if fields.len() > 17 {
+            metric("page_faults", fields[7] + fields[9]);
+            metric("cpu_seconds", (fields[11] + fields[12]) * TICK_SECS);
+            metric("threads", fields[17]);
         }
     }
+
     let resident =
         status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB"));
     if let Some(kib) = resident.and_then(|kib| kib.trim().parse::<f64>().ok()) {
@@ -300,10 +314,10 @@ mod tests {
         let mut samples = sample(receiver).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
-            let mut last = samples.borrow_and_update().at;
+            let mut last = samples.borrow_and_update().time_ms;
             for _ in 0..3 {
                 samples.changed().await.unwrap();
-                let at = samples.borrow_and_update().at;
+                let at = samples.borrow_and_update().time_ms;
                 assert!(at > last);
                 last = at;
             }

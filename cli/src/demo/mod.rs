@@ -1,9 +1,8 @@
 //! `stela demo`: a cluster on loopback that stores this machine's own metrics. The demo kills the busiest tablet under
 //! load, checks that no acknowledged row is lost, and lets the cluster recover.
 //!
-//! ```text
-//! run -> story (the steps, in order) -> cluster (child processes), load (metrics -> client -> ledger), check, screen
-//! ```
+//! [`scenario`] has the steps, in order. [`load`] writes the samples of [`metrics`] and records each write in the
+//! [`ledger`]. [`check`] compares the stored rows with it, and [`outcome`] summarizes the result.
 //!
 //! Invariants:
 //! * No process outlives the demo unless `--keep` is given, also after Ctrl-C and SIGTERM.
@@ -68,6 +67,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     if let Some(parent) = args.bound_to {
         return Err(child::become_server(parent, &args.server));
     }
+
     // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
     // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -83,19 +83,23 @@ enum DemoExit {
     Interrupted(CaughtSignal),
 }
 
+/// Runs the scenario until it finishes, times out or is interrupted, and then disposes of the cluster.
 async fn perform(args: &Args) -> Result<ExitCode> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let home = ClusterDir::prepare("demo", args.dir.as_deref())?;
     let mut cluster = Cluster::plan(home, args.keep)?;
     let mut screen = Screen::new();
-    let ended = tokio::select! {
+
+    let exit = tokio::select! {
         result = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(scenario::run_steps(&mut screen, &mut cluster))) => {
             result.map_or(DemoExit::TimedOut, DemoExit::Finished)
         }
-        caught = signals.next() => DemoExit::Interrupted(caught),
+        signal = signals.next() => DemoExit::Interrupted(signal),
     };
     screen.clear_live();
-    match ended {
+
+    // The files are kept if the cluster stays up, or if their logs can explain a failure.
+    match exit {
         DemoExit::Finished(Ok(outcome)) if outcome.is_success() && args.keep => {
             outcome.print_summary(&mut screen)?;
             commands::how_to_connect(&mut screen, &cluster)?;
@@ -130,14 +134,14 @@ async fn perform(args: &Args) -> Result<ExitCode> {
             );
             Ok(report_failure(&mut cluster, &text).await)
         }
-        DemoExit::Interrupted(caught) => {
+        DemoExit::Interrupted(signal) => {
             cluster.stop().await;
             cluster.remove()?;
             crate::eprint_error(&format!(
                 "demo: {}: the servers are stopped and their directory is removed",
-                caught.name()
+                signal.name()
             ));
-            Ok(ExitCode::from(caught.status()))
+            Ok(ExitCode::from(signal.status()))
         }
     }
 }

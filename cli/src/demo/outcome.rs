@@ -1,4 +1,4 @@
-//! The result of a demo run, and its summary.
+//! The result of the demo, and its summary.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,7 +9,7 @@ use stela_types::plural::pluralize;
 use super::check::ReadBackResult;
 use crate::local::screen::{Screen, count, seconds};
 
-/// The result of a demo run.
+/// The result of the demo.
 pub(super) struct Outcome {
     /// Acknowledged rows.
     pub(super) acked: u64,
@@ -41,16 +41,17 @@ impl Outcome {
     /// Prints the summary.
     pub(super) fn print_summary(&self, screen: &mut Screen) -> io::Result<()> {
         screen.title("Result")?;
+
         let rate = self.acked as f64 / self.load_time.as_secs_f64().max(0.001);
-        let open = match self.indeterminate {
+        let unknown = match self.indeterminate {
             0 => String::new(),
-            n => format!(
+            rows => format!(
                 "; of {} it is not known, and each was found whole or not at all",
-                pluralize(count(n), "row", "rows")
+                pluralize(count(rows), "row", "rows")
             ),
         };
         screen.lines(&format!(
-            "  written       {} rows in {:.1} s, {rate:.0}/s{open}\n\
+            "  written       {} rows in {:.1} s, {rate:.0}/s{unknown}\n\
              \x20 gap           {} without an acknowledged row, the longest of {}\n\
              \x20 whole again   {} after the restart of the tablet\n\
              \x20 read back     every row, from the leaders and from each replica: {} looked for\n",
@@ -61,15 +62,17 @@ impl Outcome {
             seconds(self.recovery_time),
             pluralize(count(self.finding.rows), "row", "rows"),
         ))?;
-        for (what, lines) in [
+
+        for (label, lines) in [
             ("LOST", &self.finding.lost),
             ("WRONG", &self.finding.unexpected),
             ("PANIC", &self.panics),
         ] {
             for line in lines.iter().take(10) {
-                screen.lines(&format!("  {what}: {line}\n"))?;
+                screen.lines(&format!("  {label}: {line}\n"))?;
             }
         }
+
         screen.lines(&format!(
             "\n{} acknowledged rows, {} rows lost\n",
             count(self.acked),
@@ -89,7 +92,8 @@ mod tests {
     use super::*;
 
     fn outcome(finding: ReadBackResult) -> Outcome {
-        let (time, panics) = (Duration::from_secs(1), Vec::new());
+        let time = Duration::from_secs(1);
+        let panics = Vec::new();
         Outcome {
             acked: 5,
             indeterminate: 0,

@@ -47,19 +47,23 @@ pub(super) async fn run_steps(screen: &mut Screen, cluster: &mut Cluster) -> Res
     let samples = metrics::sample(cluster.processes())?;
     let mut load = Load::start(&client, &table, &samples);
     write_metrics(screen, cluster, &client, &table, &load).await?;
+
     let (victim, led) = pick_victim(&client, &load).await?;
-    let at = cluster
+    let victim_index = cluster
         .find(&victim)
         .with_context(|| format!("{victim} leads, but is not one of the demo's tablets"))?;
-    let gap = kill(screen, cluster, &client, &load, at, &led).await?;
+    let gap = kill(screen, cluster, &client, &load, victim_index, &led).await?;
     check_leaders(screen, &client, &table, &load).await?;
+
     let (recovery_time, load_time) =
-        restart_tablet(screen, cluster, &client, &mut load, at).await?;
+        restart_tablet(screen, cluster, &client, &mut load, victim_index).await?;
+
+    // The writers have stopped and all replicas have caught up, so each one must have every row.
     let ledger = load.ledger.lock().clone();
     let mut finding = ReadBackResult::default();
     let tablets = cluster.endpoints(Role::Tablet);
-    for source in
-        std::iter::once(ReadSource::Leaders).chain(tablets.iter().map(|e| ReadSource::Replica(e)))
+    for source in std::iter::once(ReadSource::Leaders)
+        .chain(tablets.iter().map(|endpoint| ReadSource::Replica(endpoint)))
     {
         screen.live("reading every row back, from the leaders and from each replica")?;
         finding.add(check::read_back(&client, &table, &ledger, source).await?);
@@ -70,16 +74,16 @@ pub(super) async fn run_steps(screen: &mut Screen, cluster: &mut Cluster) -> Res
         tablets.len(),
         finding.lost.len()
     ))?;
-    let (acked, open, panics) = (ledger.acked, ledger.indeterminate, cluster.panics());
+
     Ok(Outcome {
-        acked,
-        indeterminate: open,
+        acked: ledger.acked,
+        indeterminate: ledger.indeterminate,
         load_time,
         gap,
         led: led.len(),
         recovery_time,
         finding,
-        panics,
+        panics: cluster.panics(),
     })
 }
 
@@ -90,6 +94,7 @@ async fn start_cluster(
 ) -> Result<(Client, Arc<TableHandle>)> {
     screen.title("Three nameservers and three tablets, each a process of its own; no ZooKeeper")?;
     screen.step(&format!("data and logs in {}", cluster.home().path().display()))?;
+
     screen.live("starting the nameservers")?;
     cluster.launch_all(Role::Nameserver).await?;
     let client = cluster.client().await?;
@@ -98,9 +103,11 @@ async fn start_cluster(
         "nameservers {} are one group; {leader} leads",
         cluster.ports(Role::Nameserver)
     ))?;
+
     screen.live("starting the tablets")?;
     cluster.launch_all(Role::Tablet).await?;
     screen.step(&format!("tablets {} are ready", cluster.ports(Role::Tablet)))?;
+
     client.admin().create_db(DB).await?;
     client.admin().create(&definition()).await?;
     let table = client.table(DB, TABLE).await?;
@@ -115,6 +122,7 @@ async fn start_cluster(
     screen.step(&format!(
         "table {DB}.{TABLE}: metric string (key), ts timestamp (time), value double; {PARTITIONS} partitions, {REPLICAS} replicas of each"
     ))?;
+
     ns_client(screen, cluster, "showtablet").await?;
     Ok((client, table))
 }
@@ -144,23 +152,27 @@ async fn write_metrics(
     let writers = PARTITIONS * WRITERS_PER_PARTITION;
     screen.title("This machine's own metrics, read live from /proc")?;
     load.run_for(LOAD_BEFORE_KILL, screen).await?;
+
     let (acked, series, families) = {
         let ledger = load.ledger.lock();
         (ledger.acked, ledger.series.len() as u64, ledger.families())
     };
     ensure!(acked > 0, "no row was acknowledged: {:?}", load.ledger.lock().errors);
     let rate = acked as f64 / load.started.elapsed().as_secs_f64();
+
     screen.step(&format!(
         "{writers} writers, each row acknowledged by all replicas in sync, synced to disk: {} rows, {rate:.0}/s",
         count(acked)
     ))?;
+
     let families: Vec<String> =
-        families.into_iter().map(|(family, n)| format!("{family} {n}")).collect();
+        families.into_iter().map(|(family, metrics)| format!("{family} {metrics}")).collect();
     screen.detail(&format!(
         "{} metrics, sampled {SAMPLES_PER_SECOND} times a second: {}",
         count(series),
         families.join(", ")
     ))?;
+
     screen.detail("the newest of some, read back from their leaders:")?;
     let mut rows = Vec::new();
     for metric in DISPLAYED_METRICS {
@@ -173,6 +185,7 @@ async fn write_metrics(
         }
     }
     screen.detail(&self::table(&["metric", "ts", "value"], &rows, &[2]))?;
+
     ns_client(screen, cluster, "showtable").await
 }
 
@@ -198,18 +211,41 @@ async fn kill(
     cluster: &mut Cluster,
     client: &Client,
     load: &Load,
-    at: usize,
+    server_index: usize,
     led: &BTreeSet<u32>,
 ) -> Result<Duration> {
     screen.title("kill -9 of the tablet that leads most, while the writers continue")?;
     load.ledger.lock().reset_pauses();
-    let (name, endpoint) = (cluster.servers[at].name(), cluster.servers[at].endpoint.clone());
+
+    let name = cluster.servers[server_index].name();
+    let endpoint = cluster.servers[server_index].endpoint.clone();
     let killed = Instant::now();
-    let pid = cluster.kill(at).with_context(|| format!("{name} has ended before it was killed"))?;
+    let pid = cluster
+        .kill(server_index)
+        .with_context(|| format!("{name} has ended before it was killed"))?;
     screen.step(&format!(
         "killed {name} at {endpoint} (process {pid}): it led {} of {PARTITIONS} partitions",
         led.len()
     ))?;
+
+    wait_for_failover(screen, load, led, killed).await?;
+
+    // Partitions in which the tablet was a follower also pause, until the nameservers remove it from their in-sync
+    // sets.
+    load.run_for(LOAD_AFTER_KILL, screen).await?;
+
+    let gap = report_pauses(screen, client, load, led, killed).await?;
+    ns_client(screen, cluster, "showopstatus").await?;
+    Ok(gap)
+}
+
+/// Waits until every partition has acknowledged a row since the kill, those in `led` under a new leader.
+async fn wait_for_failover(
+    screen: &mut Screen,
+    load: &Load,
+    led: &BTreeSet<u32>,
+    killed: Instant,
+) -> Result<()> {
     let has_failed_over = |load: &Load| {
         let ledger = load.ledger.lock();
         ledger.partitions.iter().zip(0u32..).all(|(acks, pid)| {
@@ -220,6 +256,7 @@ async fn kill(
             }
         })
     };
+
     while !has_failed_over(load) {
         ensure!(
             killed.elapsed() < FAILOVER_TIMEOUT,
@@ -231,27 +268,40 @@ async fn kill(
             .live(&format!("waiting for new leaders, {:.1} s", killed.elapsed().as_secs_f64()))?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Partitions in which the tablet was a follower also pause, until the nameservers remove it from their in-sync
-    // sets.
-    load.run_for(LOAD_AFTER_KILL, screen).await?;
+
+    Ok(())
+}
+
+/// Prints the pause and the leader of each partition. Returns the longest pause of those in `led`.
+async fn report_pauses(
+    screen: &mut Screen,
+    client: &Client,
+    load: &Load,
+    led: &BTreeSet<u32>,
+    killed: Instant,
+) -> Result<Duration> {
     let leaders: BTreeMap<u32, String> =
         replication::leaders(&replication::partitions(client, DB, TABLE).await?)
             .into_iter()
             .flat_map(|(endpoint, pids)| pids.into_iter().map(move |pid| (pid, endpoint.clone())))
             .collect();
-    let (mut gap, mut rows) = (Duration::ZERO, Vec::new());
+
+    let mut gap = Duration::ZERO;
+    let mut rows = Vec::new();
     for (acks, pid) in load.ledger.lock().partitions.iter().zip(0u32..) {
         let change = acks.leader_change_since(killed);
         let pause = change.map_or(acks.longest_pause(), |change| change.gap());
         if led.contains(&pid) {
             gap = gap.max(pause);
         }
+
         let epoch = change
             .map_or(acks.epoch.to_string(), |change| format!("{} -> {}", change.from, change.to));
         let before = if led.contains(&pid) { "the killed one" } else { "another" };
         let now = leaders.get(&pid).cloned().unwrap_or_else(|| "-".into());
         rows.push(vec![pid.to_string(), before.into(), now, epoch, seconds(pause)]);
     }
+
     screen.step(&format!(
         "every partition takes writes again; the longest gap without an acknowledged row: {}",
         seconds(gap)
@@ -261,7 +311,6 @@ async fn kill(
         &rows,
         &[0, 4],
     ))?;
-    ns_client(screen, cluster, "showopstatus").await?;
     Ok(gap)
 }
 
@@ -275,6 +324,7 @@ async fn check_leaders(
     screen.live("reading back every acknowledged row")?;
     let ledger = load.ledger.lock().clone();
     let finding = check::read_back(client, table, &ledger, ReadSource::Leaders).await?;
+
     let lost = finding.lost.len();
     let detail =
         "each read back by key, time and value, from the leaders, with the tablet still down";
@@ -294,17 +344,20 @@ async fn restart_tablet(
     cluster: &mut Cluster,
     client: &Client,
     load: &mut Load,
-    at: usize,
+    server_index: usize,
 ) -> Result<(Duration, Duration)> {
     screen.title("The tablet returns with its own disk")?;
     let restarted = Instant::now();
-    cluster.launch(at)?;
-    cluster.servers[at].ready().await?;
-    let (name, pid) = (cluster.servers[at].name(), cluster.servers[at].pid().unwrap_or_default());
+    cluster.launch(server_index)?;
+    cluster.servers[server_index].ready().await?;
+    let name = cluster.servers[server_index].name();
+    let pid = cluster.servers[server_index].pid().unwrap_or_default();
+
     screen.step(&format!(
         "started {name} again (process {pid}), ready after {}",
         seconds(restarted.elapsed())
     ))?;
+
     replication::wait(client, (DB, TABLE), ReplicationGoal::InSync, RECOVERY_TIMEOUT, |missing| {
         Ok(screen.live(missing)?)
     })
@@ -313,6 +366,8 @@ async fn restart_tablet(
         "in sync in every partition again, under load, {} after its start",
         seconds(restarted.elapsed())
     ))?;
+
+    // The commit offsets of the replicas can only become equal once the writers have stopped.
     load.finish().await?;
     let load_time = load.started.elapsed();
     replication::wait(

@@ -15,16 +15,18 @@ pub(crate) fn find_free_address(prefer_localhost: bool) -> Result<IpAddr> {
     if prefer_localhost && is_free(localhost).is_ok() {
         return Ok(localhost);
     }
-    let mut last = None;
+
+    let mut last_error = None;
     for _ in 0..20 {
         let [a, b, c]: [u8; 3] = rand::random();
         let ip = IpAddr::V4(Ipv4Addr::new(127, a.clamp(1, 254), b, c.clamp(2, 254)));
         match is_free(ip) {
             Ok(()) => return Ok(ip),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    let cause = last.map_or_else(String::new, |e| format!(" ({e})"));
+
+    let cause = last_error.map_or_else(String::new, |e| format!(" ({e})"));
     bail!(
         "no loopback address with free ports 6527-6529 and 9527-9529{cause}: stop what listens there on all addresses"
     )

@@ -38,6 +38,7 @@ pub(crate) fn become_server(parent: i32, arguments: &[OsString]) -> Error {
         }
         Ok(std::env::current_exe()?)
     };
+
     match bind() {
         Ok(program) => Error::new(Command::new(program).args(arguments).exec())
             .context("cannot start a server"),

@@ -44,15 +44,17 @@ impl Cluster {
     pub(crate) fn plan(home: ClusterDir, keep: bool) -> Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of this executable")?;
         let ip = address::find_free_address(keep)?;
+
         let server =
-            |role, at: usize, port| Server::new(role, at + 1, format!("{ip}:{port}"), home.path());
+            |role, i: usize, port| Server::new(role, i + 1, format!("{ip}:{port}"), home.path());
         let nameservers = NAMESERVER_PORTS
             .into_iter()
             .enumerate()
-            .map(|(at, port)| server(Role::Nameserver, at, port));
+            .map(|(i, port)| server(Role::Nameserver, i, port));
         let tablets =
-            TABLET_PORTS.into_iter().enumerate().map(|(at, port)| server(Role::Tablet, at, port));
+            TABLET_PORTS.into_iter().enumerate().map(|(i, port)| server(Role::Tablet, i, port));
         let servers = nameservers.chain(tablets).collect();
+
         Ok(Self { home, program, bound: !keep, servers, processes: watch::Sender::new(Vec::new()) })
     }
 
@@ -66,7 +68,11 @@ impl Cluster {
 
     /// Returns the endpoints of a role's servers.
     pub(crate) fn endpoints(&self, role: Role) -> Vec<String> {
-        self.servers.iter().filter(|s| s.role == role).map(|s| s.endpoint.clone()).collect()
+        self.servers
+            .iter()
+            .filter(|server| server.role == role)
+            .map(|server| server.endpoint.clone())
+            .collect()
     }
 
     /// Formats a role's endpoints compactly, with the address only once.
@@ -75,7 +81,7 @@ impl Cluster {
         let rest = endpoints
             .iter()
             .skip(1)
-            .filter_map(|e| e.rsplit_once(':'))
+            .filter_map(|endpoint| endpoint.rsplit_once(':'))
             .map(|(_, port)| format!(", :{port}"));
         endpoints.iter().take(1).cloned().chain(rest).collect()
     }
@@ -87,7 +93,7 @@ impl Cluster {
 
     /// Returns the index of the server with this endpoint.
     pub(crate) fn find(&self, endpoint: &str) -> Option<usize> {
-        self.servers.iter().position(|s| s.endpoint == endpoint)
+        self.servers.iter().position(|server| server.endpoint == endpoint)
     }
 
     /// Subscribes to the list of running processes.
@@ -96,29 +102,31 @@ impl Cluster {
     }
 
     /// Starts a server.
-    pub(crate) fn launch(&mut self, at: usize) -> Result<()> {
+    pub(crate) fn launch(&mut self, index: usize) -> Result<()> {
         let nameservers = self.nameservers();
-        self.servers[at].launch(&self.program, &nameservers, self.bound)?;
+        self.servers[index].launch(&self.program, &nameservers, self.bound)?;
         self.publish_processes();
         Ok(())
     }
 
     /// Starts all servers of a role and waits until they are ready.
     pub(crate) async fn launch_all(&mut self, role: Role) -> Result<()> {
-        let all: Vec<usize> =
-            (0..self.servers.len()).filter(|at| self.servers[*at].role == role).collect();
-        for at in &all {
-            self.launch(*at)?;
+        let indexes: Vec<usize> =
+            (0..self.servers.len()).filter(|index| self.servers[*index].role == role).collect();
+
+        // All servers start before any is awaited, because a nameserver needs a quorum to become ready.
+        for index in &indexes {
+            self.launch(*index)?;
         }
-        for at in all {
-            self.servers[at].ready().await?;
+        for index in indexes {
+            self.servers[index].ready().await?;
         }
         Ok(())
     }
 
     /// Kills a server with SIGKILL. Returns its process id.
-    pub(crate) fn kill(&mut self, at: usize) -> Option<u32> {
-        let pid = self.servers[at].kill();
+    pub(crate) fn kill(&mut self, index: usize) -> Option<u32> {
+        let pid = self.servers[index].kill();
         self.publish_processes();
         pid
     }
@@ -132,12 +140,17 @@ impl Cluster {
 
     /// Stops all servers, with SIGTERM first.
     pub(crate) async fn stop(&mut self) {
-        self.servers.iter().rev().for_each(Server::terminate);
+        for server in self.servers.iter().rev() {
+            server.terminate();
+        }
+
         let deadline = Instant::now() + STOP_TIMEOUT;
-        let runs = |s: &mut Server| s.pid().is_some() && s.exit_status().is_none();
-        while Instant::now() < deadline && self.servers.iter_mut().any(runs) {
+        let is_running =
+            |server: &mut Server| server.pid().is_some() && server.exit_status().is_none();
+        while Instant::now() < deadline && self.servers.iter_mut().any(is_running) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         for server in &mut self.servers {
             server.kill();
         }
@@ -145,7 +158,9 @@ impl Cluster {
 
     /// Lets the servers outlive this process.
     pub(crate) fn release(mut self) {
-        self.servers.iter_mut().for_each(|server| drop(server.release()));
+        for server in &mut self.servers {
+            drop(server.release());
+        }
     }
 
     /// Removes the files.
@@ -175,14 +190,17 @@ impl Cluster {
 
     /// Returns a message that lists the log files, for use after a failure.
     pub(crate) fn log_paths_message(&self) -> String {
-        let logs = self.servers.iter().map(|s| &s.log).filter(|log| fs::exists(log));
+        let logs = self.servers.iter().map(|server| &server.log).filter(|log| fs::exists(log));
         let logs: String = logs.map(|log| format!("  {}\n", log.display())).collect();
         format!("the servers' logs are kept, and their data beside them:\n{logs}")
     }
 
     fn publish_processes(&self) {
-        let running = |s: &Server| {
-            Some(RunningProcess { name: format!("{}{}", s.role.word(), s.number), pid: s.pid()? })
+        let running = |server: &Server| {
+            Some(RunningProcess {
+                name: format!("{}{}", server.role.word(), server.number),
+                pid: server.pid()?,
+            })
         };
         self.processes.send_replace(self.servers.iter().filter_map(running).collect());
     }

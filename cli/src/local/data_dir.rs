@@ -17,11 +17,12 @@ pub(crate) struct ClusterDir {
 
 impl ClusterDir {
     /// Creates a directory for a command, or uses the given one if it is empty.
-    pub(crate) fn prepare(command: &str, given: Option<&Path>) -> Result<Self> {
+    pub(crate) fn prepare(command: &str, requested_path: Option<&Path>) -> Result<Self> {
         let name = || format!("stela-{command}-{:08x}", rand::random::<u32>());
         let temporary = || std::env::temp_dir().join(name());
-        let path = given.map_or_else(temporary, Path::to_owned);
+        let path = requested_path.map_or_else(temporary, Path::to_owned);
         let path = std::path::absolute(&path)?;
+
         let remedy = "give another one with --dir";
         let created = !fs::exists(&path);
         if created {
@@ -30,11 +31,12 @@ impl ClusterDir {
             })?;
             chmod(&path, Mode::RWXU).with_context(|| format!("directory {}", path.display()))?;
         } else {
-            let inside = fs::read_dir(&path).with_context(|| {
+            let entries = fs::read_dir(&path).with_context(|| {
                 format!("directory {} cannot be read; {remedy}", path.display())
             })?;
-            ensure!(inside.is_empty(), "directory {} is not empty; {remedy}", path.display());
+            ensure!(entries.is_empty(), "directory {} is not empty; {remedy}", path.display());
         }
+
         Ok(Self { path, created })
     }
 
@@ -59,6 +61,7 @@ impl ClusterDir {
             }
             Ok(())
         };
+
         remove().with_context(|| {
             format!("directory {} cannot be removed: remove it by hand", self.path.display())
         })
@@ -81,7 +84,8 @@ mod tests {
     #[test]
     fn removes_only_what_it_created() {
         let root = tempfile::tempdir().unwrap();
-        let (new, old) = (root.path().join("a/b"), root.path().join("old"));
+        let new = root.path().join("a/b");
+        let old = root.path().join("old");
         let home = ClusterDir::prepare("demo", Some(&new)).unwrap();
         fs::write(new.join("x.log"), b"x").unwrap();
         home.remove().unwrap();

@@ -51,9 +51,11 @@ impl Process {
     pub fn launch(&mut self, mut command: Command) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already running", self.log.display());
         self.ready_before = self.times_ready();
+
         let output = fs::open_append(&self.log)
             .with_context(|| format!("cannot write {}", self.log.display()))?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+
         let child = command.spawn();
         let program = command.get_program().to_string_lossy();
         self.child = Some(child.with_context(|| format!("cannot start {program}"))?);

@@ -23,13 +23,9 @@ pub(crate) async fn partitions(
     db: &str,
     table: &str,
 ) -> Result<Vec<PartitionRow>> {
-    let output = client.admin().show_table(db, table, false).await?;
-    Ok(output
-        .tables
-        .into_iter()
-        .next()
-        .with_context(|| format!("table {table} is not there"))?
-        .partitions)
+    let reply = client.admin().show_table(db, table, false).await?;
+    let row = reply.tables.into_iter().next();
+    Ok(row.with_context(|| format!("table {table} is not there"))?.partitions)
 }
 
 /// Returns the partitions that each tablet leads.
@@ -46,7 +42,7 @@ pub(crate) fn leaders(partitions: &[PartitionRow]) -> BTreeMap<String, BTreeSet<
 /// Returns the current leader of a partition. A failed leader keeps its role in the reply until it is in sync again, so
 /// it is skipped.
 pub(crate) fn leader(partition: &PartitionRow) -> Option<&ReplicaRow> {
-    partition.replicas.iter().find(|r| r.leader && r.alive)
+    partition.replicas.iter().find(|replica| replica.leader && replica.alive)
 }
 
 /// Waits until all partitions reach `goal`. Meanwhile, `watch` is called with what is still missing.
@@ -60,12 +56,15 @@ pub(crate) async fn wait(
     let deadline = Instant::now() + limit;
     loop {
         let missing = match partitions(client, db, table).await {
-            Ok(partitions) => match partitions.iter().find_map(|p| missing(p, goal)) {
-                None => return Ok(()),
-                Some(missing) => missing,
-            },
+            Ok(partitions) => {
+                match partitions.iter().find_map(|partition| missing(partition, goal)) {
+                    None => return Ok(()),
+                    Some(missing) => missing,
+                }
+            }
             Err(error) => error.to_string(),
         };
+
         ensure!(
             Instant::now() < deadline,
             "not fully replicated after {} s: {missing}",
@@ -84,17 +83,18 @@ pub(crate) fn missing(partition: &PartitionRow, goal: ReplicationGoal) -> Option
     else {
         return Some(format!("partition {pid} has no leader that serves"));
     };
+
     partition.replicas.iter().find_map(|replica| {
-        let at = &replica.endpoint;
+        let endpoint = &replica.endpoint;
         if !replica.alive {
-            Some(format!("partition {pid}: the replica at {at} is not alive"))
+            Some(format!("partition {pid}: the replica at {endpoint} is not alive"))
         } else if !replica.in_sync {
-            Some(format!("partition {pid}: the replica at {at} is catching up"))
+            Some(format!("partition {pid}: the replica at {endpoint} is catching up"))
         } else if goal == ReplicationGoal::FullyReplicated
             && (!replica.known || replica.commit != leader.commit)
         {
             Some(format!(
-                "partition {pid}: the replica at {at} has offset {} of {}",
+                "partition {pid}: the replica at {endpoint} has offset {} of {}",
                 replica.commit, leader.commit
             ))
         } else {

@@ -21,15 +21,16 @@ pub(crate) struct Screen {
     last_output: Instant,
     /// The current activity.
     activity: String,
-    /// Whether a section has begun.
-    has_sections: bool,
+    /// Whether a title has been printed.
+    has_title: bool,
     /// Whether a blank line comes before the next output.
     needs_blank_line: bool,
 }
 
 impl Screen {
     pub(crate) fn new() -> Self {
-        let (out, now) = (io::stdout(), Instant::now());
+        let out = io::stdout();
+        let now = Instant::now();
         let terminal = out.is_terminal();
         Self {
             out,
@@ -38,7 +39,7 @@ impl Screen {
             live: false,
             last_output: now,
             activity: String::new(),
-            has_sections: false,
+            has_title: false,
             needs_blank_line: false,
         }
     }
@@ -48,9 +49,10 @@ impl Screen {
         &self.activity
     }
 
-    /// Begins a section.
+    /// Prints the title of a group of steps.
     pub(crate) fn title(&mut self, text: &str) -> io::Result<()> {
-        self.needs_blank_line |= std::mem::replace(&mut self.has_sections, true);
+        self.needs_blank_line |= self.has_title;
+        self.has_title = true;
         self.print(&format!("{text}\n"))
     }
 
@@ -85,7 +87,9 @@ impl Screen {
     pub(crate) fn live(&mut self, text: &str) -> io::Result<()> {
         text.clone_into(&mut self.activity);
         let line = format!("{}  {text}", stamp(self.started.elapsed()));
+
         if self.terminal {
+            // A line that wraps could not be overwritten in place.
             let width = rustix::termios::tcgetwinsize(&self.out)
                 .map_or(80, |size| usize::from(size.ws_col))
                 .max(20);
@@ -128,8 +132,8 @@ fn stamp(elapsed: Duration) -> String {
 pub(crate) fn count(n: u64) -> String {
     let digits = n.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (i, digit) in digits.chars().enumerate() {
+        if i > 0 && (digits.len() - i).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -154,24 +158,30 @@ pub(crate) fn seconds(time: Duration) -> String {
 
 /// Formats an aligned table with a header. The columns in `right` are right-aligned.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>], right: &[usize]) -> String {
-    let width = |at: usize| {
+    let width = |column: usize| {
         rows.iter()
-            .filter_map(|row| row.get(at))
-            .map(|c| c.chars().count())
-            .chain([header[at].len()])
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count())
+            .chain([header[column].len()])
             .max()
             .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
+
     let line = |cells: &[String]| {
-        let cell = |(at, text): (usize, &String)| {
-            let wide = widths.get(at).copied().unwrap_or(0);
-            if right.contains(&at) { format!("{text:>wide$}") } else { format!("{text:<wide$}") }
+        let cell = |(column, text): (usize, &String)| {
+            let width = widths.get(column).copied().unwrap_or(0);
+            if right.contains(&column) {
+                format!("{text:>width$}")
+            } else {
+                format!("{text:<width$}")
+            }
         };
         let cells: Vec<String> = cells.iter().enumerate().map(cell).collect();
         format!("{}\n", cells.join("   ").trim_end())
     };
-    let head: Vec<String> = header.iter().map(|h| (*h).to_owned()).collect();
+
+    let head: Vec<String> = header.iter().map(|name| (*name).to_owned()).collect();
     std::iter::once(line(&head)).chain(rows.iter().map(|row| line(row))).collect()
 }
 

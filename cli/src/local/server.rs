@@ -43,7 +43,8 @@ impl DerefMut for Server {
 impl Server {
     pub(crate) fn new(role: Role, number: usize, endpoint: String, home: &Path) -> Self {
         let name = format!("{}{number}", role.word());
-        let (dir, log) = (home.join(&name), home.join(format!("{name}.log")));
+        let dir = home.join(&name);
+        let log = home.join(format!("{name}.log"));
         Self { role, number, endpoint, dir, process: Process::new(log) }
     }
 
@@ -61,6 +62,7 @@ impl Server {
             format!("--nameservers={nameservers}").into(),
             directory,
         ];
+
         match self.role {
             Role::Nameserver => arguments.push("--bootstrap".into()),
             // The tablets share this machine's CPU cores.
@@ -70,6 +72,7 @@ impl Server {
                 arguments.push(format!("--threads={threads}").into());
             }
         }
+
         self.process.launch(child::command(program, &arguments, bound))
     }
 
@@ -88,7 +91,7 @@ impl Server {
     /// Returns the log lines in which the server reports a panic.
     pub(crate) fn panics(&self) -> Vec<String> {
         let printed = self.printed();
-        let panics = printed.lines().filter(|l| l.contains("panicked at"));
-        panics.map(|l| format!("{}: {l}", self.name())).collect()
+        let panics = printed.lines().filter(|line| line.contains("panicked at"));
+        panics.map(|line| format!("{}: {line}", self.name())).collect()
     }
 }
