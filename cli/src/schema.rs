@@ -7,21 +7,23 @@ use crate::print::{Answer, AnswerPart, Cell, Table};
 /// Formats the columns and the indexes as two tables. Deleted indexes are omitted.
 pub(crate) fn schema_answer(table: &Definition) -> Answer {
     let mut columns = Table::new(&["#", "Field", "Type", "Null", "Default"]);
-    for (at, column) in (1u64..).zip(&table.columns) {
+    for (number, column) in (1u64..).zip(&table.columns) {
         let null = if column.not_null { "NO" } else { "YES" };
         let kind = column.kind.to_string();
         columns.push(vec![
-            Cell::number(at),
+            Cell::number(number),
             Cell::text(&column.name),
             Cell::text(kind),
             Cell::text(null),
             Cell::none(),
         ]);
     }
+
     let mut indexes = Table::new(&["#", "name", "keys", "ts", "ttl", "ttl_type", "type"]);
-    for (at, (_, index)) in (1u64..).zip(table.live_indexes()) {
-        indexes.push(index_cells(at, index));
+    for (number, (_, index)) in (1u64..).zip(table.live_indexes()) {
+        indexes.push(index_cells(number, index));
     }
+
     let lines = [
         AnswerPart::Ruled(columns),
         AnswerPart::Line(String::new()),
@@ -41,7 +43,7 @@ pub(crate) fn desc_answer(table: &Definition) -> Answer {
     answer
 }
 
-fn index_cells(at: u64, index: &Index) -> Vec<Cell> {
+fn index_cells(number: u64, index: &Index) -> Vec<Cell> {
     let keys = if index.columns.is_empty() { index.name.clone() } else { index.columns.join("|") };
     let ttl_type = match index.ttl.kind {
         TtlKind::Absolute => "kAbsoluteTime",
@@ -49,8 +51,9 @@ fn index_cells(at: u64, index: &Index) -> Vec<Cell> {
         TtlKind::AbsAndLat => "kAbsAndLat",
         TtlKind::AbsOrLat => "kAbsOrLat",
     };
+
     vec![
-        Cell::number(at),
+        Cell::number(number),
         Cell::text(&index.name),
         Cell::text(keys),
         Cell::text(index.ts.as_deref().unwrap_or("-")),

@@ -20,20 +20,24 @@ const BACKFILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
-    let (table, ttl, index) = match parse_ttl_args(args) {
-        Ok(read) => read,
+    let TtlArgs { table, ttl, index } = match parse_ttl_args(args) {
+        Ok(parsed) => parsed,
         Err(error) => return Answer::error(&error),
     };
+
     // A missing table is reported by the change itself.
-    if let Ok(opened) = session.client.table(&session.db(), table).await {
-        let changed =
-            opened.schema().live_indexes().filter(|(_, it)| index.is_empty() || it.name == index);
+    if let Ok(handle) = session.client.table(&session.db(), table).await {
+        let changed = handle
+            .schema()
+            .live_indexes()
+            .filter(|(_, candidate)| index.is_empty() || candidate.name == index);
         for (_, changed) in changed {
-            if let Some(e) = unit_error(opened.check_ttl(&Index { ttl, ..changed.clone() }).await) {
+            if let Some(e) = unit_error(handle.check_ttl(&Index { ttl, ..changed.clone() }).await) {
                 return Answer::refused("Set ttl failed! ", &e);
             }
         }
     }
+
     let change = Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index: index.into() });
     match session.client.admin().alter_table(session.table(table), change).await {
         Ok(_) => Answer::done(
@@ -49,8 +53,15 @@ fn unit_error(checked: Result<(), Refusal>) -> Option<Refusal> {
     checked.err().filter(|e| e.code == Code::InvalidParameter)
 }
 
-/// Parses the table name, the TTL and the index name. An empty index name means all indexes.
-fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
+/// The arguments of `setttl`.
+struct TtlArgs<'a> {
+    table: &'a str,
+    ttl: Ttl,
+    /// The name of the index, or an empty string for all indexes.
+    index: &'a str,
+}
+
+fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<TtlArgs<'a>> {
     let [table, word, rest @ ..] = args else { bail!(TTL_USAGE) };
     let number = |text: &str| unsigned(text).context(INVALID_TTL);
     let kind = match *word {
@@ -61,6 +72,7 @@ fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
         // OpenMLDB treats any other word as `latest`, which may delete rows unintentionally.
         other => bail!("Set ttl failed! invalid ttl type {other}"),
     };
+
     let (ttl, rest) = match (kind, rest) {
         (TtlKind::Absolute, [abs, rest @ ..]) => (Ttl { kind, abs: number(abs)?, lat: 0 }, rest),
         (TtlKind::Latest, [lat, rest @ ..]) => (Ttl { kind, abs: 0, lat: number(lat)? }, rest),
@@ -69,7 +81,7 @@ fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
         }
         _ => bail!(TTL_USAGE),
     };
-    Ok((table, ttl, rest.first().copied().unwrap_or_default()))
+    Ok(TtlArgs { table, ttl, index: rest.first().copied().unwrap_or_default() })
 }
 
 /// Returns the definition of a table, or a failure with the message `missing` if it does not exist.
@@ -77,8 +89,8 @@ async fn definition(session: &Session, name: &str, missing: String) -> Result<Ta
     let tables = view::visible_tables(session, name).await;
     let tables =
         tables.map_err(|e| Answer::refused("failed to get table info. error msg: ", &e))?;
-    let found = tables.into_iter().map(|(table, _)| table).find(|table| table.db == session.db());
-    found.ok_or_else(|| Answer::failed(missing))
+    let table = tables.into_iter().map(|(table, _)| table).find(|table| table.db == session.db());
+    table.ok_or_else(|| Answer::failed(missing))
 }
 
 pub(super) async fn addtablefield(session: &Session, args: &[&str]) -> Answer {
@@ -90,10 +102,12 @@ pub(super) async fn addtablefield(session: &Session, args: &[&str]) -> Answer {
     let Some(kind) = ColumnType::parse(kind) else {
         return Answer::failed(format!("type {kind} is invalid"));
     };
+
     let missing = format!("add table field failed! table {table} doesn`t exist");
     if let Err(answer) = definition(session, table, missing).await {
         return answer;
     }
+
     let column = Column { name: (*name).to_owned(), kind, not_null: false };
     let change = Change::AddColumn((&column).into());
     match session.client.admin().alter_table(session.table(table), change).await {
@@ -113,48 +127,38 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
         Ok(existing) => existing,
         Err(answer) => return answer,
     };
+
     let words: Vec<&str> = rest.first().map_or(vec![name], |columns| columns.split(',').collect());
-    let admin = session.client.admin();
-    let mut columns = Vec::new();
-    for word in words.into_iter().filter(|word| !word.is_empty()) {
-        let (column, kind) = word.split_once(':').map_or((word, None), |(c, kind)| (c, Some(kind)));
-        if let Some(kind) = kind.filter(|_| existing.column(column).is_none()) {
-            let Some(parsed) = ColumnType::parse(kind) else {
-                return Answer { failed: true, ..Answer::default() }
-                    .because(format!("{word} type {column} invalid"));
-            };
-            let new_column = Column { name: column.to_owned(), kind: parsed, not_null: false };
-            let change = Change::AddColumn((&new_column).into());
-            if let Err(e) = admin.alter_table(session.table(table), change).await {
-                return Answer::refused("failed to addindex. error msg: ", &e);
-            }
-        }
-        columns.push(column.to_owned());
-    }
+    let columns = match prepare_key_columns(session, table, &existing, &words).await {
+        Ok(columns) => columns,
+        Err(answer) => return answer,
+    };
+
+    // The command has no argument for the TTL, so the new index takes that of the first one.
     let ts = rest.get(1).map(|ts| (*ts).to_owned());
-    let ttl = existing.indexes.first().map(|i| i.ttl).unwrap_or_default();
-    let time_unit = match rest
-        .iter()
-        .find_map(|word| word.strip_prefix("time_unit="))
-        .map(str::parse)
-        .transpose()
-    {
+    let ttl = existing.indexes.first().map(|index| index.ttl).unwrap_or_default();
+    let time_unit = rest.iter().find_map(|word| word.strip_prefix("time_unit="));
+    let time_unit = match time_unit.map(str::parse).transpose() {
         Ok(unit) => unit,
         Err(text) => return Answer::failed(format!("failed to addindex. error msg: {text}")),
     };
     let index =
         existing.with_declared_unit(Index { columns, ts, ttl, time_unit, ..Index::new(name, &[]) });
+
+    // The stored rows may have times in another unit, which is an error, or no time, which deserves a warning.
     let mut omitted = Ok(0);
-    if let Ok(opened) = session.client.table(&session.db(), table).await {
-        if let Some(e) = unit_error(opened.check_ttl(&index).await) {
+    if let Ok(handle) = session.client.table(&session.db(), table).await {
+        if let Some(e) = unit_error(handle.check_ttl(&index).await) {
             return Answer::refused("failed to addindex. error msg: ", &e);
         }
-        omitted = opened.count_rows_without_time(&index).await;
+        omitted = handle.count_rows_without_time(&index).await;
     }
+
     let change = Change::AddIndex((&index).into());
-    if let Err(e) = admin.alter_table(session.table(table), change).await {
+    if let Err(e) = session.client.admin().alter_table(session.table(table), change).await {
         return Answer::refused("failed to addindex. error msg: ", &e);
     }
+
     let answer = wait_for_backfill(session, table).await;
     match omitted {
         Ok(0) => answer,
@@ -168,6 +172,37 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
+/// Returns the key columns of a new index. A column that is written `name:type` is added if the table lacks it.
+async fn prepare_key_columns(
+    session: &Session,
+    table: &str,
+    existing: &Table,
+    words: &[&str],
+) -> Result<Vec<String>, Answer> {
+    let mut columns = Vec::new();
+    for &word in words.iter().filter(|word| !word.is_empty()) {
+        let Some((column, kind)) = word.split_once(':') else {
+            columns.push(word.to_owned());
+            continue;
+        };
+
+        if existing.column(column).is_none() {
+            let Some(kind) = ColumnType::parse(kind) else {
+                let failure = Answer { failed: true, ..Answer::default() };
+                return Err(failure.because(format!("{word} type {column} invalid")));
+            };
+
+            let new_column = Column { name: column.to_owned(), kind, not_null: false };
+            let change = Change::AddColumn((&new_column).into());
+            if let Err(e) = session.client.admin().alter_table(session.table(table), change).await {
+                return Err(Answer::refused("failed to addindex. error msg: ", &e));
+            }
+        }
+        columns.push(column.to_owned());
+    }
+    Ok(columns)
+}
+
 /// Waits briefly for the backfill of a new index. A small table is done when this returns; otherwise the backfill
 /// continues in the background as `kAddIndexOP`.
 async fn wait_for_backfill(session: &Session, table: &str) -> Answer {
@@ -177,6 +212,7 @@ async fn wait_for_backfill(session: &Session, table: &str) -> Answer {
             Ok(table) if table.filling().is_some() => {}
             _ => return Answer::done("addindex ok"),
         }
+
         if Instant::now() > deadline {
             let text = "the index is still being backfilled; see showopstatus";
             return Answer::done("addindex ok").because(text);
@@ -189,6 +225,7 @@ pub(super) async fn deleteindex(session: &Session, args: &[&str]) -> Answer {
     let [table, index] = args else {
         return Answer::failed("Bad format\nusage: deleteindex table_name index_name");
     };
+
     let change = Change::DeleteIndex((*index).to_owned());
     match session.client.admin().alter_table(session.table(table), change).await {
         Ok(_) => Answer::done("delete index ok"),
@@ -205,7 +242,7 @@ mod tests {
         let read = |line: &'static str| {
             let words: Vec<&str> = line.split(' ').collect();
             parse_ttl_args(&words)
-                .map(|(table, ttl, index)| {
+                .map(|TtlArgs { table, ttl, index }| {
                     assert_eq!(table, "t");
                     (ttl.kind, ttl.abs, ttl.lat, index)
                 })

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addindex table_name index_name [col_name] [ts_name]"],
         &["addindex test card card ts1"],
         &[Table],
-        |s, args, _| Box::pin(alter::addindex(s, args)),
+        |session, args, _| Box::pin(alter::addindex(session, args)),
     ),
     Command::new(
         "addtablefield",
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addtablefield table_name col_name col_type"],
         &["addtablefield test card string"],
         &[Table],
-        |s, args, _| Box::pin(alter::addtablefield(s, args)),
+        |session, args, _| Box::pin(alter::addtablefield(session, args)),
     ),
     Command::new(
         "addreplica",
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addreplica name pid_group endpoint"],
         &["addreplica name 0 127.0.0.1:9527", "addreplica name 0-2 127.0.0.1:9527"],
         &[Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::addreplica(s, args)),
+        |session, args, _| Box::pin(manual::addreplica(session, args)),
     ),
     Command::new(
         "agg",
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "agg readings by=sensor every=1d zone=Europe/Lisbon count=true where=\"celsius > 20\"",
         ],
         &[Table],
-        |s, args, _| Box::pin(data::agg(s, args)),
+        |session, args, _| Box::pin(data::agg(session, args)),
     ),
     Command::new(
         "cancelop",
@@ -64,7 +64,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["cancelop op_id"],
         &["cancelop 5"],
         &[],
-        |s, args, _| Box::pin(manual::cancelop(s, args)),
+        |session, args, _| Box::pin(manual::cancelop(session, args)),
     ),
     Command::new(
         "deleteop",
@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["deleteop op_id", "deleteop op_status"],
         &["deleteop 5", "deleteop done"],
         &[],
-        |s, args, _| Box::pin(manual::deleteop(s, args)),
+        |session, args, _| Box::pin(manual::deleteop(session, args)),
     ),
     Command::new(
         "create",
@@ -89,7 +89,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "create table4 0 8 3 min_insync_zones=2 leader_zone=eu-west-1a",
         ],
         &[Free, Free, Free, Free, ArgKind::TableOptions],
-        |s, args, _| Box::pin(create::create(s, args)),
+        |session, args, _| Box::pin(create::create(session, args)),
     ),
     Command::new(
         "confset",
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["confset auto_failover true/false"],
         &["confset auto_failover true"],
         &[CONF_KEY, BOOLEAN],
-        |s, args, _| Box::pin(conf::confset(s, args)),
+        |session, args, _| Box::pin(conf::confset(session, args)),
     ),
     Command::new(
         "confget",
@@ -105,7 +105,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["confget", "confget conf_name"],
         &["confget", "confget auto_failover"],
         &[CONF_KEY],
-        |s, args, _| Box::pin(conf::confget(s, args)),
+        |session, args, _| Box::pin(conf::confget(session, args)),
     ),
     Command::new(
         "count",
@@ -121,7 +121,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "count table_name=table1 key=key1 index_name=idx1 filter_expired_data=true",
         ],
         &[Table],
-        |s, args, _| Box::pin(data::count(s, args)),
+        |session, args, _| Box::pin(data::count(session, args)),
     ),
     Command::new(
         "changeleader",
@@ -133,7 +133,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "changeleader table1 0 127.0.0.1:9527",
         ],
         &[Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::changeleader(s, args)),
+        |session, args, _| Box::pin(manual::changeleader(session, args)),
     ),
     Command::new(
         "delete",
@@ -141,7 +141,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["delete table_name key [index_name]"],
         &["delete table1 key1", "delete table1 key1 idx1"],
         &[Table],
-        |s, args, _| Box::pin(data::delete(s, args)),
+        |session, args, _| Box::pin(data::delete(session, args)),
     ),
     Command::new(
         "delreplica",
@@ -149,7 +149,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["delreplica name pid_group endpoint"],
         &["delreplica name 0 127.0.0.1:9527"],
         &[Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::delreplica(s, args)),
+        |session, args, _| Box::pin(manual::delreplica(session, args)),
     ),
     Command::new(
         "drop",
@@ -157,7 +157,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["drop table_name"],
         &["drop table1"],
         &[Table],
-        |s, args, ask| Box::pin(table::drop(s, args, ask)),
+        |session, args, prompt| Box::pin(table::drop(session, args, prompt)),
     ),
     Command::new(
         "undrop",
@@ -165,7 +165,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["undrop table_name [new_name]"],
         &["undrop table1", "undrop table1 table2"],
         &[],
-        |s, args, _| Box::pin(table::undrop(s, args)),
+        |session, args, _| Box::pin(table::undrop(session, args)),
     ),
     Command::new(
         "showdropped",
@@ -173,7 +173,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showdropped"],
         &["showdropped"],
         &[],
-        |s, _, _| Box::pin(table::showdropped(s)),
+        |session, _, _| Box::pin(table::showdropped(session)),
     ),
     Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
@@ -190,7 +190,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "get table_name=table1 key=key1 index_name=idx1 ts=0",
         ],
         &[Table],
-        |s, args, _| Box::pin(data::get(s, args)),
+        |session, args, _| Box::pin(data::get(session, args)),
     ),
     Command::new(
         "gettablepartition",
@@ -198,7 +198,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["gettablepartition table_name pid"],
         &["gettablepartition table1 0"],
         &[Table],
-        |s, args, _| Box::pin(partition::gettablepartition(s, args)),
+        |session, args, _| Box::pin(partition::gettablepartition(session, args)),
     ),
     Command::new(
         "help",
@@ -214,7 +214,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["makesnapshot name pid"],
         &["makesnapshot table1 0"],
         &[Table],
-        |s, args, _| Box::pin(manual::makesnapshot(s, args)),
+        |session, args, _| Box::pin(manual::makesnapshot(session, args)),
     ),
     Command::new(
         "migrate",
@@ -222,7 +222,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["migrate src_endpoint table_name pid_group des_endpoint"],
         &["migrate 127.0.0.1:9991 table1 1-10 127.0.0.1:9992"],
         &[Endpoint, Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::migrate(s, args)),
+        |session, args, _| Box::pin(manual::migrate(session, args)),
     ),
     Command::new(
         "man",
@@ -238,7 +238,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["offlineendpoint endpoint [concurrency]"],
         &["offlineendpoint 127.0.0.1:9527"],
         &[Endpoint],
-        |s, args, _| Box::pin(manual::offlineendpoint(s, args)),
+        |session, args, _| Box::pin(manual::offlineendpoint(session, args)),
     ),
     Command::new(
         "preview",
@@ -246,7 +246,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["preview table_name [limit]"],
         &["preview table1", "preview table1 10"],
         &[Table],
-        |s, args, _| Box::pin(data::preview(s, args)),
+        |session, args, _| Box::pin(data::preview(session, args)),
     ),
     Command::new(
         "put",
@@ -254,7 +254,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["put table_name pk ts value", "put table_name [ts] field1 field2 ..."],
         &["put table1 key1 1528858466000 value1", "put table2 1528858466000 card1 mcc1 1.5"],
         &[Table],
-        |s, args, _| Box::pin(data::put(s, args)),
+        |session, args, _| Box::pin(data::put(session, args)),
     ),
     Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
@@ -263,7 +263,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["recovertable table_name pid endpoint"],
         &["recovertable table1 1 127.0.0.1:9527"],
         &[Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::recovertable(s, args)),
+        |session, args, _| Box::pin(manual::recovertable(session, args)),
     ),
     Command::new(
         "recoverendpoint",
@@ -271,7 +271,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["recoverendpoint endpoint [need_restore] [concurrency]"],
         &["recoverendpoint 127.0.0.1:9527", "recoverendpoint 127.0.0.1:9527 false 2"],
         &[Endpoint, BOOLEAN],
-        |s, args, _| Box::pin(manual::recoverendpoint(s, args)),
+        |session, args, _| Box::pin(manual::recoverendpoint(session, args)),
     ),
     Command::new(
         "scan",
@@ -288,7 +288,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
             "scan table_name=table2 key=card1 index_name=card st=0 et=0",
         ],
         &[Table],
-        |s, args, _| Box::pin(data::scan(s, args)),
+        |session, args, _| Box::pin(data::scan(session, args)),
     ),
     Command::new(
         "showtable",
@@ -296,7 +296,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showtable [table_name]"],
         &["showtable", "showtable table1"],
         &[Table],
-        |s, args, _| Box::pin(view::showtable(s, args)),
+        |session, args, _| Box::pin(view::showtable(session, args)),
     ),
     Command::new(
         "showtablet",
@@ -304,7 +304,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showtablet"],
         &["showtablet"],
         &[],
-        |s, _, _| Box::pin(view::showtablet(s)),
+        |session, _, _| Box::pin(view::showtablet(session)),
     ),
     Command::new(
         "showsdkendpoint",
@@ -312,13 +312,18 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showsdkendpoint"],
         &["showsdkendpoint"],
         &[],
-        |s, _, _| Box::pin(servers::showsdkendpoint(s)),
+        |session, _, _| Box::pin(servers::showsdkendpoint(session)),
     ),
-    Command::new("showns", "show nameserver info", &["showns"], &["showns"], &[], |s, _, _| {
-        Box::pin(view::showns(s))
-    }),
-    Command::new("showdb", "show all databases", &["showdb"], &["showdb"], &[], |s, _, _| {
-        Box::pin(database::showdb(s))
+    Command::new(
+        "showns",
+        "show nameserver info",
+        &["showns"],
+        &["showns"],
+        &[],
+        |session, _, _| Box::pin(view::showns(session)),
+    ),
+    Command::new("showdb", "show all databases", &["showdb"], &["showdb"], &[], |session, _, _| {
+        Box::pin(database::showdb(session))
     }),
     Command::new(
         "showschema",
@@ -326,7 +331,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showschema table_name"],
         &["showschema table1"],
         &[Table],
-        |s, args, _| Box::pin(table::showschema(s, args)),
+        |session, args, _| Box::pin(table::showschema(session, args)),
     ),
     Command::new(
         "showopstatus",
@@ -334,7 +339,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showopstatus [table_name pid]"],
         &["showopstatus", "showopstatus table1", "showopstatus table1 0"],
         &[Table],
-        |s, args, _| Box::pin(view::showopstatus(s, args)),
+        |session, args, _| Box::pin(view::showopstatus(session, args)),
     ),
     Command::new(
         "settablepartition",
@@ -342,7 +347,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["settablepartition table_name partition_file_path"],
         &["settablepartition table1 ./partition_file.txt"],
         &[Table],
-        |s, args, _| Box::pin(partition::settablepartition(s, args)),
+        |session, args, _| Box::pin(partition::settablepartition(session, args)),
     ),
     Command::new(
         "setttl",
@@ -350,7 +355,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["setttl table_name ttl_type ttl [index_name]"],
         &["setttl t1 absolute 10", "setttl t2 latest 5", "setttl t3 latest 5 ts1"],
         &[Table],
-        |s, args, _| Box::pin(alter::setttl(s, args)),
+        |session, args, _| Box::pin(alter::setttl(session, args)),
     ),
     Command::new(
         "updatetablealive",
@@ -358,7 +363,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["updatetablealive table_name pid endppoint is_alive"],
         &["updatetablealive t1 * 172.27.2.52:9991 no", "updatetablealive t1 0 172.27.2.52:9991 no"],
         &[Table, Free, Endpoint],
-        |s, args, _| Box::pin(manual::updatetablealive(s, args)),
+        |session, args, _| Box::pin(manual::updatetablealive(session, args)),
     ),
     Command::new(
         "info",
@@ -366,7 +371,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["info table_name"],
         &["info table1"],
         &[Table],
-        |s, args, _| Box::pin(table::info(s, args)),
+        |session, args, _| Box::pin(table::info(session, args)),
     ),
     Command::new(
         "addrepcluster",
@@ -374,7 +379,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addrepcluster zk_endpoints zk_path cluster_alias"],
         &["addrepcluster 10.1.1.1:2181,10.1.1.2:2181 /openmldb_cluster prod_dc01"],
         &[],
-        |s, args, _| Box::pin(replication::addrepcluster(s, args)),
+        |session, args, _| Box::pin(replication::addrepcluster(session, args)),
     ),
     Command::new(
         "showrepcluster",
@@ -382,7 +387,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showrepcluster"],
         &["showrepcluster"],
         &[],
-        |s, _, _| Box::pin(replication::showrepcluster(s)),
+        |session, _, _| Box::pin(replication::showrepcluster(session)),
     ),
     Command::new(
         "removerepcluster",
@@ -390,7 +395,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["removerepcluster cluster_alias"],
         &["removerepcluster prod_dc01"],
         &[],
-        |s, args, ask| Box::pin(replication::removerepcluster(s, args, ask)),
+        |session, args, prompt| Box::pin(replication::removerepcluster(session, args, prompt)),
     ),
     Command::new(
         "switchmode",
@@ -398,7 +403,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |s, args, _| Box::pin(replication::switchmode(s, args)),
+        |session, args, _| Box::pin(replication::switchmode(session, args)),
     ),
     Command::new(
         "synctable",
@@ -406,7 +411,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["synctable table_name cluster_alias [pid]"],
         &["synctable test bj", "synctable test bj 0"],
         &[Table],
-        |s, args, _| Box::pin(replication::synctable(s, args)),
+        |session, args, _| Box::pin(replication::synctable(session, args)),
     ),
     Command::new(
         "deleteindex",
@@ -414,7 +419,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["deleteindex table_name index_name"],
         &["deleteindex test index0"],
         &[Table],
-        |s, args, _| Box::pin(alter::deleteindex(s, args)),
+        |session, args, _| Box::pin(alter::deleteindex(session, args)),
     ),
     Command::new(
         "setsdkendpoint",
@@ -422,7 +427,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["setsdkendpoint server_name sdkendpoint"],
         &["setsdkendpoint tb1 202.12.18.1:9527"],
         &[],
-        |s, args, _| Box::pin(servers::setsdkendpoint(s, args)),
+        |session, args, _| Box::pin(servers::setsdkendpoint(session, args)),
     ),
     Command::new(
         "showcatalogversion",
@@ -430,7 +435,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showcatalogversion"],
         &["showcatalogversion"],
         &[],
-        |s, _, _| Box::pin(servers::showcatalogversion(s)),
+        |session, _, _| Box::pin(servers::showcatalogversion(session)),
     ),
     Command::new(
         "createdb",
@@ -438,7 +443,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["createdb database_name"],
         &["createdb db1"],
         &[],
-        |s, args, _| Box::pin(database::createdb(s, args)),
+        |session, args, _| Box::pin(database::createdb(session, args)),
     ),
     Command::new(
         "dropdb",
@@ -446,7 +451,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["dropdb database_name"],
         &["dropdb db1"],
         &[Database],
-        |s, args, ask| Box::pin(database::dropdb(s, args, ask)),
+        |session, args, prompt| Box::pin(database::dropdb(session, args, prompt)),
     ),
     Command::new(
         "use",
@@ -454,7 +459,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["use [database_name]"],
         &["use db1", "use"],
         &[Database],
-        |s, args, _| Box::pin(database::use_db(s, args)),
+        |session, args, _| Box::pin(database::use_db(session, args)),
     ),
     Command::unlisted("connectzk", |_, _, _| ready_answer(no_zookeeper("Fail to connect zk"))),
     Command::unlisted("disconnectzk", |_, _, _| {

@@ -9,13 +9,14 @@ pub(super) async fn confget(session: &Session, args: &[&str]) -> Answer {
     let key = args.first().copied().unwrap_or("");
     // OpenMLDB's message also says "set" for a get, and scripts may match on it.
     let failed = format!("failed to set {key}. error msg: ");
+
     match session.client.admin().conf_get(key).await {
-        Ok(reply) if !key.is_empty() && reply.rows.iter().all(|r| r.key != key) => {
+        Ok(reply) if !key.is_empty() && reply.rows.iter().all(|row| row.key != key) => {
             Answer::failed(format!("{failed}cannot found key {key}"))
         }
         Ok(reply) => {
             let mut table = Table::new(&["key", "value"]);
-            for row in reply.rows.into_iter().filter(|r| key.is_empty() || r.key == key) {
+            for row in reply.rows.into_iter().filter(|row| key.is_empty() || row.key == key) {
                 table.push(vec![Cell::text(row.key), Cell::text(row.value)]);
             }
             Answer::table(table)

@@ -19,11 +19,12 @@ pub(super) async fn showdb(session: &Session) -> Answer {
     match session.client.admin().show_db().await {
         Ok(reply) => {
             let mut names: Vec<String> =
-                reply.names.into_iter().filter(|n| !is_internal(n)).collect();
+                reply.names.into_iter().filter(|name| !is_internal(name)).collect();
             names.sort_unstable();
+
             let mut table = Table::new(&["#", "name"]);
-            for (at, name) in (1u64..).zip(names) {
-                table.push(vec![Cell::number(at), Cell::text(name)]);
+            for (number, name) in (1u64..).zip(names) {
+                table.push(vec![Cell::number(number), Cell::text(name)]);
             }
             Answer::table(table)
         }
@@ -53,6 +54,7 @@ pub(super) async fn use_db(session: &mut Session, args: &[&str]) -> Answer {
         session.db.lock().clear();
         return Answer::done("Use default database");
     };
+
     if let Err(e) = look_up(session, name).await {
         // A script continues after an error, and its next commands must not reach the tables of the previous database.
         if session.is_scripted {
@@ -60,6 +62,7 @@ pub(super) async fn use_db(session: &mut Session, args: &[&str]) -> Answer {
         }
         return Answer::refused("Use database failed. error msg: ", &e);
     }
+
     *session.db.lock() = (*name).to_owned();
     Answer::done(format!("Use database: {name}"))
 }
@@ -81,6 +84,7 @@ pub(super) async fn dropdb(session: &Session, args: &[&str], prompt: &mut dyn Co
     if !prompt.confirm(&format!("Dropdb will drop all tables in the database {name}? yes/no")) {
         return Answer::failed(format!("'dropdb {name}' cmd is canceled!"));
     }
+
     match session.client.admin().drop_db(name).await {
         Ok(_) => Answer::done(format!("Drop database {name} ok")),
         Err(e) => Answer::refused("Drop database failed. error msg: ", &e),

@@ -38,12 +38,15 @@ impl Commands {
     #[allow(clippy::new_without_default)] // it starts servers
     pub fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let (runtime, fake) = (runtime.expect("a runtime"), fake::start());
+        let runtime = runtime.expect("a runtime");
+
+        let fake = fake::start();
         let options = Options {
             timeout: Duration::from_millis(500),
             ..Options::new(vec![fake.nameserver.clone()])
         };
         let client = runtime.block_on(Client::connect(options)).expect("the nameserver runs");
+
         let session = Session {
             client,
             leader: "NS".into(),
@@ -64,14 +67,17 @@ impl Commands {
         let (lines, file) = text.split_once("\n\n").unwrap_or((text, ""));
         let path = dir.join("schema");
         fs::write(&path, file).expect("files can be written");
+
         self.fake.clear();
         *self.session.db.lock() = String::new();
         self.session.tables.lock().clear();
+
         for line in lines.lines().take(8) {
             // Skip watches, which never finish, and paths, which would access other files.
             if line.contains("watch") || line.contains('/') {
                 continue;
             }
+
             let line = line.replace(" schema", &format!(" {}", path.display()));
             let words = Words::new(&line);
             let answer = self.runtime.block_on(Box::pin(self.session.command(&words, &mut Yes)));

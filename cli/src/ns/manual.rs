@@ -56,19 +56,20 @@ pub(super) async fn offlineendpoint(session: &Session, args: &[&str]) -> Answer 
     let Some(endpoint) = args.first() else { return bad_format() };
     let concurrency = match args.get(1).map(|text| text.parse::<i32>()) {
         None => 0,
-        Some(Ok(n @ 1..)) => n.unsigned_abs(),
+        Some(Ok(concurrency @ 1..)) => concurrency.unsigned_abs(),
         Some(Ok(_)) => {
             return Answer::failed("Invalid args. concurrency should be greater than 0");
         }
         Some(Err(_)) => return Answer::failed("Invalid args. concurrency should be uint32_t"),
     };
+
     let result = session.client.admin().offline_endpoint(endpoint, concurrency).await;
     answer_quietly(result, "offline endpoint ok", "failed to offline endpoint. error msg: ")
 }
 
 pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer {
     let Some(endpoint) = args.first() else { return bad_format() };
-    let need_restore = match args.get(1).map(|t| t.to_ascii_lowercase()).as_deref() {
+    let need_restore = match args.get(1).map(|text| text.to_ascii_lowercase()).as_deref() {
         None | Some("false") => false,
         Some("true") => true,
         Some(_) => {
@@ -77,9 +78,10 @@ pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer 
     };
     let concurrency = match args.get(2).map(|text| unsigned::<u32>(text)) {
         None => 0,
-        Some(Some(n)) => n,
+        Some(Some(concurrency)) => concurrency,
         Some(None) => return Answer::failed("Invalid args. concurrency should be uint32"),
     };
+
     let result = session.client.admin().recover_endpoint(endpoint, need_restore, concurrency).await;
     answer_quietly(result, "recover endpoint ok", "failed to recover endpoint. error msg: ")
 }
@@ -95,6 +97,7 @@ pub(super) async fn changeleader(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, candidate @ ..] = args else { return bad_format() };
     let Some(pid) = unsigned(pid) else { return Answer::failed(INVALID_PID) };
     let candidate = candidate.first().map(|word| if *word == "auto" { "" } else { word });
+
     let admin = session.client.admin();
     let result = admin.change_leader_by_hand(&session.db(), table, pid, candidate).await;
     let ok = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
@@ -112,13 +115,14 @@ pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
         Ok(pids) => pids,
         Err(error) => return Answer::error(&error),
     };
+
     let result = session.client.admin().migrate(from, session.table(table), pids, to).await;
     answer_with_cause(result, "partition migrate ok", "failed to migrate partition. error msg: ")
 }
 
 pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
-    let (table, pids, endpoint) = match replicas(args) {
-        Ok(known) => known,
+    let ReplicaArgs { table, pids, endpoint } = match replica_args(args) {
+        Ok(parsed) => parsed,
         Err(answer) => return answer,
     };
     let result = session.client.admin().add_replica(session.table(table), pids, endpoint).await;
@@ -126,17 +130,25 @@ pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
-    let (table, pids, endpoint) = match replicas(args) {
-        Ok(known) => known,
+    let ReplicaArgs { table, pids, endpoint } = match replica_args(args) {
+        Ok(parsed) => parsed,
         Err(answer) => return answer,
     };
     let result = session.client.admin().del_replica(session.table(table), pids, endpoint).await;
     answer_with_cause(result, "DelReplica ok", "Fail to delreplica. error msg:")
 }
 
-fn replicas<'a>(args: &[&'a str]) -> Result<(&'a str, Vec<u32>, &'a str), Answer> {
+/// The arguments of `addreplica` and `delreplica`.
+struct ReplicaArgs<'a> {
+    table: &'a str,
+    pids: Vec<u32>,
+    endpoint: &'a str,
+}
+
+fn replica_args<'a>(args: &[&'a str]) -> Result<ReplicaArgs<'a>, Answer> {
     let [table, pids, endpoint, ..] = args else { return Err(bad_format()) };
-    Ok((table, pid_group(pids).map_err(|error| Answer::error(&error))?, endpoint))
+    let pids = pid_group(pids).map_err(|error| Answer::error(&error))?;
+    Ok(ReplicaArgs { table, pids, endpoint })
 }
 
 pub(super) async fn updatetablealive(session: &Session, args: &[&str]) -> Answer {
@@ -153,6 +165,7 @@ pub(super) async fn updatetablealive(session: &Session, args: &[&str]) -> Answer
             None => return Answer::failed(INVALID_PID),
         },
     };
+
     let admin = session.client.admin();
     let result = admin.update_table_alive(session.table(table), pid, endpoint, alive).await;
     answer_with_cause(result, "update ok", "Fail to update table alive. error msg: ")
@@ -177,11 +190,12 @@ pub(super) async fn cancelop(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn deleteop(session: &Session, args: &[&str]) -> Answer {
-    let Some(which) = args.first() else {
+    let Some(id_or_status) = args.first() else {
         return Answer::failed("bad deleteop format, eg: deleteop 1002, deleteop doing");
     };
+
     let admin = session.client.admin();
-    let result = match (unsigned(which), which.to_ascii_lowercase().as_str()) {
+    let result = match (unsigned(id_or_status), id_or_status.to_ascii_lowercase().as_str()) {
         (Some(id), _) => admin.delete_op(id).await,
         (None, status @ ("done" | "failed" | "canceled")) => {
             admin.delete_ops(status, &session.db()).await

@@ -107,6 +107,7 @@ pub(crate) fn connect_cluster(
             usage,
         ));
     }
+
     if options.command.is_none() && !options.style.json {
         print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
@@ -115,75 +116,91 @@ pub(crate) fn connect_cluster(
         crate::environment::warn_of_ignored_database("STELA_DB");
     }
 
-    let mut list =
-        [flags.list("zk_cluster"), flags.list("nameservers")].into_iter().find(|l| !l.is_empty());
-    if list.is_none() && flags.list("endpoint").is_empty() {
-        // An empty address usually comes from a script's unset variable, and must not select the demo.
-        let is_given =
-            ["zk_cluster", "nameservers", "endpoint"].iter().any(|name| flags.is_given(name));
-        let fallback = if is_given {
-            crate::package_config::nameservers()
-        } else {
-            default_cluster::nameservers()
-        };
-        let configured = fallback.map_err(|error| match error.is::<NoCluster>() {
-            true => shell::start_failed(options, NO_ENDPOINT, Some(&error.to_string())),
-            false => fail(&format!("{error:#}"), usage),
-        })?;
-        list = configured.map(|text| text.split(',').map(Into::into).collect());
-    }
+    // With a list of nameservers, the shell looks for their leader. A single `--endpoint` is taken as it is.
+    let list = nameserver_list(flags, options, usage)?;
     let discovers_leader = list.is_some();
     let nameservers = list.unwrap_or_else(|| flags.list("endpoint"));
     if nameservers.is_empty() {
         return Err(shell::start_failed(options, NO_ENDPOINT, None));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| fail(&format!("cannot start: {e}; see ulimit -n"), 1))?;
+
     let leader_timeout = Duration::from_millis(flags.number("zk_session_timeout"));
     let timeout = Duration::from_millis(flags.number("request_timeout_ms"));
-    let found = connect_to_leader(
+    let connection = connect_to_leader(
         Cluster { cluster, timeout, ..Cluster::new(nameservers) },
         discovers_leader,
         leader_timeout,
     );
-    let found = runtime.block_on(Box::pin(found));
+    let connection = runtime.block_on(Box::pin(connection));
     let failed =
         |error: StartFailure| shell::start_failed(options, error.summary, Some(&error.cause));
-    let (client, leader) = found.map_err(failed)?;
+    let (client, leader) = connection.map_err(failed)?;
     Ok(ClusterConnection { runtime, client, leader, discovers_leader })
+}
+
+/// Returns the nameservers from the flags, or those of the default cluster if there is no `--endpoint` either.
+fn nameserver_list(
+    flags: &Flags,
+    options: &Options,
+    usage: u8,
+) -> Result<Option<Vec<String>>, ExitCode> {
+    let lists = [flags.list("zk_cluster"), flags.list("nameservers")];
+    let list = lists.into_iter().find(|list| !list.is_empty());
+    if list.is_some() || !flags.list("endpoint").is_empty() {
+        return Ok(list);
+    }
+
+    // An empty address usually comes from a script's unset variable, and must not select the demo.
+    let is_given =
+        ["zk_cluster", "nameservers", "endpoint"].iter().any(|name| flags.is_given(name));
+    let fallback = if is_given {
+        crate::package_config::nameservers()
+    } else {
+        default_cluster::nameservers()
+    };
+
+    match fallback {
+        Ok(list) => Ok(list.map(|text| text.split(',').map(Into::into).collect())),
+        Err(error) if error.is::<NoCluster>() => {
+            Err(shell::start_failed(options, NO_ENDPOINT, Some(&error.to_string())))
+        }
+        Err(error) => Err(fail(&format!("{error:#}"), usage)),
+    }
 }
 
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
-    let ClusterConnection { runtime, client, leader, discovers_leader: by_list } =
+    let ClusterConnection { runtime, client, leader, discovers_leader } =
         match connect_cluster(flags, &options, usage) {
-            Ok(reached) => reached,
+            Ok(connection) => connection,
             Err(status) => return status,
         };
-    if by_list && !options.style.json {
+    if discovers_leader && !options.style.json {
         print_stdout(&format!("ns leader: {leader}\n"));
     }
+
     let rows = |flag| u32::try_from(flags.number(flag)).unwrap_or(u32::MAX);
     let preview = PreviewLimits {
         default: rows("preview_default_limit"),
         max_rows: rows("preview_limit_max_num"),
     };
-    let (db, layout, json) = (Arc::default(), options.layout, options.style.json);
-    let tables = Mutex::default();
-    let is_scripted = !std::io::stdin().is_terminal();
     let mut session = Session {
         client,
         leader,
-        discovers_leader: by_list,
-        db,
+        discovers_leader,
+        db: Arc::default(),
         db_flag: flags.text("database").to_owned(),
-        layout,
-        json,
-        is_scripted,
+        layout: options.layout,
+        json: options.style.json,
+        is_scripted: !std::io::stdin().is_terminal(),
         preview,
-        tables,
+        tables: Mutex::default(),
     };
+
     let database = flags.text("database");
     let at_a_prompt = options.command.is_none() && std::io::stdin().is_terminal();
     if !at_a_prompt && !database.is_empty() {
@@ -218,6 +235,7 @@ async fn connect_to_leader(
     if !discovers_leader {
         return Ok((client, first));
     }
+
     let cause =
         match tokio::time::timeout(client.extend_timeout(leader_timeout), client.leader()).await {
             Ok(Ok(leader)) => return Ok((client, leader)),
@@ -237,7 +255,9 @@ impl Shell for Session {
 
     async fn command(&mut self, words: &Words<'_>, prompt: &mut dyn Confirm) -> Answer {
         let client = self.client.clone();
-        let run = qualified::run(self, words, prompt);
+        let command = qualified::run(self, words, prompt);
+
+        // This future never completes. It only explains why a command is still waiting.
         let notice = async {
             tokio::time::sleep(WAIT_NOTICE_DELAY).await;
             // The command may simply be slow, so check whether there is a leader.
@@ -251,8 +271,9 @@ impl Shell for Session {
             }
             std::future::pending().await
         };
+
         tokio::select! {
-            answer = run => answer,
+            answer = command => answer,
             () = notice => Answer::default(),
         }
     }
@@ -261,12 +282,14 @@ impl Shell for Session {
         if !self.discovers_leader {
             return None;
         }
+
         let admin = self.client.admin();
         let check_timeout = self.client.extend_timeout(LEADER_CHECK_TIMEOUT);
         let reply = tokio::time::timeout(check_timeout, admin.cluster()).await.ok()?.ok()?;
         if reply.leader.is_empty() || reply.leader == self.leader {
             return None;
         }
+
         self.leader = reply.leader;
         Some(format!("ns leader: {}", self.leader))
     }

@@ -21,7 +21,7 @@ pub(super) struct ClusterNames {
 
 impl CompletionSource for ClusterNames {
     fn next_words(&self, words: &[&str]) -> Vec<String> {
-        complete(COMMANDS, words, |place| self.fetch_names(place))
+        complete(COMMANDS, words, |kind| self.fetch_names(kind))
     }
 
     fn hint(&self, words: &[&str]) -> Option<String> {
@@ -33,26 +33,28 @@ impl ClusterNames {
     /// Fetches the names on the client's own thread, so that the thread that reads keys waits no longer than the
     /// completion timeout.
     fn fetch_names(&self, kind: ArgKind) -> Vec<String> {
-        let (admin, db) = (self.client.admin(), self.db.lock().clone());
-        let (found, names) = mpsc::channel();
+        let admin = self.client.admin();
+        let db = self.db.lock().clone();
+        let (sender, receiver) = mpsc::channel();
+
         self.client.runtime().spawn(async move {
             let names = match kind {
-                ArgKind::Database => admin.show_db().await.map(|r| r.names),
+                ArgKind::Database => admin.show_db().await.map(|reply| reply.names),
                 ArgKind::Endpoint => admin
                     .show_tablet()
                     .await
-                    .map(|r| r.tablets.into_iter().map(|t| t.endpoint).collect()),
-                ArgKind::Table => admin
-                    .show_table(&db, "", false)
-                    .await
-                    .map(|r| r.tables.into_iter().filter_map(|t| Some(t.table?.name)).collect()),
+                    .map(|reply| reply.tablets.into_iter().map(|row| row.endpoint).collect()),
+                ArgKind::Table => admin.show_table(&db, "", false).await.map(|reply| {
+                    reply.tables.into_iter().filter_map(|row| Some(row.table?.name)).collect()
+                }),
                 // `complete` resolves these without the cluster.
                 ArgKind::Command | ArgKind::Words(_) | ArgKind::TableOptions | ArgKind::Free => {
                     Ok(Vec::new())
                 }
             };
-            let _ = found.send(names.unwrap_or_default());
+            let _ = sender.send(names.unwrap_or_default());
         });
-        names.recv_timeout(self.client.extend_timeout(COMPLETION_TIMEOUT)).unwrap_or_default()
+
+        receiver.recv_timeout(self.client.extend_timeout(COMPLETION_TIMEOUT)).unwrap_or_default()
     }
 }

@@ -18,6 +18,7 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
     let Some(pid) = unsigned::<u32>(pid) else {
         return Answer::failed("Invalid args. pid should be uint32_t");
     };
+
     let tables = match view::visible_tables(session, table).await {
         Ok(tables) => tables,
         Err(e) => return Answer::refused(FAILED, &e),
@@ -25,9 +26,10 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
     let Some((_, partitions)) = tables.last() else {
         return Answer::failed(format!("{FAILED}table does not exist"));
     };
-    let Some(partition) = partitions.iter().find(|p| p.pid == pid) else {
+    let Some(partition) = partitions.iter().find(|partition| partition.pid == pid) else {
         return Answer::failed(format!("{FAILED}pid does not exist"));
     };
+
     let file = format!("./{table}_{pid}.txt");
     match fs::write(&file, format_partition(partition)) {
         Ok(()) => Answer::done("get table partition ok"),
@@ -38,11 +40,11 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
 /// Formats a partition in protobuf's text format.
 fn format_partition(partition: &pb::PartitionRow) -> String {
     let mut text = format!("pid: {}\n", partition.pid);
-    for r in &partition.replicas {
+    for replica in &partition.replicas {
         let _ = write!(
             text,
             "partition_meta {{\n  endpoint: \"{}\"\n  is_leader: {}\n  offset: {}\n  record_cnt: {}\n  is_alive: {}\n}}\n",
-            r.endpoint, r.leader, r.offset, r.record_cnt, r.alive
+            replica.endpoint, replica.leader, replica.offset, replica.record_cnt, replica.alive
         );
     }
     let _ = write!(text, "term_offset {{\n  term: {}\n  offset: 0\n}}\n", partition.epoch);
@@ -51,18 +53,20 @@ fn format_partition(partition: &pb::PartitionRow) -> String {
 
 pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answer {
     let [table, path, ..] = args else { return Answer::failed("Bad format") };
-    let read = match fs::read_to_string(path) {
-        Ok(read) => read,
+    let text = match fs::read_to_string(path) {
+        Ok(text) => text,
         Err(e) => {
             return Answer::failed(format!("can not open file {path}")).because(e.to_string());
         }
     };
-    let Some((pid, rows)) = Message::parse_shell_file(&read).as_ref().and_then(partition) else {
+
+    let Some((pid, rows)) = Message::parse_shell_file(&text).as_ref().and_then(partition) else {
         return Answer::failed("table partition file format error");
     };
     if let Some(error) = find_error(&rows) {
         return Answer::failed(error);
     }
+
     match session.client.admin().set_table_partition(session.table(table), pid, rows).await {
         Ok(_) => Answer::done("set table partition ok"),
         Err(e) => Answer::refused("Fail to set table partition. error msg: ", &e),
@@ -71,22 +75,23 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
 
 /// Returns the first error in the replica list of a file.
 fn find_error(rows: &[pb::ReplicaState]) -> Option<String> {
-    for (at, row) in rows.iter().enumerate() {
-        let same = |other: &&pb::ReplicaState| {
-            other.endpoint == row.endpoint && other.leader == row.leader
-        };
-        if rows[..at].iter().any(|other| same(&other)) {
+    for (i, row) in rows.iter().enumerate() {
+        let is_same =
+            |other: &pb::ReplicaState| other.endpoint == row.endpoint && other.leader == row.leader;
+        if rows[..i].iter().any(is_same) {
             return Some(match row.leader {
                 true => format!("has same leader {}", row.endpoint),
                 false => format!("has same follower{}", row.endpoint),
             });
         }
     }
-    (!rows.iter().any(|r| r.leader)).then(|| "has no leader".into())
+
+    if rows.iter().any(|row| row.leader) { None } else { Some("has no leader".into()) }
 }
 
 fn partition(message: &Message) -> Option<(u32, Vec<pb::ReplicaState>)> {
-    let (mut pid, mut rows) = (None, Vec::new());
+    let mut pid = None;
+    let mut rows = Vec::new();
     for (field, value) in message {
         match (field.as_str(), value) {
             ("pid", Value::Word(word)) => pid = Some(unsigned(word)?),
@@ -103,7 +108,8 @@ fn partition(message: &Message) -> Option<(u32, Vec<pb::ReplicaState>)> {
             _ => return None,
         }
     }
-    Some((pid?, rows)).filter(|(_, rows)| !rows.is_empty())
+
+    if rows.is_empty() { None } else { Some((pid?, rows)) }
 }
 
 fn replica(message: &Message) -> Option<pb::ReplicaState> {
@@ -118,7 +124,8 @@ fn replica(message: &Message) -> Option<pb::ReplicaState> {
             _ => {}
         }
     }
-    Some(row).filter(|r| !r.endpoint.is_empty())
+
+    if row.endpoint.is_empty() { None } else { Some(row) }
 }
 
 #[cfg(test)]

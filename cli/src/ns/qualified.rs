@@ -51,7 +51,7 @@ pub(super) async fn run(
     let args = words.args();
     let position = table_position(words.command(), &args);
     let Some(position) =
-        position.filter(|at| args.get(*at).is_some_and(|word| word.contains(['.', '/'])))
+        position.filter(|i| args.get(*i).is_some_and(|word| word.contains(['.', '/'])))
     else {
         return commands::run(COMMANDS, session, words, prompt).await;
     };
@@ -61,6 +61,8 @@ pub(super) async fn run(
     let is_required = !selected.is_empty() && selected == session.db_flag;
     let scope = if is_required { Scope::Required(&selected) } else { Scope::Preferred(&selected) };
     let name = TableName::new(&args[position][prefix.len()..], scope);
+
+    // A dot may also be part of a table's name, so the existing tables decide how the name is read.
     let existing = existing_tables(session, words.command(), name).await;
     let (reachable, protected): (Vec<_>, Vec<_>) = existing.into_iter().partition(|candidate| {
         *candidate == name.literal() || may_split(words.command(), &selected, candidate.0)
@@ -74,6 +76,8 @@ pub(super) async fn run(
     db.clone_into(&mut session.db.lock());
     let words = words.with_arg(position, format!("{prefix}{table}"));
     let answer = commands::run(COMMANDS, session, &words, prompt).await;
+
+    // If the only matches were out of this command's reach, the answer explains how to name them.
     match protected.first() {
         Some((db, table)) if answer.failed && reachable.is_empty() => {
             answer.because(format!("to change a table of database '{db}', write {db}/{table}"))
@@ -117,7 +121,8 @@ async fn existing_tables<'a>(
     if command == "undrop" {
         let dropped = table::dropped_tables(session).await.unwrap_or_default();
         let mut candidates = name.candidates();
-        candidates.retain(|&(db, table)| dropped.iter().any(|it| it.db == db && it.name == table));
+        candidates
+            .retain(|&(db, table)| dropped.iter().any(|row| row.db == db && row.name == table));
         return candidates;
     }
     name.look_up(&session.client).await.unwrap_or_default()

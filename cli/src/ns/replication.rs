@@ -29,12 +29,14 @@ pub(super) async fn addrepcluster(session: &Session, args: &[&str]) -> Answer {
             "addrepcluster format error. eg: addrepcluster zk_endpoints zk_path alias_name",
         );
     };
+
     let add = AddStandby {
         alias: (*alias).to_owned(),
         nameservers: endpoints.split(',').map(Into::into).collect(),
         cluster: path.trim_start_matches('/').to_owned(),
         ..AddStandby::default()
     };
+
     let added = async {
         status_of_leader(session).await?;
         session.client.admin().change_replication(Change::Add(add)).await
@@ -58,6 +60,7 @@ pub(super) async fn showrepcluster(session: &Session) -> Answer {
         Ok(status) => status,
         Err(e) => return Answer::refused(failure, &e),
     };
+
     let mut table = Table::new(&COLUMNS);
     for row in status.clusters.iter().filter(|row| !row.is_self) {
         table.push(vec![
@@ -84,6 +87,7 @@ pub(super) async fn removerepcluster(
     if !prompt.confirm(&format!("Drop replica {alias}? yes/no")) {
         return Answer::failed(format!("'drop {alias}' cmd is canceled!"));
     }
+
     match session.client.admin().change_replication(Change::Remove((*alias).to_owned())).await {
         Ok(reply) if reply.warning.is_empty() => Answer::done("remove replica cluster ok"),
         Ok(reply) => Answer::done("remove replica cluster ok").because(reply.warning),
@@ -98,6 +102,7 @@ pub(super) async fn switchmode(session: &Session, args: &[&str]) -> Answer {
         Some(&"leader") => true,
         Some(_) => return Answer::failed("invalid mode type"),
     };
+
     match set_mode(session, is_leader).await {
         Ok(()) => Answer::done("switchmode ok"),
         Err(e) => Answer::refused("Fail to switch mode. error msg: ", &e),
@@ -112,6 +117,7 @@ async fn set_mode(session: &Session, is_leader: bool) -> Result<(), Refusal> {
         Err(e) if e.code == Code::LevelTooLow && !is_leader => return Ok(()),
         status => status?,
     };
+
     let change = match status.mode() {
         ReplicationMode::Standby if is_leader => {
             Change::Failover(status.generation.unwrap_or_default())
@@ -136,6 +142,7 @@ pub(super) async fn synctable(session: &Session, args: &[&str]) -> Answer {
             );
         }
     };
+
     match check_replicated(session, name, alias, pid).await {
         Ok(()) => Answer::done("synctable ok"),
         Err(e) => Answer::refused("failed to synctable. error msg: ", &e),
@@ -150,25 +157,29 @@ async fn check_replicated(
     alias: &str,
     pid: Option<u32>,
 ) -> Result<(), Refusal> {
-    let (status, db) = (status_of_leader(session).await?, session.db.lock().clone());
+    let status = status_of_leader(session).await?;
+    let db = session.db();
     let table = session.client.table(&db, name).await.map_err(|e| match e.code {
         Code::TableNotFound => rejected("table does not exist!"),
         _ => e,
     })?;
+
     let standby = status.clusters.iter().find(|row| row.alias == alias && !row.is_self);
     let standby = standby.ok_or_else(|| rejected("replica name not found"))?;
-    let replicated = standby.tables.iter().find(|table| table.db == db && table.name == name);
-    Err(rejected(match replicated {
-        _ if !standby.connected => {
-            format!("replica cluster not healthy: {}", first_problem(standby))
-        }
-        _ if pid.is_some_and(|pid| pid >= table.schema().partition_num) => {
-            "table has no current pid".to_owned()
-        }
-        None => format!("only these databases are replicated: {}", status.databases.join(", ")),
-        Some(table) if !table.problem.is_empty() => {
-            format!("replica cluster not healthy: {}", table.problem)
-        }
-        Some(_) => return Ok(()),
-    }))
+    if !standby.connected {
+        return Err(rejected(format!("replica cluster not healthy: {}", first_problem(standby))));
+    }
+    if pid.is_some_and(|pid| pid >= table.schema().partition_num) {
+        return Err(rejected("table has no current pid"));
+    }
+
+    let Some(copy) = standby.tables.iter().find(|table| table.db == db && table.name == name)
+    else {
+        let databases = status.databases.join(", ");
+        return Err(rejected(format!("only these databases are replicated: {databases}")));
+    };
+    if !copy.problem.is_empty() {
+        return Err(rejected(format!("replica cluster not healthy: {}", copy.problem)));
+    }
+    Ok(())
 }

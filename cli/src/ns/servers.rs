@@ -9,11 +9,12 @@ pub(super) async fn showcatalogversion(session: &Session) -> Answer {
         Err(e) => return Answer::refused("Fail to show catalog version. error msg: ", &e),
     };
     tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
+
     let mut table = Table::new(&["#", "endpoint", "version"]);
-    for (at, tablet) in (1u64..).zip(tablets) {
+    for (number, tablet) in (1u64..).zip(tablets) {
         let version =
             Cell::optional_number((tablet.known_index != 0).then_some(tablet.known_index));
-        table.push(vec![Cell::number(at), Cell::text(tablet.endpoint), version]);
+        table.push(vec![Cell::number(number), Cell::text(tablet.endpoint), version]);
     }
     Answer::table(table)
 }
@@ -23,8 +24,9 @@ pub(super) async fn showsdkendpoint(session: &Session) -> Answer {
         Ok(reply) => reply.tablets,
         Err(e) => return Answer::refused("Fail to show sdkendpoint. error msg: ", &e),
     };
-    tablets.retain(|t| !t.sdk_endpoint.is_empty());
+    tablets.retain(|tablet| !tablet.sdk_endpoint.is_empty());
     tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
+
     let mut table = Table::new(&["endpoint", "sdk_endpoint"]);
     for tablet in tablets {
         table.push(vec![Cell::text(tablet.endpoint), Cell::text(tablet.sdk_endpoint)]);
@@ -38,6 +40,7 @@ pub(super) async fn setsdkendpoint(session: &Session, args: &[&str]) -> Answer {
             "Bad format for setsdkendpoint!eg. setsdkendpoint server_name sdkendpoint",
         );
     };
+
     let endpoint = if *endpoint == "null" { "" } else { endpoint };
     match session.client.admin().set_sdk_endpoint(server, endpoint).await {
         Ok(_) => Answer::done("setsdkendpoint ok"),

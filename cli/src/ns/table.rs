@@ -13,6 +13,7 @@ pub(super) async fn drop(session: &Session, args: &[&str], prompt: &mut dyn Conf
     if !prompt.confirm(&format!("Drop table {name}? yes/no")) {
         return Answer::failed(format!("'drop {name}' cmd is canceled!"));
     }
+
     match session.client.admin().drop_table(&session.db(), name).await {
         Ok(_) => Answer::done("drop ok"),
         Err(e) => Answer::refused("failed to drop. error msg: ", &e),
@@ -20,13 +21,14 @@ pub(super) async fn drop(session: &Session, args: &[&str], prompt: &mut dyn Conf
 }
 
 pub(super) async fn undrop(session: &Session, args: &[&str]) -> Answer {
-    let (name, new) = match args {
+    let (name, new_name) = match args {
         [name] => (*name, ""),
-        [name, new] => (*name, *new),
+        [name, new_name] => (*name, *new_name),
         _ => return Answer::failed("undrop format error. eg: undrop table_name [new_name]"),
     };
+
     let table = pb::TableName { db: session.db(), name: name.into(), tid: 0 };
-    match session.client.admin().undrop(table, new).await {
+    match session.client.admin().undrop(table, new_name).await {
         Ok(_) => Answer::done("undrop ok"),
         Err(e) => Answer::refused("failed to undrop. error msg: ", &e),
     }
@@ -49,11 +51,13 @@ pub(super) async fn showdropped(session: &Session) -> Answer {
         Ok(tables) => tables,
         Err(e) => return Answer::refused("failed to show dropped tables. error msg: ", &e),
     };
-    tables.sort_by_key(|t| std::cmp::Reverse((t.dropped.max(t.restoring), t.tid)));
+    tables.sort_by_key(|table| std::cmp::Reverse((table.dropped.max(table.restoring), table.tid)));
+
     let mut output = Table::new(&["database", "name", "tid", "drop_time"]);
     for table in tables {
         let dropped = Cell::timestamp(table.dropped.max(table.restoring) / 1000);
-        let (db, name) = (Cell::text(table.db), Cell::text(table.name));
+        let db = Cell::text(table.db);
+        let name = Cell::text(table.name);
         output.push(vec![db, name, Cell::number(table.tid), dropped]);
     }
     Answer::table(output)
@@ -63,6 +67,7 @@ pub(super) async fn showschema(session: &Session, args: &[&str]) -> Answer {
     let Some(name) = args.first() else {
         return Answer::failed("showschema format error. eg: showschema tablename");
     };
+
     match view::visible_tables(session, name).await {
         Ok(tables) => match tables.last() {
             Some((table, _)) => schema::schema_answer(table),
@@ -80,28 +85,35 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
         Ok(tables) => tables,
         Err(e) => return Answer::refused("failed to get table info. error msg: ", &e),
     };
+
     // A missing table prints nothing. Only the exit status shows the failure.
     let Some((table, partitions)) = tables.last() else {
         return Answer { failed: true, ..Answer::default() };
     };
-    // The leader of each partition.
-    let leaders: Vec<_> =
-        partitions.iter().filter_map(|p| p.replicas.iter().find(|r| r.leader && r.alive)).collect();
+
+    // Only the leader of each partition is counted, so that replication does not multiply the totals.
+    let leaders: Vec<_> = partitions
+        .iter()
+        .filter_map(|partition| {
+            partition.replicas.iter().find(|replica| replica.leader && replica.alive)
+        })
+        .collect();
     let sum = |field: fn(&pb::ReplicaRow) -> u64| -> u64 {
-        leaders.iter().filter(|r| r.known).map(|r| field(r)).sum()
+        leaders.iter().filter(|replica| replica.known).map(|replica| field(replica)).sum()
     };
+
     let mut output = Table::new(&["attribute", "value"]);
     for (attribute, value) in [
         ("name", Cell::text(&table.name)),
         ("replica_num", Cell::number(table.replica_num)),
         ("partition_num", Cell::number(table.partition_num)),
         ("compress_type", Cell::text("kNoCompress")),
-        ("record_cnt", Cell::number(sum(|r| r.record_cnt))),
-        ("memused", Cell::bytes(sum(|r| r.memory))),
-        ("diskused", Cell::bytes(sum(|r| r.disk))),
+        ("record_cnt", Cell::number(sum(|replica| replica.record_cnt))),
+        ("memused", Cell::bytes(sum(|replica| replica.memory))),
+        ("diskused", Cell::bytes(sum(|replica| replica.disk))),
         ("partition_key", Cell::none()),
         // OpenMLDB has no such row, so it comes last.
-        ("key_cnt", Cell::number(sum(|r| r.key_cnt))),
+        ("key_cnt", Cell::number(sum(|replica| replica.key_cnt))),
     ] {
         output.push(vec![Cell::text(attribute), value]);
     }

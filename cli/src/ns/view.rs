@@ -38,6 +38,7 @@ fn tablet_table(tablets: &[pb::TabletRow], layout: Layout) -> Table {
         Table::new(&["endpoint", "real_endpoint", "state", "age"])
     }
     .with_details(&["replicas", "leaving", "why", "version"]);
+
     for tablet in tablets {
         let state = match tablet {
             pb::TabletRow { healthy: true, .. } if classic => "kTabletHealthy",
@@ -48,6 +49,7 @@ fn tablet_table(tablets: &[pb::TabletRow], layout: Layout) -> Table {
             pb::TabletRow { leaving: true, .. } => "kDraining",
             _ => "kHealthy",
         };
+
         let mut row = vec![Cell::text(&tablet.endpoint)];
         row.extend((!classic).then(Cell::none));
         row.extend([Cell::text(state), Cell::age(tablet.age_ms)]);
@@ -66,25 +68,28 @@ pub(super) async fn showns(session: &Session) -> Answer {
     if !session.discovers_leader {
         return Answer::failed("Show nameserver failed. zk_cluster is empty");
     }
+
     let reply = match session.client.admin().cluster().await {
         Ok(reply) => reply,
         Err(e) => return Answer::failed("get children failed").because(e.text),
     };
-    if !reply.nameservers.iter().any(|n| n.leader) {
+    if !reply.nameservers.iter().any(|member| member.leader) {
         return Answer::failed("get children failed")
             .because("no nameserver leads: a majority of them must be up");
     }
+
     // Offline nameservers are not listed, as in OpenMLDB, where their ZooKeeper entries disappear. Learners are not
     // listed either, because they cannot take over.
-    let voters = reply.nameservers.into_iter().filter(|n| n.voter);
+    let voters = reply.nameservers.into_iter().filter(|member| member.voter);
     let timeout = session.client.extend_timeout(ANSWER_TIMEOUT);
-    let probes = voters.map(async |n| match version(&n.endpoint, timeout).await {
-        None if !n.leader => None,
-        version => Some((n, version.unwrap_or_default())),
+    let probes = voters.map(async |member| match version(&member.endpoint, timeout).await {
+        None if !member.leader => None,
+        version => Some((member, version.unwrap_or_default())),
     });
     let mut nameservers: Vec<_> =
         futures::future::join_all(probes).await.into_iter().flatten().collect();
     nameservers.sort_by(|(a, _), (b, _)| (b.leader, &a.endpoint).cmp(&(a.leader, &b.endpoint)));
+
     let mut table = Table::new(&["endpoint", "real_endpoint", "role"]).with_details(&["version"]);
     for (row, version) in nameservers {
         let role = if row.leader { "leader" } else { "standby" };
@@ -118,7 +123,7 @@ pub(super) async fn visible_tables(
     name: &str,
 ) -> Result<Vec<(Definition, Vec<pb::PartitionRow>)>, Refusal> {
     let db = session.db();
-    let mut found: Vec<(Definition, Vec<pb::PartitionRow>)> = Vec::new();
+    let mut tables: Vec<(Definition, Vec<pb::PartitionRow>)> = Vec::new();
     for db in std::iter::once("").chain((!db.is_empty()).then_some(db.as_str())) {
         let reply = match session.client.admin().show_table(db, name, false).await {
             Ok(reply) => reply,
@@ -134,15 +139,17 @@ pub(super) async fn visible_tables(
             }
             Err(e) => return Err(e),
         };
+
         for row in reply.tables {
             let table = Definition::try_from(row.table.as_ref().ok_or(Malformed("table"))?)?;
             if table.db == db && (name.is_empty() || table.name == name) {
-                found.push((table, row.partitions));
+                tables.push((table, row.partitions));
             }
         }
     }
-    found.sort_by(|(a, _), (b, _)| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
-    Ok(found)
+
+    tables.sort_by(|(a, _), (b, _)| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
+    Ok(tables)
 }
 
 pub(super) async fn showtable(session: &Session, args: &[&str]) -> Answer {
@@ -159,11 +166,12 @@ pub(super) async fn showtable(session: &Session, args: &[&str]) -> Answer {
 fn leaderless_notes(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<String> {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (table, partitions) in tables {
-        for partition in partitions.iter().filter(|p| !p.waits.is_empty()) {
+        for partition in partitions.iter().filter(|partition| !partition.waits.is_empty()) {
             let title = format!("{} {}", table.name, partition.pid);
             reasons.entry(&partition.waits).or_default().push(title);
         }
     }
+
     let line = |(reason, partitions): (&str, Vec<String>)| {
         let more = partitions.len().saturating_sub(MAX_LISTED);
         let named = partitions.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
@@ -173,8 +181,9 @@ fn leaderless_notes(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<Strin
     reasons.into_iter().map(line).collect()
 }
 
-fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout) -> Table {
-    let columns: &[&str] = match layout {
+/// Returns the columns of `showtable`.
+fn replica_columns(layout: Layout) -> &'static [&'static str] {
+    match layout {
         Layout::Classic => &[
             "name",
             "tid",
@@ -200,15 +209,22 @@ fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout)
             "memused",
             "diskused",
         ],
-    };
+    }
+}
+
+/// Formats one row per replica. A table without partitions, or a partition without replicas, gets one padded row.
+fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout) -> Table {
+    let columns = replica_columns(layout);
     let mut output = Table::new(columns);
+
     for (table, partitions) in tables {
         let head = [Cell::text(&table.name), Cell::number(table.tid.0)];
-        let mut push = |known: Vec<Cell>| {
-            let mut row: Vec<Cell> = head.iter().cloned().chain(known).collect();
+        let mut push = |cells: Vec<Cell>| {
+            let mut row: Vec<Cell> = head.iter().cloned().chain(cells).collect();
             row.resize(columns.len(), Cell::none());
             output.push(row);
         };
+
         if partitions.is_empty() {
             push(vec![]);
         }
@@ -217,11 +233,9 @@ fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout)
                 push(vec![Cell::number(partition.pid)]);
             }
             for replica in &partition.replicas {
-                push(
-                    std::iter::once(Cell::number(partition.pid))
-                        .chain(replica_cells(table, replica, layout))
-                        .collect(),
-                );
+                let mut cells = vec![Cell::number(partition.pid)];
+                cells.extend(replica_cells(table, replica, layout));
+                push(cells);
             }
         }
     }
@@ -230,24 +244,29 @@ fn replica_table(tables: &[(Definition, Vec<pb::PartitionRow>)], layout: Layout)
 
 fn replica_cells(table: &Definition, replica: &pb::ReplicaRow, layout: Layout) -> Vec<Cell> {
     let classic = layout == Layout::Classic;
-    let known = |n: u64| replica.known.then_some(n);
+    let if_reported = |value: u64| replica.known.then_some(value);
+
     let mut cells = vec![
         Cell::text(&replica.endpoint),
         Cell::text(if replica.leader { "leader" } else { "follower" }),
     ];
     if classic {
         cells.push(Cell::text(
-            table.live_indexes().next().map_or_else(|| "0min".into(), |(_, i)| i.ttl.to_string()),
+            table
+                .live_indexes()
+                .next()
+                .map_or_else(|| "0min".into(), |(_, index)| index.ttl.to_string()),
         ));
     }
     cells.push(Cell::yes_no(replica.alive));
     cells.extend(classic.then(|| Cell::text("kNoCompress")));
+
     cells.extend([
-        Cell::optional_number(known(replica.offset)),
-        Cell::optional_number(known(replica.record_cnt)),
-        known(replica.memory).map_or_else(Cell::none, Cell::bytes),
+        Cell::optional_number(if_reported(replica.offset)),
+        Cell::optional_number(if_reported(replica.record_cnt)),
+        if_reported(replica.memory).map_or_else(Cell::none, Cell::bytes),
     ]);
-    cells.extend((!classic).then(|| Cell::bytes(known(replica.disk).unwrap_or(0))));
+    cells.extend((!classic).then(|| Cell::bytes(if_reported(replica.disk).unwrap_or(0))));
     cells
 }
 
@@ -258,25 +277,27 @@ pub(super) async fn showopstatus(session: &Session, args: &[&str]) -> Answer {
         Some(Some(pid)) => Some(pid),
         Some(None) => return Answer::failed("Invalid args. pid should be uint32_t"),
     };
-    match session.client.admin().show_op_status(&session.db(), name, pid).await {
-        Ok(mut reply) => {
-            reply.ops.sort_by_key(|op| op.id);
-            let output = Answer::table(op_table(&reply.ops, session.layout, wall_ms() / 1000));
-            let waits = reply.ops.iter().filter(|op| op.end_time == 0 && !op.why.is_empty());
-            let waits = waits.take(MAX_LISTED);
-            waits.fold(output, |output, op| {
-                output.because(format!(
-                    "operation {}: no replica leads {} {}: {}",
-                    op.id,
-                    op.name,
-                    op.pid(),
-                    op.why
-                ))
-            })
-        }
+
+    let mut ops = match session.client.admin().show_op_status(&session.db(), name, pid).await {
+        Ok(reply) => reply.ops,
         // OpenMLDB uses the message of showtablet here too.
-        Err(e) => Answer::refused("Fail to show tablets. error msg: ", &e),
+        Err(e) => return Answer::refused("Fail to show tablets. error msg: ", &e),
+    };
+    ops.sort_by_key(|op| op.id);
+    let mut answer = Answer::table(op_table(&ops, session.layout, wall_ms() / 1000));
+
+    // OpenMLDB's columns do not show why an operation is blocked, so notes do.
+    let blocked = ops.iter().filter(|op| op.end_time == 0 && !op.why.is_empty());
+    for op in blocked.take(MAX_LISTED) {
+        answer = answer.because(format!(
+            "operation {}: no replica leads {} {}: {}",
+            op.id,
+            op.name,
+            op.pid(),
+            op.why
+        ));
     }
+    answer
 }
 
 /// Formats operations as a table. `now` is the Unix time in seconds.
@@ -294,13 +315,15 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
     ];
     columns.extend((layout == Layout::Current).then_some("for_replica_cluster"));
     let mut table = Table::new(&columns).with_details(&["why"]);
+
     for op in ops {
-        let timestamp = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
-        let took = match (op.start_time, op.end_time) {
+        let timestamp = |time: u64| if time == 0 { Cell::none() } else { Cell::timestamp(time) };
+        let duration = match (op.start_time, op.end_time) {
             (0, _) => Cell::none(),
             (start, 0) => Cell::seconds(now.saturating_sub(start)),
             (start, end) => Cell::seconds(end.saturating_sub(start)),
         };
+
         let mut row = vec![
             Cell::number(op.id),
             Cell::text(&op.r#type),
@@ -308,7 +331,7 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
             Cell::optional_number(op.pid.map(u64::from)),
             Cell::text(&op.status),
             timestamp(op.start_time),
-            took,
+            duration,
             timestamp(op.end_time),
             Cell::text(&op.cur_task),
         ];

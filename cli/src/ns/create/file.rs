@@ -30,6 +30,7 @@ pub(super) fn read(path: &str, unspecified: &mut Unspecified) -> Result<Table> {
     // Editors on Windows begin a file with a byte-order mark.
     let message =
         Message::parse_shell_file(text.trim_start_matches('\u{feff}')).ok_or_else(malformed)?;
+
     let table = build(&message)?;
     check(&table)?;
     remove_specified(&message, unspecified);
@@ -55,32 +56,25 @@ fn malformed() -> anyhow::Error {
 fn build(message: &Message) -> Result<Table> {
     let mut table =
         Table { indexes: vec![], ..Table::new("", DEFAULT_PARTITIONS, DEFAULT_REPLICAS) };
+
     // Older files have a single TTL for the whole table, with its limit as a plain number.
-    let (mut table_ttl, mut limit, mut kind) = (None, None, TtlKind::Absolute);
-    let mut own = Vec::new();
+    let mut table_ttl = None;
+    let mut limit = None;
+    let mut kind = TtlKind::Absolute;
+    let mut has_own_ttl = Vec::new();
+
     for (name, value) in message {
         match (name.as_str(), value) {
             ("name", Value::Word(word)) => table.name.clone_from(word),
             ("partition_num", Value::Word(word)) => table.partition_num = number(word)?,
             ("replica_num", Value::Word(word)) => table.replica_num = number(word)?,
-            ("key_entry_max_height", Value::Word(word)) => match number::<u64>(word)? {
-                0 => {
-                    bail!("Fail to create table. key_entry_max_height must be greater than 0");
-                }
-                height if height > MAX_SKIPLIST_HEIGHT => {
-                    let text = "is greater than the max heght";
-                    bail!(
-                        "Fail to create table. key_entry_max_height {height} {text} {MAX_SKIPLIST_HEIGHT}"
-                    );
-                }
-                _ => {}
-            },
+            ("key_entry_max_height", Value::Word(word)) => check_skiplist_height(number(word)?)?,
             ("column_desc" | "column_desc_v1", Value::Message(message)) => {
                 table.columns.push(column(message)?)
             }
             ("column_key", Value::Message(message)) => {
                 table.indexes.push(index(message)?);
-                own.push(message.iter().any(|(field, _)| field == "ttl"));
+                has_own_ttl.push(message.iter().any(|(field, _)| field == "ttl"));
             }
             ("ttl" | "ttl_desc", Value::Message(message)) => table_ttl = Some(ttl(message)?),
             ("ttl", Value::Word(word)) => limit = Some(number(word)?),
@@ -96,21 +90,47 @@ fn build(message: &Message) -> Result<Table> {
             _ => return Err(malformed()),
         }
     }
+
+    // A table without a schema has one implicit index.
     if table.columns.is_empty() && table.indexes.is_empty() {
         table.indexes.push(Index::new(Table::KEY, &[]));
-        own.push(false);
+        has_own_ttl.push(false);
     }
-    let ttl_from_limit = |limit| match kind {
+
+    // The TTL of the table applies to the indexes that have none of their own.
+    if table_ttl.is_none()
+        && let Some(limit) = limit
+    {
+        table_ttl = Some(ttl_from_limit(kind, limit)?);
+    }
+    if let Some(ttl) = table_ttl {
+        for (index, has_own_ttl) in table.indexes.iter_mut().zip(has_own_ttl) {
+            if !has_own_ttl {
+                index.ttl = ttl;
+            }
+        }
+    }
+    Ok(table)
+}
+
+fn check_skiplist_height(height: u64) -> Result<()> {
+    if height == 0 {
+        bail!("Fail to create table. key_entry_max_height must be greater than 0");
+    }
+    if height > MAX_SKIPLIST_HEIGHT {
+        let text = "is greater than the max heght";
+        bail!("Fail to create table. key_entry_max_height {height} {text} {MAX_SKIPLIST_HEIGHT}");
+    }
+    Ok(())
+}
+
+/// Builds a TTL from the plain number of an older file, which cannot express the kinds with two limits.
+fn ttl_from_limit(kind: TtlKind, limit: u64) -> Result<Ttl> {
+    match kind {
         TtlKind::Absolute => Ok(Ttl { kind, abs: limit, lat: 0 }),
         TtlKind::Latest => Ok(Ttl { kind, abs: 0, lat: limit }),
         TtlKind::AbsAndLat | TtlKind::AbsOrLat => Err(malformed()),
-    };
-    if let Some(ttl) =
-        table_ttl.map_or_else(|| limit.map(ttl_from_limit).transpose(), |ttl| Ok(Some(ttl)))?
-    {
-        table.indexes.iter_mut().zip(own).filter(|(_, own)| !own).for_each(|(i, _)| i.ttl = ttl);
     }
-    Ok(table)
 }
 
 /// Returns whether a file can set the table option `name`. The options of the first release have no field in files.
@@ -123,7 +143,10 @@ fn number<N: std::str::FromStr>(word: &str) -> Result<N> {
 }
 
 fn column(message: &Message) -> Result<Column> {
-    let (mut name, mut kind, mut not_null) = (String::new(), None, false);
+    let mut name = String::new();
+    let mut kind = None;
+    let mut not_null = false;
+
     for (field, value) in message {
         match (field.as_str(), value) {
             ("name", Value::Word(word)) => name.clone_from(word),
@@ -140,6 +163,7 @@ fn column(message: &Message) -> Result<Column> {
             _ => return Err(malformed()),
         }
     }
+
     Ok(Column { name, kind: kind.ok_or_else(malformed)?, not_null })
 }
 
@@ -156,6 +180,8 @@ fn index(message: &Message) -> Result<Index> {
             _ => return Err(malformed()),
         }
     }
+
+    // An index without `col_name` uses the column of its own name.
     if parsed.columns.is_empty() && !parsed.name.is_empty() {
         parsed.columns.push(parsed.name.clone());
     }
@@ -188,10 +214,9 @@ fn ttl_kind(word: &str) -> Result<TtlKind> {
 
 /// Runs checks that the catalog also runs, in order to report them with OpenMLDB's messages for files.
 fn check(table: &Table) -> Result<()> {
-    for (at, index) in table.indexes.iter().enumerate() {
-        if table.has_schema()
-            && table.indexes[..at].iter().any(|i| i.columns == index.columns && i.ts == index.ts)
-        {
+    for (i, index) in table.indexes.iter().enumerate() {
+        let is_same = |other: &Index| other.columns == index.columns && other.ts == index.ts;
+        if table.has_schema() && table.indexes[..i].iter().any(is_same) {
             bail!("duplicate column_key");
         }
     }

@@ -17,6 +17,7 @@ const USAGE: &str = "create format error! ex: create table_meta_file | create na
 const INVALID_NUMBER: &str = "Invalid args. pid should be uint32_t";
 
 pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
+    // The defaults of the database apply to the settings that the command does not specify.
     let mut unspecified = Unspecified::all();
     let table = match args {
         [path] => file::read(path, &mut unspecified),
@@ -33,6 +34,7 @@ pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => Table { db: session.db(), ..table },
         Err(error) => return Answer::error(&error),
     };
+
     match session.client.admin().create_with(&table, &unspecified).await {
         Ok(_) => Answer::done("Create table ok"),
         Err(e) => Answer::refused("Fail to create table. error msg: ", &e),
@@ -48,15 +50,18 @@ fn table_from_args(
 ) -> Result<Table> {
     let ttl = parse_ttl(ttl)?;
     let number = |text: &str| unsigned::<u32>(text).context(INVALID_NUMBER);
-    let (partitions, replicas) = (number(partitions)?, number(replicas)?);
+    let partitions = number(partitions)?;
+    let replicas = number(replicas)?;
     if partitions == 0 {
         bail!("partition_num should be large than zero");
     }
     if replicas == 0 {
         bail!("replica_num should be large than zero");
     }
-    let (columns, words) = columns
-        .split_at(columns.iter().position(|w| options::is_option(w)).unwrap_or(columns.len()));
+
+    // The columns end where the first option begins.
+    let first_option = columns.iter().position(|word| options::is_option(word));
+    let (columns, words) = columns.split_at(first_option.unwrap_or(columns.len()));
     let (columns, indexes) = parse_columns(columns, ttl)?;
     let options = options::parse_new(words)?;
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
@@ -76,6 +81,7 @@ pub(super) fn parse_ttl(text: &str) -> Result<Ttl> {
         "absorlat" | "kAbsOrLat" => TtlKind::AbsOrLat,
         _ => bail!("invalid ttl type"),
     };
+
     let numbers: Vec<u64> =
         numbers.split(':').map(|n| unsigned(n).context(INVALID_NUMBER)).collect::<Result<_>>()?;
     match (kind, &numbers[..]) {
@@ -90,14 +96,17 @@ pub(super) fn parse_ttl(text: &str) -> Result<Ttl> {
 
 /// Parses `name:type` and `name:type:index`. Each indexed column gets an index of the same name.
 fn parse_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>)> {
-    let (mut columns, mut indexes): (Vec<Column>, Vec<Index>) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut indexes = Vec::new();
     let mut names = BTreeSet::new();
+
     for word in words {
         let (name, kind, indexed) = match word.split(':').collect::<Vec<_>>()[..] {
             [name, kind] if !name.is_empty() => (name, kind, false),
             [name, kind, "index"] if !name.is_empty() => (name, kind, true),
             _ => bail!("create failed! schema format is illegal"),
         };
+
         if !names.insert(name) {
             bail!("Duplicated column {name}");
         }
@@ -105,11 +114,14 @@ fn parse_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>)> 
         if indexed && !kind.is_key() {
             bail!("float or double column can not be index");
         }
+
         columns.push(Column { name: name.into(), kind, not_null: false });
         if indexed {
             indexes.push(Index { ttl, ..Index::new(name, &[name]) });
         }
     }
+
+    // A table without a schema has one implicit index.
     if columns.is_empty() {
         indexes.push(Index { ttl, ..Index::new(Table::KEY, &[]) });
     } else if indexes.is_empty() {

@@ -1,6 +1,6 @@
 //! `agg`: runs an aggregate query.
 
-use stela_client::{AggregateRows, QueryText, TableHandle};
+use stela_client::{QueryText, TableHandle};
 use stela_types::code::{Code, Refusal};
 use stela_types::row;
 
@@ -29,6 +29,7 @@ pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => table,
         Err(answer) => return answer,
     };
+
     match run_query(session, &table, &args[1..]).await {
         Ok(table) => Answer::table(table),
         Err(e) => Answer::refused("failed to aggregate. error msg: ", &e),
@@ -37,7 +38,8 @@ pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
 
 fn parse_args<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
     let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
-    let mut read = Arguments::default();
+    let mut arguments = Arguments::default();
+
     for word in words {
         let (name, value) = word.split_once('=').ok_or_else(|| {
             invalid(format!(
@@ -48,19 +50,18 @@ fn parse_args<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
             unsigned(value)
                 .ok_or_else(|| invalid(format!("{word} is not a valid time in ms since 1970")))
         };
-        match name
-            .strip_prefix("--")
-            .map_or_else(|| name.to_owned(), crate::spelling::internal)
-            .as_str()
-        {
-            "key" => read.keys.push(value),
-            "index_name" | "index" => read.index = Some(value),
-            "start" => read.start = Some(time()?),
-            "end" => read.end = Some(time()?),
-            name => read.query.set(name, value)?,
+
+        let name =
+            name.strip_prefix("--").map_or_else(|| name.to_owned(), crate::spelling::internal);
+        match name.as_str() {
+            "key" => arguments.keys.push(value),
+            "index_name" | "index" => arguments.index = Some(value),
+            "start" => arguments.start = Some(time()?),
+            "end" => arguments.end = Some(time()?),
+            name => arguments.query.set(name, value)?,
         }
     }
-    Ok(read)
+    Ok(arguments)
 }
 
 async fn run_query(
@@ -69,16 +70,27 @@ async fn run_query(
     words: &[&str],
 ) -> Result<Table, Refusal> {
     let Arguments { keys, index, start, end, query } = parse_args(words)?;
-    let mut stored = Vec::new();
+    let mut stored_keys = Vec::new();
     for key in &keys {
-        stored.push(stored_key(session, table, index_of(table, index)?, key).await?);
+        stored_keys.push(stored_key(session, table, index_of(table, index)?, key).await?);
     }
-    let request =
-        if keys.is_empty() { table.aggregate_all::<()>() } else { table.aggregate_keys(stored) };
-    let request = index.into_iter().fold(request, AggregateRows::index);
-    let request = start.into_iter().fold(request, AggregateRows::start);
-    let request = end.into_iter().fold(request, AggregateRows::end);
+
+    let mut request = if keys.is_empty() {
+        table.aggregate_all::<()>()
+    } else {
+        table.aggregate_keys(stored_keys)
+    };
+    if let Some(index) = index {
+        request = request.index(index);
+    }
+    if let Some(start) = start {
+        request = request.start(start);
+    }
+    if let Some(end) = end {
+        request = request.end(end);
+    }
     let (answer, rows) = request.with_query(query).stored().await?;
+
     let names = answer.columns.iter().map(|column| column.name.as_str());
     let mut output = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
     for (time, bytes) in rows {

@@ -25,22 +25,29 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
         Ok(request) => request,
         Err(error) => return Answer::error(&error),
     };
+
     // OpenMLDB's message also says "get" for a count.
     let table = match open(session, "get", args[0], request.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
+
     let key = request.key.as_bytes();
     let count = async {
         let index = index_of(&table, request.index)?;
         let key = stored_key(session, &table, index, request.key).await?;
         if !filters.is_empty() {
-            let count = request.index.into_iter().fold(table.count(key), CountRows::index);
+            let mut count = table.count(key);
+            if let Some(index) = request.index {
+                count = count.index(index);
+            }
             return filters.into_iter().fold(count, CountRows::filter).await;
         }
+
         let filter = request.filter.then(Filter::default);
         session.client.count(&table, index, &key, filter, ReadFrom::Leader).await
     };
+
     match (count.await, leaderless_partition(&table, key)) {
         (Ok(count), _) => Answer::done(format!("count: {count}")),
         (Err(e), Some(pid)) => {
@@ -51,21 +58,25 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
+/// Parses the arguments, which are either all named or all positional.
 fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
         _ => Err(anyhow!(INVALID_FILTER_FLAG)),
     };
+
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
-        let need = |key: &str| {
+        let required = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("count format error: {key} does not exist!"))
         };
-        let (table, key) = (need("table_name")?, need("key")?);
+        let table = required("table_name")?;
+        let key = required("key")?;
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
         return Ok(CountArgs { table, key, index: pairs.get("index_name"), filter });
     }
+
     match *args {
         [table, key] => Ok(CountArgs { table, key, index: None, filter: false }),
         [table, key, word @ ("true" | "false")] => {

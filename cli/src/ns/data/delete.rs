@@ -15,6 +15,7 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
             "delete format error. eg: delete table_name key | deletetable_name key idx_name",
         );
     };
+
     let table = match open(session, "delete", name, name).await {
         Ok(table) => table,
         Err(answer) => return answer,
@@ -22,6 +23,7 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
     let Ok(index) = index_of(&table, rest.first().copied()) else {
         return Answer::failed(format!("idx_name {} does not exist", rest[0]));
     };
+
     let delete = async {
         let key = stored_key(session, &table, index, key).await.map_err(WriteError::Refused)?;
         session.client.delete(&table, index, &key, Deletion::default()).await

@@ -26,6 +26,7 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     if let Some(refusal) = super::reject_filter("get", args) {
         return refusal;
     }
+
     let request = match read(args) {
         Ok(request) => request,
         Err(error) => return Answer::error(&error),
@@ -37,11 +38,14 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     let Some(ts) = unsigned::<u64>(request.ts) else {
         return Answer::failed("Invalid args. ts should be unsigned int");
     };
+
+    // OpenMLDB words the error differently for tables with and without a schema.
     let prefix = if table.schema().has_schema() {
         "Fail to get value! error msg: "
     } else {
         "Get failed. error msg: "
     };
+
     let find = async {
         let index = index_of(&table, request.index)?;
         let key = stored_key(session, &table, index, request.key).await?;
@@ -56,15 +60,19 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
+/// Parses the arguments, which are either all named or all positional.
 fn read<'a>(args: &[&'a str]) -> Result<GetArgs<'a>> {
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
-        let need = |key: &str| {
+        let required = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("get format error: {key} does not exist!"))
         };
-        let (table, key, ts) = (need("table_name")?, need("key")?, need("ts")?);
+        let table = required("table_name")?;
+        let key = required("key")?;
+        let ts = required("ts")?;
         return Ok(GetArgs { table, key, index: pairs.get("index_name"), ts });
     }
+
     match *args {
         [table, key, ts] => Ok(GetArgs { table, key, index: None, ts }),
         [table, key, index, ts, ..] => Ok(GetArgs { table, key, index: Some(index), ts }),
@@ -77,6 +85,7 @@ fn show(table: &TableHandle, ts: u64, value: &[u8]) -> Result<Answer, Refusal> {
         let value = AnswerPart::Value("value :", String::from_utf8_lossy(value).into_owned());
         return Ok(Answer { parts: vec![value], ..Answer::default() });
     }
+
     let columns: Vec<&str> = ["#", "ts"].into_iter().chain(column_names(table)).collect();
     let mut output = Table::new(&columns);
     let cells = cells(table, value).map_err(|e| Refusal::new(Code::Malformed, e.to_string()))?;

@@ -44,17 +44,19 @@ async fn open(
     let cached = session.tables.lock().get(&id).cloned();
     let lookup = session.client.table(&id.0, name);
     let refresh_timeout = session.client.extend_timeout(TABLE_REFRESH_TIMEOUT);
-    let found = match cached {
+
+    let result = match cached {
         None => lookup.await,
         Some(cached) => match tokio::time::timeout(refresh_timeout, lookup).await {
             Ok(Err(e)) if matches!(e.code, Code::RpcFailed | Code::NotLeader | Code::Busy) => {
                 Ok(cached)
             }
-            Ok(found) => found,
+            Ok(result) => result,
             Err(_) => Ok(cached),
         },
     };
-    match found {
+
+    match result {
         Ok(table) => {
             session.tables.lock().insert(id, table.clone());
             Ok(table)
@@ -71,7 +73,7 @@ async fn open(
 async fn watch_if_requested(session: &Session, args: &[&str]) -> Option<Answer> {
     let (args, filters) = split_filters(args);
     Some(match watch::WatchArgs::read(&args)? {
-        Ok(asked) => watch::watch(session, asked, filters).await,
+        Ok(request) => watch::watch(session, request, filters).await,
         Err(text) => Answer::failed(text),
     })
 }
@@ -80,13 +82,16 @@ async fn watch_if_requested(session: &Session, args: &[&str]) -> Option<Answer> 
 /// in positions where it cannot be a table or a key.
 fn split_filters<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
     let by_name = args.first().is_some_and(|word| word.starts_with("table_name="));
-    let (mut others, mut filters) = (Vec::new(), Vec::new());
+    let mut others = Vec::new();
+    let mut filters = Vec::new();
+
     let mut words = args.iter();
     while let Some(word) = words.next() {
         if *word == "--where" && others.len() >= 2 {
             filters.push(words.next().copied().unwrap_or_default());
             continue;
         }
+
         let bare = word.strip_prefix("where=").filter(|_| by_name || others.len() >= 2);
         match word.strip_prefix("--where=").or(bare) {
             Some(condition) => filters.push(condition),
@@ -99,10 +104,11 @@ fn split_filters<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
 /// Returns an error if a command that does not support filters was given one. Such commands ignore unknown arguments,
 /// so the filter would be dropped silently.
 fn reject_filter(command: &str, args: &[&str]) -> Option<Answer> {
-    let has_one = !split_filters(args).1.is_empty();
-    has_one.then(|| {
-        Answer::failed(format!("{command} takes no condition: scan, count, agg and --watch do"))
-    })
+    let (_, filters) = split_filters(args);
+    if filters.is_empty() {
+        return None;
+    }
+    Some(Answer::failed(format!("{command} takes no condition: scan, count, agg and --watch do")))
 }
 
 /// Returns the number of the index with this name, or of the default index.
@@ -112,7 +118,7 @@ fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
         Some(name) => table
             .schema()
             .index(name)
-            .and_then(|at| u32::try_from(at).ok())
+            .and_then(|position| u32::try_from(position).ok())
             .ok_or_else(|| Code::IndexNotFound.into()),
     }
 }
@@ -131,6 +137,7 @@ async fn stored_key(
     {
         return Ok(table.schema().key_of(definition, &[Some(word)]).0);
     }
+
     let Some(text) = definition.and_then(|index| index.with_dashes(&null)) else { return Ok(null) };
     let rows = session.client.count(table, index, &null, None, ReadFrom::Leader).await?;
     Ok(if rows > 0 { null } else { text })
@@ -184,19 +191,20 @@ fn rows_answer<K: AsRef<[u8]>>(
     table: &TableHandle,
     rows: impl IntoIterator<Item = (K, u64, Bytes)>,
 ) -> Result<Answer, Refusal> {
-    let schema = table.schema().has_schema();
+    let has_schema = table.schema().has_schema();
     let with_time = table.schema().time_from_request();
     let mut columns = vec!["#"];
-    if schema {
+    if has_schema {
         columns.extend(with_time.then_some("ts"));
         columns.extend(column_names(table));
     } else {
         columns.extend(["key", "ts", "data"]);
     }
+
     let mut output = Table::new(&columns);
-    for (at, (key, ts, value)) in (1u64..).zip(rows) {
-        let mut row = vec![Cell::number(at)];
-        if schema {
+    for (number, (key, ts, value)) in (1u64..).zip(rows) {
+        let mut row = vec![Cell::number(number)];
+        if has_schema {
             row.extend(with_time.then(|| Cell::number(ts)));
             row.extend(
                 cells(table, &value).map_err(|e| Refusal::new(Code::Malformed, e.to_string()))?,
@@ -215,5 +223,5 @@ fn rows_answer<K: AsRef<[u8]>>(
 
 /// Returns the names of a table's columns.
 fn column_names(table: &TableHandle) -> impl Iterator<Item = &str> {
-    table.schema().columns.iter().map(|c| c.name.as_str())
+    table.schema().columns.iter().map(|column| column.name.as_str())
 }

@@ -31,6 +31,7 @@ pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
         Ok(limit) => limit,
         Err(error) => return Answer::error(&error),
     };
+
     let table = match open(session, "preview", name, name).await {
         Ok(table) => table,
         Err(answer) => return answer,
@@ -63,11 +64,12 @@ async fn read_first_rows(
     for pid in 0..table.schema().partition_num {
         let mut cursor = Bytes::new();
         loop {
-            let wanted = limit.saturating_sub(u32::try_from(rows.len()).unwrap_or(u32::MAX));
-            if wanted == 0 {
+            let remaining = limit.saturating_sub(u32::try_from(rows.len()).unwrap_or(u32::MAX));
+            if remaining == 0 {
                 return Ok(rows);
             }
-            let page = session.client.traverse(table, pid, table.first_index(), wanted, cursor);
+
+            let page = session.client.traverse(table, pid, table.first_index(), remaining, cursor);
             let page = page.await.map_err(|e| failed(table, pid).because(e.text))?;
             rows.extend(page.rows);
             let Some(next) = page.next else { break };

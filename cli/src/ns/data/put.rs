@@ -23,6 +23,7 @@ pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => table,
         Err(answer) => return answer,
     };
+
     let row = if table.schema().has_schema() {
         with_schema(&table, values)
     } else {
@@ -35,9 +36,12 @@ pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
     if let Err(e) = table.schema().check_time_units(&values) {
         return Answer::failed("Encode data error").because(e.text);
     }
+
+    // The put consumes the row, so what the answer needs is taken from it first.
     let expired = table.schema().expired(&values, row.time, wall_ms());
-    let (time, key) =
-        (row.time, row.dimensions.first().map(|(_, key)| key.clone()).unwrap_or_default());
+    let time = row.time;
+    let key = row.dimensions.first().map(|(_, key)| key.clone()).unwrap_or_default();
+
     match session.client.put(&table, vec![row]).await {
         Ok(_) if expired => Answer::done("Put ok").because(
             "the row is older than the table's TTL, and cannot be read: a time is in milliseconds since 1970",
@@ -53,8 +57,10 @@ fn without_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Valu
         // More than three words probably mean a value with spaces, whose end must not be dropped silently.
         return Err(Answer::failed(if values.len() < 3 { USAGE } else { SCHEMA_MISMATCH }));
     };
+
     let time = read_time(time)?;
-    let (key, value) = [key, value].map(|text| Bytes::copy_from_slice(text.as_bytes())).into();
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = Bytes::copy_from_slice(value.as_bytes());
     Ok((table.plain(key, value, time), Vec::new()))
 }
 
@@ -68,6 +74,7 @@ fn with_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>)
     if values.len() != columns.len() {
         return Err(Answer::failed(SCHEMA_MISMATCH));
     }
+
     let encode = |e: RowError| Answer::failed("Encode data error").because(e.to_string());
     let values: Vec<Value> = columns
         .iter()
@@ -84,7 +91,9 @@ fn read_time(text: &str) -> Result<u64, Answer> {
 }
 
 fn failed(table: &TableHandle, key: &[u8], time: u64, cause: &str) -> Answer {
-    let (tid, pid) = (table.tid(), table.partition_of(key));
+    let tid = table.tid();
+    let pid = table.partition_of(key);
+
     let text = match leaderless_partition(table, key) {
         Some(pid) => format!("put error. cannot find healthy endpoint. pid is {pid}"),
         None => {

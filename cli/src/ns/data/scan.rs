@@ -30,6 +30,7 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     if let Some(answer) = watch_if_requested(session, args).await {
         return answer;
     }
+
     let (args, filters) = split_filters(args);
     let args = &args[..];
     let pairs = match Pairs::read(args, "table_name").transpose() {
@@ -39,7 +40,9 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     if pairs.is_none() && args.len() < 4 {
         return Answer::failed(USAGE);
     }
-    let name = pairs.as_ref().and_then(|p| p.get("table_name")).unwrap_or(args[0]);
+
+    // The table is opened first, because the meaning of positional arguments depends on whether it has a schema.
+    let name = pairs.as_ref().and_then(|pairs| pairs.get("table_name")).unwrap_or(args[0]);
     let table = match open(session, "scan", args[0], name).await {
         Ok(table) => table,
         Err(answer) => return answer,
@@ -48,27 +51,14 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
         Some(pairs) => by_name(pairs),
         None => by_position(args, table.schema().has_schema()),
     };
-    let (request, range) = match request.and_then(|q| range(&q).map(|r| (q, r))) {
-        Ok(both) => both,
-        Err(error) => return Answer::error(&error),
-    };
+    let (request, range) =
+        match request.and_then(|request| range(&request).map(|range| (request, range))) {
+            Ok(parsed) => parsed,
+            Err(error) => return Answer::error(&error),
+        };
+
     let prefix = "Fail to scan table. error msg: ";
-    let rows = async {
-        let index = index_of(&table, request.index)?;
-        let key = stored_key(session, &table, index, request.key).await?;
-        if filters.is_empty() {
-            return scan_all(session, &table, index, &key, range).await;
-        }
-        let scan = request.index.into_iter().fold(table.scan::<()>(key), ScanRows::index);
-        let mut scan = filters.into_iter().fold(scan, ScanRows::filter).after(range.et);
-        if range.st != 0 {
-            scan = scan.until(range.st);
-        }
-        if range.limit != 0 {
-            scan = scan.limit(range.limit as usize);
-        }
-        scan.stored().await
-    };
+    let rows = read_rows(session, &table, &request, range, filters);
     let of_key = |(ts, value)| (request.key, ts, value);
     match rows.await.and_then(|rows| rows_answer(&table, rows.into_iter().map(of_key))) {
         Ok(answer) => answer,
@@ -76,23 +66,53 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
+/// Reads the rows of the requested key that are in `range` and match all filters.
+async fn read_rows(
+    session: &Session,
+    table: &TableHandle,
+    request: &ScanArgs<'_>,
+    range: Range,
+    filters: Vec<&str>,
+) -> Result<Rows, Refusal> {
+    let index = index_of(table, request.index)?;
+    let key = stored_key(session, table, index, request.key).await?;
+    if filters.is_empty() {
+        return scan_all(session, table, index, &key, range).await;
+    }
+
+    let mut scan = table.scan::<()>(key);
+    if let Some(index) = request.index {
+        scan = scan.index(index);
+    }
+    scan = filters.into_iter().fold(scan, ScanRows::filter).after(range.et);
+
+    // A start time or limit of zero means that there is none.
+    if range.st != 0 {
+        scan = scan.until(range.st);
+    }
+    if range.limit != 0 {
+        scan = scan.limit(range.limit as usize);
+    }
+    scan.stored().await
+}
+
 fn by_name<'a>(pairs: &Pairs<'a>) -> Result<ScanArgs<'a>> {
-    let need = |key: &str| {
+    let required = |key: &str| {
         pairs.get(key).ok_or_else(|| anyhow!("scan format error: {key} does not exist!"))
     };
     Ok(ScanArgs {
-        key: need("key")?,
+        key: required("key")?,
         index: pairs.get("index_name"),
-        st: need("st")?,
-        et: need("et")?,
+        st: required("st")?,
+        et: required("et")?,
         limit: pairs.get("limit"),
         number_error: "Invalid args. st and et should be uint64_t, limit and atleast should be uint32_t",
     })
 }
 
-fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<ScanArgs<'a>> {
+fn by_position<'a>(args: &[&'a str], has_schema: bool) -> Result<ScanArgs<'a>> {
     match *args {
-        [_, key, index, st, et, ref rest @ ..] if schema => {
+        [_, key, index, st, et, ref rest @ ..] if has_schema => {
             let number_error =
                 "Invalid args. st and et should be uint64_t, limit should be uint32_t";
             Ok(ScanArgs {
@@ -104,7 +124,7 @@ fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<ScanArgs<'a>> {
                 number_error,
             })
         }
-        _ if schema => Err(anyhow!(USAGE_SCHEMA)),
+        _ if has_schema => Err(anyhow!(USAGE_SCHEMA)),
         [_, key, st, et, ref rest @ ..] => {
             let number_error =
                 "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
@@ -114,12 +134,12 @@ fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<ScanArgs<'a>> {
     }
 }
 
-fn range(q: &ScanArgs) -> Result<Range> {
-    let invalid = || anyhow!(q.number_error);
-    let limit = q.limit.map_or(Some(0), unsigned).ok_or_else(invalid)?;
+fn range(request: &ScanArgs) -> Result<Range> {
+    let invalid = || anyhow!(request.number_error);
+    let limit = request.limit.map_or(Some(0), unsigned).ok_or_else(invalid)?;
     Ok(Range {
-        st: unsigned(q.st).ok_or_else(invalid)?,
-        et: unsigned(q.et).ok_or_else(invalid)?,
+        st: unsigned(request.st).ok_or_else(invalid)?,
+        et: unsigned(request.et).ok_or_else(invalid)?,
         limit,
         ..Range::default()
     })
@@ -143,6 +163,7 @@ async fn scan_all(
             .await?;
         let before = rows.len();
         append(&mut rows, page.rows);
+
         let enough = range.limit != 0 && rows.len() >= range.limit as usize;
         if enough {
             rows.truncate(range.limit as usize);
@@ -150,6 +171,8 @@ async fn scan_all(
         if page.finished || enough {
             return Ok(rows);
         }
+
+        // A page without a new row would be requested again forever.
         if rows.len() == before {
             let text =
                 "too many rows share one timestamp to fit in a reply; set a limit to read fewer";
@@ -175,9 +198,9 @@ fn append(rows: &mut Rows, page: Rows) {
     let last = rows.last().map(|(ts, _)| *ts);
     let mut overlap = rows.iter().rev().take_while(|(ts, _)| Some(*ts) == last).count();
     rows.extend(page.into_iter().filter(|(ts, _)| {
-        let known = overlap > 0 && Some(*ts) == last;
-        overlap -= usize::from(known);
-        !known
+        let is_duplicate = overlap > 0 && Some(*ts) == last;
+        overlap -= usize::from(is_duplicate);
+        !is_duplicate
     }));
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde_json::Value;
-use stela_client::{WatchRows, WatchToken};
+use stela_client::{TableHandle, Watch, WatchRows, WatchToken};
 use stela_types::code::Refusal;
 use tokio::sync::Notify;
 
@@ -31,7 +31,9 @@ pub(super) struct WatchArgs<'a> {
 impl<'a> WatchArgs<'a> {
     /// Parses the arguments. Returns `None` if they do not include `--watch`.
     pub(super) fn read(args: &[&'a str]) -> Option<Result<Self, &'static str>> {
-        let (mut watch, mut after, mut words) = (false, None, Vec::new());
+        let mut watch = false;
+        let mut after = None;
+        let mut words = Vec::new();
         for word in args {
             match word.strip_prefix("--after=") {
                 Some(token) => after = Some(token),
@@ -39,14 +41,14 @@ impl<'a> WatchArgs<'a> {
                 None => words.push(*word),
             }
         }
-        let asked = |words: &[&'a str]| {
-            let [table, rest @ ..] = words else { return Err(USAGE) };
-            let (key, rest) =
-                rest.split_first().map_or((None, rest), |(key, rest)| (Some(*key), rest));
-            let index = rest.first().copied().filter(|word| unsigned::<u64>(word).is_none());
-            Ok(Self { table, key, index, after })
-        };
-        watch.then(|| asked(&words))
+        if !watch {
+            return None;
+        }
+
+        let Some(table) = words.first().copied() else { return Some(Err(USAGE)) };
+        let key = words.get(1).copied();
+        let index = words.get(2).copied().filter(|word| unsigned::<u64>(word).is_none());
+        Some(Ok(Self { table, key, index, after }))
     }
 }
 
@@ -57,6 +59,7 @@ struct DisplayValue(String, Value);
 impl<'de> Deserialize<'de> for DisplayValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Any;
+
         macro_rules! visits {
             ($($method:ident($of:ty)),*) => {
                 $(fn $method<E>(self, value: $of) -> Result<DisplayValue, E> {
@@ -64,6 +67,7 @@ impl<'de> Deserialize<'de> for DisplayValue {
                 })*
             };
         }
+
         impl Visitor<'_> for Any {
             type Value = DisplayValue;
 
@@ -88,6 +92,7 @@ impl<'de> Deserialize<'de> for DisplayValue {
                 self.visit_str(&String::from_utf8_lossy(bytes))
             }
         }
+
         from.deserialize_any(Any)
     }
 }
@@ -98,12 +103,13 @@ pub(super) async fn watch(session: &Session, request: WatchArgs<'_>, filters: Ve
         Ok(table) => table,
         Err(answer) => return answer,
     };
+
     let mut watch = filters.into_iter().fold(table.watch::<Vec<DisplayValue>>(), WatchRows::filter);
     if let Some(key) = request.key {
         // As in the other commands, the key is given in its stored form. A `-` may mean null or that string, so both
         // are watched.
         let index = index_of(&table, request.index).ok();
-        let index = index.and_then(|at| table.schema().indexes.get(at as usize));
+        let index = index.and_then(|position| table.schema().indexes.get(position as usize));
         if let Some(text) = index.and_then(|index| index.with_dashes(key.as_bytes())) {
             watch = watch.key(text);
         }
@@ -113,21 +119,34 @@ pub(super) async fn watch(session: &Session, request: WatchArgs<'_>, filters: Ve
     if let Some(index) = request.index {
         watch = watch.index(index);
     }
+
     let failed = |e: &Refusal| Answer::refused("failed to watch. error msg: ", e);
     match request.after.map(str::parse::<WatchToken>).transpose() {
-        Ok(after) => watch = after.into_iter().fold(watch, WatchRows::after),
+        Ok(Some(token)) => watch = watch.after(token),
+        Ok(None) => {}
         Err(e) => return failed(&e),
     }
-    let mut watch = match watch.await {
-        Ok(watch) => watch,
-        Err(e) => return failed(&e),
-    };
+    match watch.await {
+        Ok(watch) => print_rows(session, &table, watch).await,
+        Err(e) => failed(&e),
+    }
+}
+
+/// Prints the rows of an open watch until Ctrl-C.
+async fn print_rows(
+    session: &Session,
+    table: &TableHandle,
+    mut watch: Watch<'_, Vec<DisplayValue>>,
+) -> Answer {
     let fields = table.fields();
     if !session.json {
         line(fields.iter().copied());
     }
+
+    // While this flag is set, Ctrl-C ends the watch instead of the process.
     let interrupts = interrupts();
     interrupts.watching.store(true, Ordering::Relaxed);
+
     let answer = loop {
         let next = tokio::select! {
             () = interrupts.pressed.notified() => {
@@ -144,6 +163,7 @@ pub(super) async fn watch(session: &Session, request: WatchArgs<'_>, filters: Ve
             None => break Answer::failed("the watch has ended"),
         }
     };
+
     interrupts.watching.store(false, Ordering::Relaxed);
     answer
 }
