@@ -79,18 +79,15 @@ pub(crate) async fn run<S>(
     words: &Words<'_>,
     prompt: &mut dyn Confirm,
 ) -> Answer {
-    match commands.iter().find(|c| c.name == words.command()) {
-        Some(command) => (command.run)(session, &words.args(), prompt).await,
-        None => {
-            let names = commands.iter().filter(|c| c.about.is_some()).map(|c| c.name);
-            let answer = Answer::failed("unsupported cmd");
-            match nearest(words.command(), names) {
-                Some(name) => {
-                    answer.because(format!("the nearest command is {name}; help lists all"))
-                }
-                None => answer,
-            }
-        }
+    if let Some(command) = commands.iter().find(|command| command.name == words.command()) {
+        return (command.run)(session, &words.args(), prompt).await;
+    }
+
+    let listed = commands.iter().filter(|command| command.about.is_some());
+    let answer = Answer::failed("unsupported cmd");
+    match nearest(words.command(), listed.map(|command| command.name)) {
+        Some(name) => answer.because(format!("the nearest command is {name}; help lists all")),
+        None => answer,
     }
 }
 
@@ -110,7 +107,8 @@ fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a s
 /// Returns the part of the command's usage that has not been typed yet.
 pub(crate) fn hint<S>(commands: &[Command<S>], words: &[&str]) -> Option<String> {
     let (name, args) = words.split_first()?;
-    let usage = commands.iter().find(|c| c.name == *name)?.usage;
+    let usage = commands.iter().find(|command| command.name == *name)?.usage;
+
     // Of the command's forms, show the shortest one that takes another argument.
     let rest = usage.iter().map(|usage| usage.split(' ').skip(1 + args.len()).collect::<Vec<_>>());
     let rest = rest.filter(|rest| !rest.is_empty()).min_by_key(Vec::len)?;
@@ -125,20 +123,21 @@ pub(crate) fn help<S>(
     example: &str,
     usage_error: &[&str],
 ) -> Answer {
-    let mut listed = commands.iter().filter_map(|c| Some((c, c.about?)));
+    let mut listed = commands.iter().filter_map(|command| Some((command, command.about?)));
     let lines: Vec<String> = match args {
-        [] => listed.map(|(c, about)| format!("{} - {about}", c.name)).collect(),
+        [] => listed.map(|(command, about)| format!("{} - {about}", command.name)).collect(),
         [name] => {
-            let Some((command, about)) = listed.find(|(c, _)| c.name == *name) else {
+            let Some((command, about)) = listed.find(|(command, _)| command.name == *name) else {
                 return Answer::failed(format!("unsupported cmd {name}"));
             };
             let about = std::iter::once(format!("desc: {about}"));
-            let usage = command.usage.iter().map(|u| format!("usage: {u}"));
-            let examples = command.examples.iter().map(|e| format!("{example}: {e}"));
+            let usage = command.usage.iter().map(|line| format!("usage: {line}"));
+            let examples = command.examples.iter().map(|line| format!("{example}: {line}"));
             about.chain(usage).chain(examples).collect()
         }
         _ => usage_error.iter().map(|line| (*line).to_owned()).collect(),
     };
+
     let parts = lines.into_iter().map(AnswerPart::Line).collect();
     Answer { parts, failed: args.len() > 1, ..Answer::default() }
 }
@@ -152,16 +151,19 @@ pub(crate) fn complete<S>(
     let kind = match words {
         [] => ArgKind::Command,
         [name, args @ ..] => {
-            let command = commands.iter().find(|c| c.name == *name);
-            let kinds = command.map_or(&[][..], |c| c.arg_kinds);
+            let command = commands.iter().find(|command| command.name == *name);
+            let kinds = command.map_or(&[][..], |command| command.arg_kinds);
             let repeated = || kinds.last().filter(|kind| **kind == ArgKind::TableOptions);
             kinds.get(args.len()).or_else(repeated).copied().unwrap_or(ArgKind::Free)
         }
     };
+
     match kind {
-        ArgKind::Command => {
-            commands.iter().filter(|c| c.about.is_some()).map(|c| c.name.to_owned()).collect()
-        }
+        ArgKind::Command => commands
+            .iter()
+            .filter(|command| command.about.is_some())
+            .map(|command| command.name.to_owned())
+            .collect(),
         ArgKind::Words(words) => words.iter().map(|word| (*word).to_owned()).collect(),
         ArgKind::TableOptions => crate::options::completions(),
         ArgKind::Free => Vec::new(),
@@ -172,8 +174,8 @@ pub(crate) fn complete<S>(
 /// Asserts that names are unique, and that each listed command has a usage and an example.
 #[cfg(test)]
 pub(crate) fn check<S>(commands: &[Command<S>]) {
-    for (at, command) in commands.iter().enumerate() {
-        assert!(commands[..at].iter().all(|c| c.name != command.name), "{}", command.name);
+    for (i, command) in commands.iter().enumerate() {
+        assert!(commands[..i].iter().all(|other| other.name != command.name), "{}", command.name);
         let described = !command.usage.is_empty() && !command.examples.is_empty();
         assert_eq!(described, command.about.is_some(), "{}", command.name);
     }

@@ -33,19 +33,21 @@ impl Completer {
     /// Returns the start of the word at the cursor, and its completions.
     fn candidates(&self, line: &str, pos: usize) -> (usize, Vec<String>) {
         let before = &line[..pos];
-        let start = before.rfind(' ').map_or(0, |at| at + 1);
-        let words: Vec<&str> = before[..start].split(' ').filter(|w| !w.is_empty()).collect();
-        let mut found = self.names.next_words(&words);
-        found.retain(|name| name.starts_with(&before[start..]));
-        found.sort_unstable();
-        found.dedup();
+        let start = before.rfind(' ').map_or(0, |space| space + 1);
+        let words: Vec<&str> = before[..start].split(' ').filter(|word| !word.is_empty()).collect();
+
+        let mut candidates = self.names.next_words(&words);
+        candidates.retain(|name| name.starts_with(&before[start..]));
+        candidates.sort_unstable();
+        candidates.dedup();
+
         // A word that ends with a separator still needs its value.
-        if let [only] = &mut found[..]
+        if let [only] = &mut candidates[..]
             && !only.ends_with(['=', ':'])
         {
             only.push(' ');
         }
-        (start, found)
+        (start, candidates)
     }
 }
 

@@ -44,13 +44,17 @@ impl Input {
         if !io::stdin().is_terminal() {
             return Self::Piped;
         }
-        let plain = std::env::var("TERM")
-            .is_ok_and(|t| DUMB_TERMINALS.iter().any(|p| p.eq_ignore_ascii_case(&t)));
+
+        let is_dumb = std::env::var("TERM").is_ok_and(|terminal| {
+            DUMB_TERMINALS.iter().any(|name| name.eq_ignore_ascii_case(&terminal))
+        });
         match editor(names) {
-            Ok(mut editor) if !plain => {
+            Ok(mut editor) if !is_dumb => {
                 let history = history_file();
                 // The file does not exist before the first session.
-                history.as_ref().map(|path| editor.load_history(path));
+                if let Some(path) = &history {
+                    let _ = editor.load_history(path);
+                }
                 Self::Edited { editor: Box::new(editor), history }
             }
             _ => Self::Plain,
@@ -70,7 +74,9 @@ impl Input {
                 if let Line::Text(text) = &line {
                     // The line is executed even if it cannot be saved to the history.
                     let added = editor.add_history_entry(text).unwrap_or(false);
-                    history.as_ref().filter(|_| added).map(|path| editor.append_history(path));
+                    if added && let Some(path) = history {
+                        let _ = editor.append_history(path);
+                    }
                 }
                 Ok(line)
             }
@@ -107,6 +113,7 @@ fn editor(names: Box<dyn CompletionSource>) -> rustyline::Result<Editor<Complete
         // Pasted lines are executed one by one, as if they were typed.
         .bracketed_paste(false)
         .build();
+
     let mut editor = Editor::with_history(config.clone(), FileHistory::with_config(&config))?;
     editor.set_helper(Some(Completer::new(names)));
     Ok(editor)

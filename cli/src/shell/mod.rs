@@ -72,10 +72,14 @@ pub(crate) struct Options {
 impl Options {
     /// Reads the options from the flags.
     pub(crate) fn new(flags: &Flags) -> Self {
-        let (interactive, json) = (flags.boolean("interactive"), flags.text("output") == "json");
+        let interactive = flags.boolean("interactive");
+        let json = flags.text("output") == "json";
+
         // Tables are fitted to the terminal only in interactive sessions without an explicit layout.
         let fits = interactive && flags.text("layout") == "auto";
-        let screen = Screen::of_stdout().map(|s| Screen { width: s.width.filter(|_| fits) });
+        let screen =
+            Screen::of_stdout().map(|screen| Screen { width: screen.width.filter(|_| fits) });
+
         let layout = match flags.text("layout") {
             "classic" => Layout::Classic,
             "current" => Layout::Current,
@@ -84,9 +88,10 @@ impl Options {
             _ if interactive && !json => Layout::Classic,
             _ => Layout::Current,
         };
+
         let longest_cell =
             usize::try_from(flags.number("max_col_display_length")).unwrap_or(usize::MAX).max(1);
-        let command = Some(flags.text("cmd").to_owned()).filter(|c| !c.is_empty());
+        let command = Some(flags.text("cmd").to_owned()).filter(|line| !line.is_empty());
         Self {
             command,
             interactive,
@@ -139,6 +144,7 @@ impl Session<'_> {
             self.run_line(shell, runtime, line)?;
             return self.finish(shell, runtime);
         }
+
         loop {
             match self.input.line(&shell.prompt())? {
                 Line::Text(line) if self.run_line(shell, runtime, &line)? => return Ok(()),
@@ -154,12 +160,10 @@ impl Session<'_> {
                 }
                 Line::End => return self.finish(shell, runtime),
             }
-            let notice = if self.input.is_terminal() {
-                runtime.block_on(shell.notice_after_command())
-            } else {
-                None
-            };
-            if let Some(notice) = notice {
+
+            if self.input.is_terminal()
+                && let Some(notice) = runtime.block_on(shell.notice_after_command())
+            {
                 writeln!(io::stdout(), "{notice}")?;
             }
         }
@@ -195,11 +199,13 @@ impl Session<'_> {
         // Editors on Windows begin a file with a byte-order mark.
         let line =
             line.trim_start_matches('\u{feff}').trim_matches(|c: char| c.is_ascii_whitespace());
+
         // A line that begins with a slash is a path that was pasted by accident.
         let is_comment = S::HAS_BLOCK_COMMENTS && line.starts_with("/*");
         if line.is_empty() || (line.starts_with('/') && !is_comment) {
             return Ok(false);
         }
+
         let words = Words::new(line);
         let mut prompter = Prompter { enabled: self.options.interactive, input: &mut self.input };
         let answer = runtime.block_on(Box::pin(shell.command(&words, &mut prompter)));
@@ -210,7 +216,9 @@ impl Session<'_> {
 
 fn print_with_causes(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<()> {
     print::write(out, answer, style)?;
-    answer.causes.iter().for_each(|cause| crate::eprint_error(cause));
+    for cause in &answer.causes {
+        crate::eprint_error(cause);
+    }
     Ok(())
 }
 
@@ -224,11 +232,14 @@ impl Confirm for Prompter<'_> {
         if !self.enabled {
             return true;
         }
+
         let mut out = io::stdout();
+        if writeln!(out, "{prompt}").and_then(|()| out.flush()).is_err() {
+            return false;
+        }
+
         // No answer means no.
-        let asked = writeln!(out, "{prompt}").and_then(|()| out.flush());
-        asked.is_ok()
-            && self.input.token().is_ok_and(|t| t.is_some_and(|t| t.eq_ignore_ascii_case("yes")))
+        matches!(self.input.token(), Ok(Some(reply)) if reply.eq_ignore_ascii_case("yes"))
     }
 }
 
@@ -253,7 +264,8 @@ mod tests {
     #[test]
     fn exit_status_is_0_without_strict_exit() {
         let status = |args: &[&str], failed| format!("{:?}", options(args).status(failed));
-        let (good, bad) = (format!("{:?}", ExitCode::SUCCESS), format!("{:?}", ExitCode::FAILURE));
+        let good = format!("{:?}", ExitCode::SUCCESS);
+        let bad = format!("{:?}", ExitCode::FAILURE);
         assert_eq!(status(&[], true), good);
         assert_eq!(status(&["--strict-exit"], true), bad);
         assert_eq!(status(&["--strict-exit"], false), good);

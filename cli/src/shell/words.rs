@@ -39,11 +39,13 @@ pub(crate) struct Words<'a> {
 impl<'a> Words<'a> {
     /// Splits a line into words.
     pub(crate) fn new(line: &'a str) -> Self {
-        let (mut words, mut rest) = (Vec::<Cow<'a, str>>::new(), line.trim_start_matches(' '));
-        let mut open = UnclosedQuotes::new();
+        let mut words = Vec::<Cow<'a, str>>::new();
+        let mut rest = line.trim_start_matches(' ');
+        let mut unclosed = UnclosedQuotes::new();
+
         while !rest.is_empty() {
             let names = extra_quotable_args(&words);
-            let (word, end) = word(rest, names, &mut open);
+            let (word, end) = word(rest, names, &mut unclosed);
             words.push(word);
             rest = rest[end..].trim_start_matches(' ');
         }
@@ -78,48 +80,56 @@ impl<'a> Words<'a> {
 type UnclosedQuotes = Vec<char>;
 
 /// Returns the first word of `text` and the offset of its end.
-fn word<'a>(text: &'a str, names: &[&str], open: &mut UnclosedQuotes) -> (Cow<'a, str>, usize) {
-    if let Some((word, end)) = quoted(text, open) {
+fn word<'a>(text: &'a str, names: &[&str], unclosed: &mut UnclosedQuotes) -> (Cow<'a, str>, usize) {
+    if let Some((word, end)) = quoted(text, unclosed) {
         return (word.into(), end);
     }
+
+    // In a named argument, the quotes may enclose only the value.
     let named = |name: &&str| Some((name.len(), text.strip_prefix(name)?.strip_prefix('=')?));
-    if let Some((name, value)) = QUOTABLE_ARGS.iter().chain(names).find_map(named)
-        && let Some((value, end)) = quoted(value, open)
+    if let Some((name_len, value)) = QUOTABLE_ARGS.iter().chain(names).find_map(named)
+        && let Some((value, end)) = quoted(value, unclosed)
     {
-        let name = &text[..name];
+        let name = &text[..name_len];
         return (format!("{name}={value}").into(), name.len() + 1 + end);
     }
+
+    // An unquoted word ends at the first space that no backslash precedes.
     let mut escaped = false;
     let end = text.bytes().enumerate().find(|(_, c)| {
         let ends = *c == b' ' && !escaped;
         escaped = *c == b'\\' && !ends;
         ends
     });
-    let end = end.map_or(text.len(), |(at, _)| at);
+    let end = end.map_or(text.len(), |(offset, _)| offset);
+
     let word = &text[..end];
     (if word.contains("\\ ") { word.replace("\\ ", " ").into() } else { word.into() }, end)
 }
 
 /// Parses a quoted word at the start of `text`, and returns its content and the offset of its end. The closing quote
 /// must be followed by a space or the end of the text.
-fn quoted(text: &str, open: &mut UnclosedQuotes) -> Option<(String, usize)> {
-    let quote = text.chars().next().filter(|c| matches!(c, '"' | '\'') && !open.contains(c))?;
-    let (mut content, mut at) = (String::new(), 1);
+fn quoted(text: &str, unclosed: &mut UnclosedQuotes) -> Option<(String, usize)> {
+    let quote = text.chars().next().filter(|c| matches!(c, '"' | '\'') && !unclosed.contains(c))?;
+    let mut content = String::new();
+    let mut offset = 1;
+
     loop {
-        let rest = &text[at..];
+        let rest = &text[offset..];
         let Some(c) = rest.chars().next() else {
-            open.push(quote);
+            unclosed.push(quote);
             return None;
         };
         if c == quote && rest[1..].chars().next().is_none_or(|next| next == ' ') {
-            return Some((content, at + 1));
+            return Some((content, offset + 1));
         }
+
         let (c, length) = match escape(rest).filter(|_| quote == '"') {
             Some(escape) => escape,
             None => (c, c.len_utf8()),
         };
         content.push(c);
-        at += length;
+        offset += length;
     }
 }
 
@@ -130,6 +140,7 @@ fn escape(text: &str) -> Option<(char, usize)> {
         let number = u32::from_str_radix(digits, 16).ok()?;
         Some((char::from_u32(number)?, length))
     };
+
     match rest.chars().next()? {
         c @ ('"' | '\\') => Some((c, 2)),
         'n' => Some(('\n', 2)),
@@ -165,7 +176,7 @@ impl<'a> Pairs<'a> {
 
     /// Returns the value of a key. If the key is repeated, the first value is used.
     pub(crate) fn get(&self, key: &str) -> Option<&'a str> {
-        self.0.iter().find(|(k, _)| *k == key).map(|(_, value)| *value)
+        self.0.iter().find(|(name, _)| *name == key).map(|(_, value)| *value)
     }
 }
 
@@ -188,8 +199,10 @@ pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>> {
             _ => Err(invalid()),
         }
     };
+
     let pids: BTreeSet<u32> = if let Some((from, to)) = text.split_once('-') {
-        let (from, to) = (number(from)?, number(to)?);
+        let from = number(from)?;
+        let to = number(to)?;
         if to.saturating_sub(from) >= stela_types::schema::limits::PARTITIONS {
             return Err(invalid());
         }
@@ -197,6 +210,7 @@ pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>> {
     } else {
         text.split(',').map(number).collect::<Result<_, _>>()?
     };
+
     if pids.is_empty() { Err(anyhow!("has not valid pid")) } else { Ok(pids.into_iter().collect()) }
 }
 

@@ -33,12 +33,14 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
             "CREATE TABLE ... LIKE is not supported: list the columns, and load the file with stela import"
         );
     }
+
     let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
     let mut new = NewTable { table, notes: Vec::new(), unspecified: Unspecified::all() };
     cursor.expect('(')?;
     cursor.list(')', |cursor| {
         if cursor.keywords("index") { new.index(cursor) } else { new.column(cursor) }
     })?;
+
     if new.table.indexes.is_empty() {
         // As in OpenMLDB, the first column that can be a key becomes one.
         let key = new.table.columns.iter().find(|column| column.kind.is_key());
@@ -47,6 +49,7 @@ pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         )?;
         new.table.indexes.push(Index::new(&default_name(0), &[&key.name]));
     }
+
     if cursor.keywords("options") {
         cursor.expect('(')?;
         let words: Vec<String> =
@@ -71,9 +74,13 @@ impl NewTable {
         let kind = kind.ok_or_else(|| {
             anyhow!("column {name} has the unsupported type {word}: use bool, smallint, int, bigint, float, double, string, date or timestamp")
         })?;
+
+        // The length in `VARCHAR(n)` is accepted and ignored.
         if kind == ColumnType::Varchar && cursor.symbol('(') {
             cursor.list(')', |cursor| cursor.text("a length"))?;
         }
+
+        // The constraints may come in any order.
         let mut not_null = false;
         loop {
             if cursor.keywords("not null") {
@@ -95,49 +102,30 @@ impl NewTable {
             Some(Token::Symbol(_)) => default_name(self.table.indexes.len()),
             _ => cursor.text("the name of an index")?,
         };
-        let (mut index, mut limits, mut given) = (Index::new(&name, &[]), Vec::new(), Vec::new());
+
+        let mut index = Index::new(&name, &[]);
+        let mut limits = Vec::new();
+        let mut seen_options = Vec::new();
         cursor.expect('(')?;
         cursor.list(')', |cursor| {
             let option = cursor.text("KEY, TS, TTL or TTL_TYPE")?.to_uppercase();
-            if given.contains(&option) {
+            if seen_options.contains(&option) {
                 bail!("index {name} has {option} twice: give it once");
             }
             cursor.expect('=')?;
-            match &*option {
-                "KEY" => index.columns = one_or_several(cursor, "a column")?,
-                "TS" => index.ts = Some(cursor.text("a column")?),
-                "TTL" => limits = one_or_several(cursor, "a limit such as 30d or 10")?,
-                "TTL_TYPE" => {
-                    let word = cursor.text("a TTL_TYPE")?;
-                    let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
-                    let invalid = || {
-                        anyhow!(
-                            "invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT"
-                        )
-                    };
-                    index.ttl.kind = kind.ok_or_else(invalid)?.1;
-                }
-                "TIME_UNIT" => index.time_unit = Some(cursor.text("a unit")?.to_lowercase().parse()?),
-                "CKEY" | "SKEY" => {
-                    bail!(
-                        "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"
-                    );
-                }
-                _ => {
-                    bail!(
-                        "unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT"
-                    );
-                }
-            }
-            given.push(option);
+            parse_index_option(cursor, &option, &mut index, &mut limits)?;
+            seen_options.push(option);
             Ok(())
         })?;
+
         if index.columns.is_empty() {
             bail!("index {name} has no key: add KEY=column");
         }
-        if given.iter().any(|option| option == "TTL" || option == "TTL_TYPE") {
+        if seen_options.iter().any(|option| option == "TTL" || option == "TTL_TYPE") {
             self.unspecified.remove(TTL);
         }
+
+        // The limits are interpreted last, because TTL_TYPE may follow TTL.
         index.ttl = ttl(index.ttl.kind, &limits)?;
         self.table.indexes.push(index);
         Ok(())
@@ -150,10 +138,12 @@ impl NewTable {
         if name == "distribution" {
             return self.distribution(cursor).map(|()| None);
         }
+
         let value = cursor.text(&format!("the value of {name}"))?;
         let option = TableOption::named(&name);
         let is_case_sensitive = option.is_some_and(|option| option.is_case_sensitive);
         let value = if is_case_sensitive { value } else { value.to_lowercase() };
+
         let count = || {
             value
                 .parse()
@@ -161,6 +151,7 @@ impl NewTable {
                 .filter(|count| *count > 0)
                 .ok_or_else(|| anyhow!("invalid {name} {value}: give a positive number"))
         };
+
         match (&*name, &*value) {
             ("partitionnum", _) => {
                 self.table.partition_num = count()?;
@@ -196,14 +187,16 @@ impl NewTable {
                 .map(|followers| followers.len()),
             false => cursor.text("an endpoint").map(|_| 1),
         };
+
         cursor.expect('[')?;
         let replicas = cursor.list(']', |cursor| match cursor.symbol('(') {
             true => Ok(cursor.list(')', endpoints)?.into_iter().sum()),
             false => endpoints(cursor),
         })?;
+
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        (self.table.partition_num, self.table.replica_num) =
-            (count(replicas.len()), count(replicas.into_iter().max().unwrap_or(0)));
+        self.table.partition_num = count(replicas.len());
+        self.table.replica_num = count(replicas.into_iter().max().unwrap_or(0));
         self.unspecified.remove(PARTITIONS);
         self.unspecified.remove(REPLICAS);
         self.notes.push(
@@ -213,12 +206,41 @@ impl NewTable {
     }
 }
 
+/// Parses the value of one option into `index`. The words of a TTL go to `limits` instead.
+fn parse_index_option(
+    cursor: &mut Cursor<'_>,
+    option: &str,
+    index: &mut Index,
+    limits: &mut Vec<String>,
+) -> Result<()> {
+    match option {
+        "KEY" => index.columns = one_or_several(cursor, "a column")?,
+        "TS" => index.ts = Some(cursor.text("a column")?),
+        "TTL" => *limits = one_or_several(cursor, "a limit such as 30d or 10")?,
+        "TTL_TYPE" => index.ttl.kind = ttl_kind(&cursor.text("a TTL_TYPE")?)?,
+        "TIME_UNIT" => index.time_unit = Some(cursor.text("a unit")?.to_lowercase().parse()?),
+        "CKEY" | "SKEY" => bail!(
+            "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"
+        ),
+        _ => bail!("unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT"),
+    }
+    Ok(())
+}
+
+fn ttl_kind(word: &str) -> Result<TtlKind> {
+    match TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)) {
+        Some((_, kind)) => Ok(*kind),
+        None => bail!("invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT"),
+    }
+}
+
 /// Skips a string, or a number with its sign, fraction and exponent.
 fn skip_literal(cursor: &mut Cursor<'_>) -> Result<()> {
     loop {
         while cursor.symbol('-') || cursor.symbol('+') || cursor.symbol('.') {}
         cursor.text("a default value")?;
-        // The operand of a cast.
+
+        // A cast is followed by its operand in parentheses.
         let mut depth = usize::from(cursor.symbol('('));
         while depth > 0 {
             let Some((token, rest)) = cursor.0.split_first() else {
@@ -231,6 +253,7 @@ fn skip_literal(cursor: &mut Cursor<'_>) -> Result<()> {
             };
             cursor.0 = rest;
         }
+
         if !matches!(cursor.0.first(), Some(Token::Symbol('-' | '+' | '.'))) {
             return Ok(());
         }
@@ -246,6 +269,7 @@ fn one_or_several(cursor: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>
 }
 
 fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
+    // An age is rounded up to minutes. Only zero may omit its unit.
     let minutes = |text: &str| {
         let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
         let seconds = units.iter().find_map(|(unit, seconds)| {
@@ -253,6 +277,7 @@ fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
         });
         seconds.map(|seconds| seconds.div_ceil(60)).or((text == "0").then_some(0))
     };
+
     let limits = match (kind, limits) {
         (_, []) => Some((0, 0)),
         (TtlKind::Absolute, [age]) => minutes(age).zip(Some(0)),
@@ -262,6 +287,7 @@ fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
         }
         _ => None,
     };
+
     let (abs, lat) =
         limits.context("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
     Ok(Ttl { kind, abs, lat })
@@ -286,19 +312,22 @@ pub(super) fn format(table: &Table) -> String {
         .enumerate()
         .map(|(position, (_, index))| format_index(position, index));
     let elements: Vec<String> = columns.chain(indexes).collect();
+
+    // Stela's own options are printed only where they differ from their defaults.
     let defaults = options::name_value_pairs(&Options::default());
-    let own = options::name_value_pairs(&table.options)
+    let extensions = options::name_value_pairs(&table.options)
         .into_iter()
         .filter(|option| !defaults.contains(option));
-    let own: Vec<String> =
-        own.map(|(name, value)| format!(", {}='{value}'", name.to_uppercase())).collect();
+    let extensions: Vec<String> =
+        extensions.map(|(name, value)| format!(", {}='{value}'", name.to_uppercase())).collect();
+
     format!(
         "CREATE TABLE {} (\n{}\n) OPTIONS (PARTITIONNUM={}, REPLICANUM={}, STORAGE_MODE='Memory', COMPRESS_TYPE='NoCompress'{});",
         quote_name(&table.name),
         elements.join(",\n"),
         table.partition_num,
         table.replica_num,
-        own.concat()
+        extensions.concat()
     )
 }
 
@@ -308,12 +337,15 @@ fn format_index(position: usize, index: &Index) -> String {
     } else {
         quote_name(&index.name) + " "
     };
+
     let key = index.columns.iter().map(|column| quote_name(column)).collect::<Vec<_>>().join(",");
     let key = if index.columns.len() == 1 { key } else { format!("({key})") };
     let ts = index.ts.as_ref().map_or_else(String::new, |ts| format!(", TS={}", quote_name(ts)));
     let unit = index.time_unit.map_or_else(String::new, |unit| format!(", TIME_UNIT='{unit}'"));
+
     let Ttl { kind, abs, lat } = index.ttl;
-    let ttl_type = TTL_TYPES.iter().find(|(_, it)| *it == kind).map_or("", |(name, _)| name);
+    let ttl_type =
+        TTL_TYPES.iter().find(|(_, candidate)| *candidate == kind).map_or("", |(name, _)| name);
     let limits = match kind {
         TtlKind::Absolute => format!("{abs}m"),
         TtlKind::Latest => lat.to_string(),

@@ -53,22 +53,17 @@ impl Session {
             names.sort_unstable();
             result_set(&[column], names.into_iter().map(|name| vec![Cell::text(name)]))
         };
+
         match statement {
             Statement::Exit => Ok(Answer { end: true, ..Answer::done("bye") }),
             Statement::ShowComponents => self.components().await,
             Statement::ShowJobs(pattern) => self.jobs(&pattern).await,
             Statement::ShowDatabases => Ok(names("Databases", self.client.databases().await?)),
             Statement::ShowTables => {
-                let tables = admin
-                    .show_table(&self.db, "", false)
-                    .await?
-                    .tables
-                    .into_iter()
-                    .filter_map(|row| row.table);
-                Ok(names(
-                    "Tables",
-                    tables.filter(|table| table.db == self.db).map(|table| table.name).collect(),
-                ))
+                let reply = admin.show_table(&self.db, "", false).await?;
+                let tables = reply.tables.into_iter().filter_map(|row| row.table);
+                let tables = tables.filter(|table| table.db == self.db);
+                Ok(names("Tables", tables.map(|table| table.name).collect()))
             }
             Statement::ShowTableStatus(pattern) => Ok(match admin.show_table("", "", true).await {
                 Ok(reply) => status(reply.tables, &pattern),
@@ -79,12 +74,12 @@ impl Session {
                 Ok(crate::schema::desc_answer(&self.definition(&name).await?))
             }
             Statement::Use(name) => {
-                let found = admin.use_db(&name).await;
+                let lookup = admin.use_db(&name).await;
                 // A script continues after an error, and must not reach the tables of the previous database.
-                if found.is_ok() || self.is_scripted {
+                if lookup.is_ok() || self.is_scripted {
                     self.db = name;
                 }
-                found.map(|_| Answer::done("SUCCEED: Database changed"))
+                lookup.map(|_| Answer::done("SUCCEED: Database changed"))
             }
             Statement::CreateDatabase { name, if_not_exists } => ddl_answer(
                 admin.create_db(&name).await,
@@ -94,17 +89,7 @@ impl Session {
                 ddl_answer(admin.drop_db(&name).await, if_exists.then_some(Code::DatabaseNotFound))
             }
             Statement::CreateTable { name, table, if_not_exists } => {
-                let NewTable { mut table, notes, unspecified } = *table;
-                table.db = self.db_of(&name).to_owned();
-                if table.replica_num == 0 {
-                    let tablets = admin.cluster().await?.tablets as usize;
-                    table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
-                }
-                let answer = ddl_answer(
-                    admin.create_with(&table, &unspecified).await,
-                    if_not_exists.then_some(Code::TableExists),
-                )?;
-                Ok(notes.into_iter().fold(answer, Answer::because))
+                self.create_table(&name, *table, if_not_exists).await
             }
             Statement::DropTable { name, if_exists } => {
                 if self.confirms_drops
@@ -118,6 +103,27 @@ impl Session {
                 )
             }
         }
+    }
+
+    async fn create_table(
+        &self,
+        name: &TableName,
+        new_table: NewTable,
+        if_not_exists: bool,
+    ) -> Result<Answer, Refusal> {
+        let admin = self.client.admin();
+        let NewTable { mut table, notes, unspecified } = new_table;
+        table.db = self.db_of(name).to_owned();
+
+        // A small cluster cannot hold the default number of replicas.
+        if table.replica_num == 0 {
+            let tablets = admin.cluster().await?.tablets as usize;
+            table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
+        }
+
+        let result = admin.create_with(&table, &unspecified).await;
+        let answer = ddl_answer(result, if_not_exists.then_some(Code::TableExists))?;
+        Ok(notes.into_iter().fold(answer, Answer::because))
     }
 
     fn db_of<'a>(&'a self, name: &'a TableName) -> &'a str {
@@ -140,15 +146,19 @@ impl Session {
             );
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
-        let (statement, columns) = (create::format(&table), ["Table", "Create Table"]);
+
+        let statement = create::format(&table);
+        let columns = ["Table", "Create Table"];
         if self.json {
             return Ok(result_set(&columns, [vec![Cell::text(table.name), Cell::text(statement)]]));
         }
+
         // A cell holds only one line, so the statement continues in further rows.
         let mut output = Table::new(&columns);
-        for (at, line) in statement.lines().enumerate() {
-            output.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);
+        for (i, line) in statement.lines().enumerate() {
+            output.push(vec![Cell::text(if i == 0 { &table.name } else { "" }), Cell::text(line)]);
         }
+
         let parts = vec![
             AnswerPart::Ruled(output),
             AnswerPart::Line(String::new()),
@@ -159,10 +169,11 @@ impl Session {
 
     async fn components(&self) -> Result<Answer, Refusal> {
         let admin = self.client.admin();
-        let (mut tablets, mut members) =
-            (admin.show_tablet().await?.tablets, admin.members().await?.members);
+        let mut tablets = admin.show_tablet().await?.tablets;
+        let mut members = admin.members().await?.members;
         tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
         members.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
+
         let state = |is_online| Cell::text(if is_online { "online" } else { "offline" });
         let tablets = tablets.into_iter().map(|tablet| {
             let since = Cell::number(wall_ms().saturating_sub(tablet.age_ms));
@@ -174,6 +185,7 @@ impl Session {
                 null(),
             ]
         });
+
         let members = members.into_iter().map(|member| {
             let role = Cell::text(if member.leader { "master" } else { "standby" });
             vec![
@@ -184,6 +196,7 @@ impl Session {
                 role,
             ]
         });
+
         Ok(result_set(
             &["Endpoint", "Role", "Connect_time", "Status", "Ns_role"],
             tablets.chain(members),
@@ -194,6 +207,7 @@ impl Session {
         let mut ops = self.client.admin().show_op_status("", "", None).await?.ops;
         ops.retain(|op| like(&op.id.to_string(), pattern));
         ops.sort_by_key(|op| op.id);
+
         let time = |seconds: u64| if seconds == 0 { null() } else { Cell::number(seconds * 1000) };
         let text = |text: String| if text.is_empty() { null() } else { Cell::text(text) };
         let rows = ops.into_iter().map(|op| {
@@ -205,6 +219,7 @@ impl Session {
                 _ => "FAILED",
             };
             let error = if state == "FAILED" { text(op.why) } else { null() };
+
             vec![
                 Cell::number(op.id),
                 Cell::text(op.r#type),

@@ -32,9 +32,10 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
     let ClusterConnection { runtime, client, .. } =
         match ns::connect_cluster(flags, &options, usage) {
-            Ok(reached) => reached,
+            Ok(connection) => connection,
             Err(status) => return status,
         };
+
     let is_scripted = !std::io::stdin().is_terminal();
     let mut session = Session {
         client,
@@ -64,6 +65,7 @@ struct Session {
 fn is_incomplete(text: &str) -> bool {
     let Ok(tokens) = tokenize(text) else { return true };
     let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
+
     let count = |symbol| last.iter().filter(|token| **token == Token::Symbol(symbol)).count();
     let lacks_end = || {
         !last.is_empty() && statement::parse(last).is_err_and(|error| error.is::<UnexpectedEnd>())
@@ -79,7 +81,8 @@ impl Session {
         let Ok(tokens) = tokenize(&std::mem::take(&mut self.pending)) else {
             return Answer::failed("Error: syntax error: a quote or a comment is not closed");
         };
-        let mut all = Answer::default();
+
+        let mut combined = Answer::default();
         for tokens in
             tokens.split(|token| *token == Token::Symbol(';')).filter(|tokens| !tokens.is_empty())
         {
@@ -90,14 +93,16 @@ impl Session {
                 Err(error) if error.is::<UnsupportedStatement>() => Answer::error(&error),
                 Err(error) => Answer::failed(format!("Error: {error:#}")),
             };
-            all.parts.extend(answer.parts);
-            all.causes.extend(answer.causes);
-            (all.failed, all.end) = (answer.failed, answer.end);
-            if all.failed || all.end {
+
+            combined.parts.extend(answer.parts);
+            combined.causes.extend(answer.causes);
+            combined.failed = answer.failed;
+            combined.end = answer.end;
+            if combined.failed || combined.end {
                 break;
             }
         }
-        all
+        combined
     }
 }
 
@@ -119,6 +124,7 @@ impl Shell for Session {
                 )
             };
         }
+
         // A multi-line statement ends only with a semicolon.
         let continues = self.pending.len() > words.line().len() + 1 && !words.line().contains(';');
         if continues || is_incomplete(&self.pending) {
@@ -144,7 +150,12 @@ impl Shell for Session {
 /// Formats a result set as OpenMLDB does: a ruled table followed by the row count.
 fn result_set(columns: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> Answer {
     let mut table = Table::new(columns);
-    let count = rows.into_iter().map(|row| table.push(row)).count();
+    let mut count = 0_usize;
+    for row in rows {
+        table.push(row);
+        count += 1;
+    }
+
     let parts = vec![
         AnswerPart::Ruled(table),
         AnswerPart::Line(String::new()),
@@ -158,12 +169,13 @@ struct Keywords;
 impl CompletionSource for Keywords {
     fn next_words(&self, words: &[&str]) -> Vec<String> {
         let statements = "show table status like,show tables,show databases,show components,show jobs from nameserver,show create table,use,desc,create database,create table,drop database,drop table";
+
         let next = statements.split(',').filter_map(|statement| {
             let mut keywords = statement.split(' ');
-            words
-                .iter()
-                .all(|word| keywords.next().is_some_and(|it| it.eq_ignore_ascii_case(word)))
-                .then(|| keywords.next())?
+            let is_prefix = words.iter().all(|word| {
+                keywords.next().is_some_and(|keyword| keyword.eq_ignore_ascii_case(word))
+            });
+            if is_prefix { keywords.next() } else { None }
         });
         next.map(str::to_owned).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
@@ -184,7 +196,7 @@ pub(crate) fn fuzz(text: &str) {
             let printed = create::format(&table.table);
             let again = parse(printed.trim_end_matches(';'));
             assert!(
-                matches!(&again, Ok(statement::Statement::CreateTable { table: it, .. }) if it.table == table.table),
+                matches!(&again, Ok(statement::Statement::CreateTable { table: copy, .. }) if copy.table == table.table),
                 "{printed}: {again:?}"
             );
         }

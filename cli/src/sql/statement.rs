@@ -103,9 +103,11 @@ const COUNTERPARTS: [(&str, &str); 19] = [
     ("show deployments", "Stela has no deployments"),
 ];
 
+/// Parses the tokens of one statement, without its semicolon.
 pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
     let cursor = &mut Cursor(tokens);
     let database = |cursor: &mut Cursor<'_>| cursor.text("the name of a database");
+
     let statement = if cursor.keywords("exit") || cursor.keywords("quit") {
         Statement::Exit
     } else if cursor.keywords("show components") {
@@ -131,7 +133,8 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
         let if_exists = cursor.keywords("if exists");
         Statement::DropDatabase { name: database(cursor)?, if_exists }
     } else if cursor.keywords("create table") {
-        let (if_not_exists, name) = (cursor.keywords("if not exists"), table_name(cursor)?);
+        let if_not_exists = cursor.keywords("if not exists");
+        let name = table_name(cursor)?;
         Statement::CreateTable {
             table: Box::new(create::parse(cursor, &name.name)?),
             name,
@@ -141,11 +144,12 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
         let if_exists = cursor.keywords("if exists");
         Statement::DropTable { name: table_name(cursor)?, if_exists }
     } else {
-        let known = COUNTERPARTS.iter().find(|(keywords, _)| cursor.keywords(keywords));
-        let other = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
-        let remedy = known.map_or(other, |(_, counterpart)| counterpart);
+        let entry = COUNTERPARTS.iter().find(|(keywords, _)| cursor.keywords(keywords));
+        let general_remedy = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
+        let remedy = entry.map_or(general_remedy, |(_, counterpart)| counterpart);
         return Err(UnsupportedStatement { remedy }.into());
     };
+
     if cursor.0.is_empty() { Ok(statement) } else { Err(cursor.error("the end of the statement")) }
 }
 

@@ -32,14 +32,17 @@ pub(crate) fn like(text: &str, pattern: &str) -> bool {
     let text: Vec<char> = text.chars().collect();
     let mut reached = vec![false; text.len() + 1];
     reached[0] = true;
-    for p in pattern.chars() {
-        if p == '%' {
-            let first = reached.iter().position(|r| *r).unwrap_or(reached.len());
+
+    for symbol in pattern.chars() {
+        if symbol == '%' {
+            let first = reached.iter().position(|is_reached| *is_reached).unwrap_or(reached.len());
             reached[first..].fill(true);
             continue;
         }
-        for at in (0..text.len()).rev() {
-            reached[at + 1] = reached[at] && (p == '_' || p == text[at]);
+
+        // Going backwards reads each entry before it is overwritten.
+        for i in (0..text.len()).rev() {
+            reached[i + 1] = reached[i] && (symbol == '_' || symbol == text[i]);
         }
         reached[0] = false;
     }
@@ -48,7 +51,7 @@ pub(crate) fn like(text: &str, pattern: &str) -> bool {
 
 pub(super) fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
     let name = |row: &pb::TableRow| {
-        row.table.as_ref().map(|t| (t.db.clone(), t.name.clone())).unwrap_or_default()
+        row.table.as_ref().map(|table| (table.db.clone(), table.name.clone())).unwrap_or_default()
     };
     tables.retain(|row| like(&name(row).0, pattern));
     tables.sort_by_cached_key(|row| std::cmp::Reverse(name(row)));
@@ -57,25 +60,32 @@ pub(super) fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
 
 fn cells(row: &pb::TableRow) -> Vec<Cell> {
     let table = row.table.clone().unwrap_or_default();
+
     // All replicas have the same rows, so one per partition is counted: the leader if it is known.
-    let representatives = row.partitions.iter().filter_map(|p| {
-        let known = p.replicas.iter().filter(|r| r.known);
-        known.max_by_key(|r| (r.leader && r.alive, r.offset))
+    let representatives = row.partitions.iter().filter_map(|partition| {
+        let reporting = partition.replicas.iter().filter(|replica| replica.known);
+        reporting.max_by_key(|replica| (replica.leader && replica.alive, replica.offset))
     });
     let sum = |field: fn(&pb::ReplicaRow) -> u64| {
         Cell::number(representatives.clone().map(field).sum::<u64>())
     };
-    let dead = row.partitions.iter().flat_map(|p| &p.replicas).filter(|r| !r.alive).count();
+    let dead = row
+        .partitions
+        .iter()
+        .flat_map(|partition| &partition.replicas)
+        .filter(|replica| !replica.alive)
+        .count();
     let count = |n: usize| Cell::number(u64::try_from(n).unwrap_or(u64::MAX));
+
     vec![
         Cell::number(table.tid),
         Cell::text(table.name),
         // An empty cell would shift the others.
         Cell::text(if table.db.is_empty() { "-".into() } else { table.db }),
         Cell::text("memory"),
-        sum(|r| r.record_cnt),
-        sum(|r| r.memory),
-        sum(|r| r.disk),
+        sum(|replica| replica.record_cnt),
+        sum(|replica| replica.memory),
+        sum(|replica| replica.disk),
         count(row.partitions.len()),
         count(dead),
         Cell::number(table.replica_num),
@@ -87,15 +97,17 @@ fn cells(row: &pb::TableRow) -> Vec<Cell> {
 }
 
 fn warnings(row: &pb::TableRow) -> String {
-    let mut all = Vec::new();
+    let mut warnings = Vec::new();
     for partition in &row.partitions {
         if !partition.serving {
-            all.push(format!("pid={},nobody_serves", partition.pid));
+            warnings.push(format!("pid={},nobody_serves", partition.pid));
         }
-        let dead = partition.replicas.iter().filter(|r| !r.alive);
-        all.extend(dead.map(|r| format!("pid={},{},not_alive", partition.pid, r.endpoint)));
+        let dead = partition.replicas.iter().filter(|replica| !replica.alive);
+        warnings.extend(
+            dead.map(|replica| format!("pid={},{},not_alive", partition.pid, replica.endpoint)),
+        );
     }
-    all.join(";")
+    warnings.join(";")
 }
 
 #[cfg(test)]

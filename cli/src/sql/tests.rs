@@ -64,8 +64,8 @@ fn mutated_definitions_are_rejected_or_round_trip() {
     let valid = "create table `a\\`b` ( k string not null , `index` bigint default - 1 . 5 , index by_k ( key = ( k , `index` ) , ts = `index` , \
         time_unit = 's' , ttl_type = absorlat , ttl = ( 90s , 3 ) ) ) options ( distribution = [ ( 'a' , [ 'b' ] ) ] , sync = 'interval:5' )";
     parsed(valid).unwrap();
-    let (words, mut random): (Vec<&str>, _) =
-        (valid.split(' ').collect(), StdRng::seed_from_u64(50));
+    let words: Vec<&str> = valid.split(' ').collect();
+    let mut random = StdRng::seed_from_u64(50);
     for _ in 0..20_000 {
         let mut mutated = words.clone();
         for _ in 0..random.random_range(0..4) {

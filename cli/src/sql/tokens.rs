@@ -29,6 +29,8 @@ pub(super) fn tokenize(mut text: &str) -> Result<Vec<Token>, Unterminated> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
+
+        // Each branch consumes one token, comment or stretch of whitespace, and yields the remaining text.
         text = if first.is_whitespace() {
             text.trim_start()
         } else if text.starts_with("--") || first == '#' {
@@ -53,10 +55,12 @@ pub(super) fn tokenize(mut text: &str) -> Result<Vec<Token>, Unterminated> {
 
 /// Returns the content up to the closing quote, and what follows it. A backslash escapes the quote and itself.
 fn quoted(text: &str, quote: char) -> Result<(String, &str), Unterminated> {
-    let (mut content, mut chars) = (String::new(), text.char_indices().peekable());
-    while let Some((at, c)) = chars.next() {
+    let mut content = String::new();
+    let mut chars = text.char_indices().peekable();
+
+    while let Some((offset, c)) = chars.next() {
         match c {
-            _ if c == quote => return Ok((content, &text[at + 1..])),
+            _ if c == quote => return Ok((content, &text[offset + 1..])),
             '\\' => content.push(
                 chars.next_if(|(_, next)| [quote, '\\'].contains(next)).map_or(c, |(_, next)| next),
             ),
@@ -79,18 +83,20 @@ impl Cursor<'_> {
     pub(super) fn keywords(&mut self, keywords: &str) -> bool {
         let mut rest = self.0.iter();
         let is_next = |keyword| matches!(rest.next(), Some(Token::Word(word)) if word.eq_ignore_ascii_case(keyword));
-        let found = keywords.split(' ').all(is_next);
-        if found {
+        let is_match = keywords.split(' ').all(is_next);
+        if is_match {
             self.0 = rest.as_slice();
         }
-        found
+        is_match
     }
 
     /// Consumes this symbol, if it comes next.
     pub(super) fn symbol(&mut self, symbol: char) -> bool {
-        let found = self.0.first() == Some(&Token::Symbol(symbol));
-        self.0 = &self.0[usize::from(found)..];
-        found
+        let is_match = self.0.first() == Some(&Token::Symbol(symbol));
+        if is_match {
+            self.0 = &self.0[1..];
+        }
+        is_match
     }
 
     pub(super) fn expect(&mut self, symbol: char) -> Result<()> {
@@ -125,13 +131,13 @@ impl Cursor<'_> {
     }
 
     pub(super) fn error(&self, expected: &str) -> anyhow::Error {
-        let found = match self.0.first() {
+        let actual = match self.0.first() {
             None => return UnexpectedEnd { expected: expected.to_owned() }.into(),
             Some(Token::Symbol(symbol)) => format!("'{symbol}'"),
             Some(Token::Word(text) | Token::Name(text) | Token::String(text)) => {
                 format!("'{}'", crate::print::quoted(text, 60))
             }
         };
-        anyhow!("syntax error: expected {expected}, found {found}")
+        anyhow!("syntax error: expected {expected}, found {actual}")
     }
 }

@@ -13,7 +13,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addreplica tid pid endpoint"],
         &["addreplica 1 0 127.0.0.1:9527"],
         &[],
-        |s, args, _| Box::pin(forward::addreplica(s, args)),
+        |session, args, _| Box::pin(forward::addreplica(session, args)),
     ),
     Command::new(
         "changerole",
@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["changerole tid pid role"],
         &["changerole 1 0 leader"],
         &[],
-        |s, args, _| Box::pin(forward::changerole(s, args)),
+        |session, args, _| Box::pin(forward::changerole(session, args)),
     ),
     Command::new(
         "count",
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["count tid pid key [col_name] [filter_expired_data]"],
         &["count 1 0 key1"],
         &[],
-        |s, args, _| Box::pin(data::count(s, args)),
+        |session, args, _| Box::pin(data::count(session, args)),
     ),
     Command::new(
         "delreplica",
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["delreplica tid pid endpoint"],
         &["delreplica 1 0 127.0.0.1:9527"],
         &[],
-        |s, args, _| Box::pin(forward::delreplica(s, args)),
+        |session, args, _| Box::pin(forward::delreplica(session, args)),
     ),
     Command::new(
         "delete",
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["delete tid pid key [col_name]"],
         &["delete 1 0 key1"],
         &[],
-        |s, args, _| Box::pin(data::delete(s, args)),
+        |session, args, _| Box::pin(data::delete(session, args)),
     ),
     Command::new(
         "deleteindex",
@@ -53,11 +53,16 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["deleteindex tid pid index_name"],
         &["deleteindex 1 0 idx1"],
         &[],
-        |s, args, _| Box::pin(forward::deleteindex(s, args)),
+        |session, args, _| Box::pin(forward::deleteindex(session, args)),
     ),
-    Command::new("drop", "drop table", &["drop tid pid"], &["drop 1 0"], &[], |s, args, _| {
-        Box::pin(load::drop(s, args))
-    }),
+    Command::new(
+        "drop",
+        "drop table",
+        &["drop tid pid"],
+        &["drop 1 0"],
+        &[],
+        |session, args, _| Box::pin(load::drop(session, args)),
+    ),
     Command::new("exit", "exit client", &["exit"], &["exit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
         "gettablestatus",
@@ -65,7 +70,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["gettablestatus [tid pid]"],
         &["gettablestatus 1 0"],
         &[],
-        |s, args, _| Box::pin(status::gettablestatus(s, args)),
+        |session, args, _| Box::pin(status::gettablestatus(session, args)),
     ),
     Command::new(
         "getfollower",
@@ -73,7 +78,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["getfollower tid pid"],
         &["getfollower 1 0"],
         &[],
-        |s, args, _| Box::pin(status::getfollower(s, args)),
+        |session, args, _| Box::pin(status::getfollower(session, args)),
     ),
     Command::new(
         "help",
@@ -89,7 +94,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["loadtable table_name tid pid ttl segment_cnt is_leader"],
         &["loadtable table1 1 0 144000 8 true"],
         &[],
-        |s, args, _| Box::pin(load::loadtable(s, args)),
+        |session, args, _| Box::pin(load::loadtable(session, args)),
     ),
     Command::new(
         "man",
@@ -105,7 +110,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["makesnapshot tid pid"],
         &["makesnapshot 1 0"],
         &[],
-        |s, args, _| Box::pin(snapshot::makesnapshot(s, args)),
+        |session, args, _| Box::pin(snapshot::makesnapshot(session, args)),
     ),
     Command::new(
         "pausesnapshot",
@@ -113,7 +118,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["pausesnapshot tid pid"],
         &["pausesnapshot 1 0"],
         &[],
-        |s, args, _| Box::pin(snapshot::pausesnapshot(s, args)),
+        |session, args, _| Box::pin(snapshot::pausesnapshot(session, args)),
     ),
     Command::new("quit", "exit client", &["quit"], &["quit"], &[], |_, _, _| ready_answer(exit())),
     Command::new(
@@ -122,7 +127,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["recoversnapshot tid pid"],
         &["recoversnapshot 1 0"],
         &[],
-        |s, args, _| Box::pin(snapshot::recoversnapshot(s, args)),
+        |session, args, _| Box::pin(snapshot::recoversnapshot(session, args)),
     ),
     Command::new(
         "sendsnapshot",
@@ -130,7 +135,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["sendsnapshot tid pid endpoint"],
         &["sendsnapshot 1 0 127.0.0.1:9527"],
         &[],
-        |s, args, _| Box::pin(snapshot::sendsnapshot(s, args)),
+        |session, args, _| Box::pin(snapshot::sendsnapshot(session, args)),
     ),
     Command::new(
         "setexpire",
@@ -138,7 +143,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["setexpire tid pid is_expire"],
         &["setexpire 1 0 true"],
         &[],
-        |s, args, _| Box::pin(table::setexpire(s, args)),
+        |session, args, _| Box::pin(table::setexpire(session, args)),
     ),
     Command::new(
         "showschema",
@@ -146,7 +151,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showschema tid pid"],
         &["showschema 1 0"],
         &[],
-        |s, args, _| Box::pin(table::showschema(s, args)),
+        |session, args, _| Box::pin(table::showschema(session, args)),
     ),
     Command::new(
         "setttl",
@@ -154,7 +159,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["setttl tid pid ttl_type ttl [index_name]"],
         &["setttl 1 0 absolute 10"],
         &[],
-        |s, args, _| Box::pin(forward::setttl(s, args)),
+        |session, args, _| Box::pin(forward::setttl(session, args)),
     ),
     Command::unlisted("connectzk", |_, _, _| {
         ready_answer(Answer::failed("Fail to connect zk").because(NO_ZOOKEEPER))

@@ -29,9 +29,10 @@ pub(super) async fn count(session: &Session, args: &[&str]) -> Answer {
         Err(error) => return Answer::error(&error),
     };
     let (tid, pid) = match parse_partition(parsed.tid, parsed.pid) {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     match count_rows(session, tid, pid, parsed).await {
         Ok(count) => Answer::done(format!("count: {count}")),
         // The key belongs to another partition than the one the operator chose, so this one has no rows for it.
@@ -55,24 +56,29 @@ async fn count_rows(
         from: pb::ReadFrom::Any.into(),
         ..Default::default()
     };
-    Ok(session.call_tablet(async |mut c| c.count(request).await).await?.count)
+    Ok(session.call_tablet(async |mut client| client.count(request).await).await?.count)
 }
 
+/// Parses the arguments of `count`, which are either all named or all positional.
 fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
         _ => Err(anyhow!(INVALID_FILTER_FLAG)),
     };
+
     if let Some(pairs) = Pairs::read(args, "tid") {
         let pairs = pairs.map_err(|()| anyhow!(COUNT_USAGE))?;
-        let need = |key: &str| {
+        let required = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("count format error: {key} does not exist!"))
         };
-        let (tid, pid, key) = (need("tid")?, need("pid")?, need("key")?);
+        let tid = required("tid")?;
+        let pid = required("pid")?;
+        let key = required("key")?;
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
         return Ok(CountArgs { tid, pid, key, index: pairs.get("index_name"), filter });
     }
+
     match *args {
         [tid, pid, key] => Ok(CountArgs { tid, pid, key, index: None, filter: false }),
         [tid, pid, key, word @ ("true" | "false")] => {
@@ -91,9 +97,10 @@ fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
 pub(super) async fn delete(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, key, rest @ ..] = args else { return Answer::failed("Bad delete format") };
     let (tid, pid) = match parse_partition(tid, pid) {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let deleted = match delete_rows(session, tid, pid, key, rest.first().copied()).await {
         Err(e) if e.code == Code::WrongPartition => Ok(()),
         deleted => deleted,
@@ -117,7 +124,7 @@ async fn delete_rows(
         dimensions: vec![pb::Dimension { index, key }],
         ..Default::default()
     };
-    session.call_tablet(async |mut c| c.delete(request).await).await.map(drop)
+    session.call_tablet(async |mut client| client.delete(request).await).await.map(drop)
 }
 
 /// Returns the number of the index with this name, or of the default index.
@@ -128,11 +135,13 @@ async fn index_of(
     name: Option<&str>,
 ) -> Result<u32, Refusal> {
     let table = table::definition(session, tid, pid).await?;
-    let found = match name {
+    let position = match name {
         Some(name) => table.index(name),
         None => table.first_index(),
     };
-    found.and_then(|at| u32::try_from(at).ok()).ok_or_else(|| Code::IndexNotFound.into())
+    position
+        .and_then(|position| u32::try_from(position).ok())
+        .ok_or_else(|| Code::IndexNotFound.into())
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const SETTTL_USAGE: &str = "Bad setttl format, eg setttl tid pid type ttl [index
 pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, role, rest @ ..] = args else { return Answer::failed("Bad changerole format") };
     let (tid, pid) = match parse_partition(tid, pid) {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
     let leads = match *role {
@@ -30,6 +30,8 @@ pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
         "follower" => false,
         _ => return Answer::failed("role must be leader or follower"),
     };
+
+    // The term is validated but not used, because the nameservers assign epochs.
     match rest.first().map(|term| unsigned::<u64>(term)) {
         Some(None) => Answer::failed("Invalid args, termid should be uint64_t"),
         _ => change_role(session, tid, pid, leads).await,
@@ -41,8 +43,9 @@ async fn nameservers(session: &Session) -> Result<(Admin, String)> {
     let mut tablet = session.connect().await?;
     let identity = tablet.identity(pb::IdentityRequest {}).await;
     let identity = identity.map_err(|e| anyhow!("{}", e.message()))?.into_inner();
+
     let options = Options {
-        cluster: Some(identity.cluster).filter(|c| !c.is_empty()),
+        cluster: Some(identity.cluster).filter(|name| !name.is_empty()),
         timeout: session.timeout,
         ..Options::new(identity.nameservers)
     };
@@ -66,9 +69,10 @@ fn answer(result: Result<ns::WriteReply, Refusal>, ok: &str, failed: &str) -> An
 async fn change_role(session: &Session, tid: u32, pid: u32, leads: bool) -> Answer {
     let failed = if leads { "Fail to change leader" } else { "Fail to change follower" };
     let (admin, endpoint) = match nameservers(session).await {
-        Ok(known) => known,
+        Ok(connection) => connection,
         Err(cause) => return Answer::failed(failed).because(format!("{cause:#}")),
     };
+
     let is_leader = match admin.leads(tid, pid, &endpoint).await {
         Ok(is_leader) => is_leader,
         Err(refusal) => return Answer::failed(failed).because(refusal.text),
@@ -76,6 +80,8 @@ async fn change_role(session: &Session, tid: u32, pid: u32, leads: bool) -> Answ
     if is_leader == leads {
         return Answer::done("ChangeRole ok");
     }
+
+    // Without a candidate, the nameservers choose the next leader.
     let to = if leads { endpoint.as_str() } else { "" };
     answer(admin.hand_over(tid, pid, to).await, "ChangeRole ok", failed)
 }
@@ -122,12 +128,13 @@ async fn del_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
 
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, rest @ ..] = args else { return Answer::failed(SETTTL_USAGE) };
-    let read = match (unsigned(tid), unsigned::<u32>(pid)) {
+    let parsed = match (unsigned(tid), unsigned::<u32>(pid)) {
         (Some(tid), Some(_)) => parse_ttl(rest).map(|(ttl, index)| (tid, ttl, index)),
         _ if rest.len() < 2 => Err(SETTTL_USAGE),
         _ => Err("Invalid args tid and pid should be uint32_t"),
     };
-    match read {
+
+    match parsed {
         Ok((tid, ttl, index)) => set_ttl(session, tid, ttl, index).await,
         Err(text) => Answer::failed(text),
     }

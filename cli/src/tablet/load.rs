@@ -15,7 +15,7 @@ pub(super) async fn loadtable(session: &Session, args: &[&str]) -> Answer {
         Ok(request) => request,
         Err(text) => return Answer::failed(text),
     };
-    match session.call_tablet(async |mut c| c.load_table(request).await).await {
+    match session.call_tablet(async |mut client| client.load_table(request).await).await {
         Ok(_) => Answer::done("LoadTable ok"),
         Err(Refusal { code, text }) => {
             Answer::failed(format!("Fail to LoadTable: ReturnCode[{}]{text}", code as i32))
@@ -31,10 +31,12 @@ fn read(args: &[&str]) -> Result<pb::LoadTableRequest, &'static str> {
         Some(&"false") => false,
         Some(_) => return Err(LOAD_USAGE),
     };
-    let numbers = (unsigned(tid), unsigned(pid), unsigned::<u64>(ttl), unsigned::<u32>(segments));
-    let (Some(tid), Some(pid), Some(_), Some(_)) = numbers else {
-        return Err("Bad LoadTable format");
-    };
+
+    let invalid = "Bad LoadTable format";
+    let tid = unsigned(tid).ok_or(invalid)?;
+    let pid = unsigned(pid).ok_or(invalid)?;
+    unsigned::<u64>(ttl).ok_or(invalid)?;
+    unsigned::<u32>(segments).ok_or(invalid)?;
     Ok(pb::LoadTableRequest { tid, pid, name: (*name).into(), leader })
 }
 
@@ -43,10 +45,11 @@ pub(super) async fn drop(session: &Session, args: &[&str]) -> Answer {
         return Answer::failed("Bad drop command, you should input like 'drop tid pid' ");
     };
     let (tid, pid) = match parse_partition(tid, pid) {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let request = pb::ReplicaRequest { tid, pid };
-    let dropped = session.call_tablet(async |mut c| c.drop_replica(request).await).await;
+    let dropped = session.call_tablet(async |mut client| client.drop_replica(request).await).await;
     one_line_answer(dropped, "Drop table ok", "Fail to drop table")
 }

@@ -57,6 +57,7 @@ impl Session {
             causes.dedup();
             anyhow!("Fail to connect {}{}", self.endpoint, causes.concat())
         };
+
         let endpoint =
             Endpoint::from_shared(format!("http://{}", self.endpoint)).map_err(failed)?;
         let endpoint =
@@ -72,6 +73,7 @@ impl Session {
     ) -> Result<R, Refusal> {
         let rpc_failed = |text: String| Refusal::new(Code::RpcFailed, text);
         let client = self.connect().await.map_err(|e| rpc_failed(format!("{e:#}")))?;
+
         let reply = match call(client).await {
             Ok(reply) => reply.into_inner(),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -148,13 +150,16 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
             usage,
         );
     }
+
     let endpoint = flags.text("endpoint").to_owned();
     if endpoint.is_empty() {
         return shell::start_failed(&options, "Start failed! not set endpoint", None);
     }
+
     if options.command.is_none() && options.interactive && !options.style.json {
         print_stdout(&format!("Welcome to openmldb with version {VERSION}-stela\n"));
     }
+
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => return fail(&format!("cannot start: {e}; see ulimit -n"), 1),

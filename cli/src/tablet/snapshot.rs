@@ -10,48 +10,51 @@ const REPLY_MARGIN_MS: u64 = 1000;
 
 pub(super) async fn makesnapshot(session: &Session, args: &[&str]) -> Answer {
     let (tid, pid) = match partition_args(args, "Bad MakeSnapshot format") {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let request = pb::MakeSnapshotRequest { tid, pid };
-    let made = session.call_tablet(async |mut c| c.make_snapshot(request).await).await;
-    one_line_answer(made, "MakeSnapshot ok", "Fail to MakeSnapshot")
+    let result = session.call_tablet(async |mut client| client.make_snapshot(request).await).await;
+    one_line_answer(result, "MakeSnapshot ok", "Fail to MakeSnapshot")
 }
 
 pub(super) async fn pausesnapshot(session: &Session, args: &[&str]) -> Answer {
     let (tid, pid) = match partition_args(args, "Bad PauseSnapshot format") {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let request = pb::ReplicaRequest { tid, pid };
-    let paused = session.call_tablet(async |mut c| c.pause_snapshot(request).await).await;
+    let paused = session.call_tablet(async |mut client| client.pause_snapshot(request).await).await;
     one_line_answer(paused, "PauseSnapshot ok", "Fail to PauseSnapshot")
 }
 
 pub(super) async fn recoversnapshot(session: &Session, args: &[&str]) -> Answer {
     let (tid, pid) = match partition_args(args, "Bad RecoverSnapshot format") {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let request = pb::ReplicaRequest { tid, pid };
-    let recovered = session.call_tablet(async |mut c| c.recover_snapshot(request).await).await;
+    let recovered =
+        session.call_tablet(async |mut client| client.recover_snapshot(request).await).await;
     one_line_answer(recovered, "RecoverSnapshot ok", "Fail to RecoverSnapshot")
 }
 
 pub(super) async fn sendsnapshot(session: &Session, args: &[&str]) -> Answer {
     let usage = "Bad SendSnapshot format";
-    let (both, Some(endpoint)) = (partition_args(args, usage), args.get(2)) else {
-        return Answer::failed(usage);
-    };
-    let (tid, pid) = match both {
-        Ok(both) => both,
+    let Some(endpoint) = args.get(2) else { return Answer::failed(usage) };
+    let (tid, pid) = match partition_args(args, usage) {
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let timeout_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX);
     let wait_ms =
         u32::try_from(timeout_ms.saturating_sub(REPLY_MARGIN_MS).max(1)).unwrap_or(u32::MAX);
     let request = pb::SendSnapshotRequest { tid, pid, endpoint: (*endpoint).into(), wait_ms };
-    let sent = session.call_tablet(async |mut c| c.send_snapshot(request).await).await;
+    let sent = session.call_tablet(async |mut client| client.send_snapshot(request).await).await;
     one_line_answer(sent, "SendSnapshot ok", "Fail to SendSnapshot")
 }
 

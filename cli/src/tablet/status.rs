@@ -6,17 +6,20 @@ use super::{Session, parse_partition};
 use crate::print::{Answer, Cell, Layout, Table};
 
 pub(super) async fn gettablestatus(session: &Session, args: &[&str]) -> Answer {
-    let one = match args {
+    let partition = match args {
         [] => None,
         [tid, pid] => match parse_partition(tid, pid) {
-            Ok(one) => Some(one),
+            Ok(partition) => Some(partition),
             Err(text) => return Answer::failed(text),
         },
         _ => return Answer::failed("Bad gettablestatus format"),
     };
-    let request =
-        pb::GetTableStatusRequest { tid: one.map(|(tid, _)| tid), pid: one.map(|(_, pid)| pid) };
-    match session.call_tablet(async |mut c| c.get_table_status(request).await).await {
+
+    let request = pb::GetTableStatusRequest {
+        tid: partition.map(|(tid, _)| tid),
+        pid: partition.map(|(_, pid)| pid),
+    };
+    match session.call_tablet(async |mut client| client.get_table_status(request).await).await {
         Ok(reply) => Answer::table(status_table(reply.rows, session.layout)),
         Err(e) => Answer::failed(format!("gettablestatus failed, error msg: {}", e.text)),
     }
@@ -36,29 +39,36 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
         "compress_type",
     ];
     columns.extend((layout == Layout::Current).then_some("skiplist_height"));
-    rows.sort_by_key(|r| (r.tid, r.pid));
+
+    rows.sort_by_key(|replica| (replica.tid, replica.pid));
     let details = ["record_cnt", "key_cnt", "mapped", "loaded"];
     let mut table = Table::new(&columns).with_details(&details);
-    for r in rows {
-        let loading = r.state == "kTableLoading";
-        let state = if loading { format!("{} {}%", r.state, r.loaded) } else { r.state.clone() };
+
+    for replica in rows {
+        let loading = replica.state == "kTableLoading";
+        let state = if loading {
+            format!("{} {}%", replica.state, replica.loaded)
+        } else {
+            replica.state.clone()
+        };
         let mut row = vec![
-            Cell::number(r.tid),
-            Cell::number(r.pid),
-            Cell::number(r.offset),
-            Cell::text(if r.leading { "kTableLeader" } else { "kTableFollower" }),
-            Cell { text: state, json: r.state.into() },
-            Cell::true_false(r.enable_expire),
+            Cell::number(replica.tid),
+            Cell::number(replica.pid),
+            Cell::number(replica.offset),
+            Cell::text(if replica.leading { "kTableLeader" } else { "kTableFollower" }),
+            Cell { text: state, json: replica.state.into() },
+            Cell::true_false(replica.enable_expire),
             // The TTL of the first index. OpenMLDB prints a constant in this column and the next.
-            Cell::text(if r.ttl.is_empty() { "0min" } else { &r.ttl }),
+            Cell::text(if replica.ttl.is_empty() { "0min" } else { &replica.ttl }),
             Cell::seconds(0),
-            Cell::bytes(r.memory),
+            Cell::bytes(replica.memory),
             Cell::text("kNoCompress"),
         ];
+
         // Stela has no skip lists.
         row.extend((layout == Layout::Current).then(|| Cell::number(0u64)));
-        row.extend([r.record_cnt, r.key_cnt, r.mapped].map(Cell::number));
-        row.push(Cell::optional_number(loading.then_some(r.loaded)));
+        row.extend([replica.record_cnt, replica.key_cnt, replica.mapped].map(Cell::number));
+        row.push(Cell::optional_number(loading.then_some(replica.loaded)));
         table.push(row);
     }
     table
@@ -67,11 +77,12 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
 pub(super) async fn getfollower(session: &Session, args: &[&str]) -> Answer {
     let [tid, pid, ..] = args else { return Answer::failed("Bad get follower format") };
     let (tid, pid) = match parse_partition(tid, pid) {
-        Ok(both) => both,
+        Ok(partition) => partition,
         Err(text) => return Answer::failed(text),
     };
+
     let request = pb::GetFollowerRequest { tid, pid };
-    match session.call_tablet(async |mut c| c.get_follower(request).await).await {
+    match session.call_tablet(async |mut client| client.get_follower(request).await).await {
         Ok(reply) => Answer::table(follower_table(tid, pid, reply)),
         Err(e) => Answer::failed(format!("get failed, error msg: {}", e.text)),
     }
@@ -80,10 +91,11 @@ pub(super) async fn getfollower(session: &Session, args: &[&str]) -> Answer {
 fn follower_table(tid: u32, pid: u32, mut reply: pb::GetFollowerReply) -> Table {
     reply.followers.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     let mut table = Table::new(&["#", "tid", "pid", "leader_offset", "follower", "offset"]);
+
     // Unlike in other tables, rows are numbered from 0.
-    for (at, follower) in (0u64..).zip(reply.followers) {
+    for (number, follower) in (0u64..).zip(reply.followers) {
         table.push(vec![
-            Cell::number(at),
+            Cell::number(number),
             Cell::number(tid),
             Cell::number(pid),
             Cell::number(reply.leader_offset),
