@@ -50,23 +50,28 @@ fn common(flags: &Flags) -> Result<Common, FlagError> {
         "" => Err(FlagError::new(format!("--{name} is missing: give it as --{name}={example}"))),
         text => Ok(text.to_owned()),
     };
+
     let endpoint = required("endpoint", "ip:port")?;
-    let list = "a:port,b:port,c:port, the list of all nameservers";
-    let list = if flags.is_given("zk_cluster") {
-        format!("{list} (--zk_cluster is for clients)")
+    let example = "a:port,b:port,c:port, the list of all nameservers";
+    let example = if flags.is_given("zk_cluster") {
+        format!("{example} (--zk_cluster is for clients)")
     } else {
-        list.into()
+        example.into()
     };
-    required("nameservers", &list)?;
+    required("nameservers", &example)?;
     let nameservers = flags.list("nameservers");
     let listen = Some(flags.text("listen").to_owned()).filter(|text| !text.is_empty());
+
     let invalid = |reason: endpoint::EndpointError| {
         FlagError::new(format!("{reason}; correct --endpoint, --listen and --nameservers"))
     };
     for endpoint in nameservers.iter().chain([&endpoint]) {
         endpoint::check(endpoint).map_err(invalid)?;
     }
-    listen.iter().try_for_each(|listen| endpoint::check_listen(listen)).map_err(invalid)?;
+    if let Some(listen) = &listen {
+        endpoint::check_listen(listen).map_err(invalid)?;
+    }
+
     let dir = PathBuf::from(required("db_root_path", "a directory of its own")?);
     let cluster = flags.cluster()?.unwrap_or(DEFAULT_CLUSTER).to_owned();
     Ok(Common { endpoint, listen, nameservers, dir, cluster })
@@ -91,10 +96,12 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     config.bootstrap = flags.boolean("bootstrap");
     config.preloads_tables = flags.boolean("preload_tables");
     config.diagnose = Some(crate::admin::doctor::diagnose);
+
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);
     config.silence_ms =
         flags.is_given("tablet_silence_timeout").then(|| flags.number("tablet_silence_timeout"));
+
     let round_trip = flags.number("nameserver_round_trip_ms");
     if round_trip > LONGEST_ROUND_TRIP_MS {
         return Err(FlagError::new(format!(
@@ -103,23 +110,28 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     }
     config.raft = config.raft.with_round_trip(round_trip);
     config.raft.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.raft.segment_bytes);
+
     config.replace_after_ms = flags.number("replace_after").saturating_mul(60_000);
     config.drop_keep_ms = flags.number("drop_keep").saturating_mul(60_000);
     config.starts_with_majority = flags.text("default_min_insync") == "majority";
+
     config.min_password = usize::try_from(flags.number("min_password")).unwrap_or(usize::MAX);
     config.guard = guard(flags, &config.cluster)?;
     super::initial_access::configure(&mut config, flags)?;
     Ok(config)
 }
 
+/// Builds the guard of a server, which holds its credentials and its limits on requests.
 fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     let guard = credentials::guard(cluster, |name| flags.text(name).to_owned());
     let guard = guard.map_err(|error| FlagError::new(format!("{error:#}")))?;
-    let origins = Some(flags.list("cors")).filter(|_| flags.is_given("cors")).unwrap_or_default();
+
+    let origins = if flags.is_given("cors") { flags.list("cors") } else { Vec::new() };
     guard
         .browsers
         .allow_origins(&origins)
         .map_err(|reason| FlagError::new(format!("invalid --cors: {reason}")))?;
+
     let buffer_mb = usize::try_from(flags.number("max_buffer_mb")).unwrap_or(usize::MAX);
     if !(32..=1 << 20).contains(&buffer_mb) {
         return Err(FlagError::new(format!(
@@ -127,34 +139,42 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
         )));
     }
     guard.budget.set_limit(buffer_mb << 20);
-    let query_timeout = flags.number("query_timeout");
-    if !(1..=86_400).contains(&query_timeout) {
-        return Err(FlagError::new(format!(
-            "--query_timeout must be between 1 and 86400 seconds, not {query_timeout}"
-        )));
-    }
-    guard.budget.set_query_timeout(Duration::from_secs(query_timeout));
-    let idle = flags.number("http_idle_timeout");
-    if !(1..=86_400).contains(&idle) {
-        return Err(FlagError::new(format!(
-            "--http_idle_timeout must be between 1 and 86400 seconds, not {idle}"
-        )));
-    }
-    *guard.http_idle_timeout.write() = Duration::from_secs(idle);
+
+    guard.budget.set_query_timeout(timeout(flags, "query_timeout")?);
+    let idle_timeout = timeout(flags, "http_idle_timeout")?;
+    *guard.http_idle_timeout.write() = idle_timeout;
+
     let age = flags.number("access_policy_max_age");
     guard.policy_freshness.set_max_age((age > 0).then(|| Duration::from_secs(age)));
     Ok(Arc::new(guard))
 }
 
+/// Reads a timeout of at least one second and at most one day.
+fn timeout(flags: &Flags, name: &str) -> Result<Duration, FlagError> {
+    match flags.number(name) {
+        seconds @ 1..=86_400 => Ok(Duration::from_secs(seconds)),
+        seconds => Err(FlagError::new(format!(
+            "--{name} must be between 1 and 86400 seconds, not {seconds}"
+        ))),
+    }
+}
+
 /// Returns notes for the operator about flags that are ignored or overridden.
 pub(super) fn notes(flags: &Flags) -> Vec<String> {
+    let mut notes = Vec::new();
+
     let foreign = flags.openmldb_only();
-    let ignored = (!foreign.is_empty())
-        .then(|| format!("ignoring flags that only OpenMLDB uses: {}", foreign.join(", ")));
+    if !foreign.is_empty() {
+        notes.push(format!("ignoring flags that only OpenMLDB uses: {}", foreign.join(", ")));
+    }
+
     let requested = flags.number("tablet_heartbeat_timeout");
-    let shortened = (requested > MAX_LEASE_MS)
-        .then(|| format!("--tablet_heartbeat_timeout={requested} is longer than {MAX_LEASE_MS} ms; the lease is {DEFAULT_LEASE_MS} ms"));
-    ignored.into_iter().chain(shortened).collect()
+    if requested > MAX_LEASE_MS {
+        notes.push(format!(
+            "--tablet_heartbeat_timeout={requested} is longer than {MAX_LEASE_MS} ms; the lease is {DEFAULT_LEASE_MS} ms"
+        ));
+    }
+    notes
 }
 
 fn lease(flags: &Flags) -> u64 {
@@ -171,39 +191,29 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.listen = listen;
     config.locality = locality(flags)?;
     config.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.segment_bytes);
+
     let positive = |name: &str| match flags.number(name) {
         0 => Err(FlagError::new(format!("--{name}=0 is invalid: it takes a number above 0"))),
         number => Ok(number),
     };
+
     config.heartbeat = Duration::from_millis(positive("tablet_heartbeat_interval")?);
     config.timing.replica_lag = Duration::from_millis(positive("replica_lag_ms")?);
     config.timing.slow_follower = Duration::from_millis(flags.number("slow_follower_ms"));
     config.transfer_bytes_s = flags.number("snapshot_transfer_mb_s").saturating_mul(1 << 20);
+
     let bytes = |name: &str| Ok::<_, FlagError>(positive(name)?.saturating_mul(1 << 20));
     config.snapshots.min_growth_bytes = bytes("snapshot_min_log_mb")?;
     config.snapshots.entry_threshold = flags.number("snapshot_every");
     config.runs.memtable_bytes = bytes("memtable_mb")?;
     config.runs.merge_bytes_s = flags.number("merge_mb_s").saturating_mul(1 << 20);
+
     config.log_keep = bytes("log_keep_mb")?;
     config.standby_log_keep = flags.number("standby_log_keep_mb").saturating_mul(1 << 20);
     config.standby_bytes_s = flags.number("standby_transfer_mb_s").saturating_mul(1 << 20);
-    config.data_format = match flags.number("data_format") {
-        1 => stela_tablet::config::Format::Plain,
-        2 => stela_tablet::config::Format::Summed,
-        other => {
-            return Err(FlagError::new(format!(
-                "--data_format={other} is invalid: it takes 1 or 2"
-            )));
-        }
-    };
-    config.snapshots.hour = match flags.number("make_snapshot_time") {
-        hour @ 0..=24 => u32::try_from(hour).unwrap_or(24),
-        other => {
-            return Err(FlagError::new(format!(
-                "--make_snapshot_time={other} is invalid: it takes an hour, or 24 for never"
-            )));
-        }
-    };
+    config.data_format = data_format(flags)?;
+    config.snapshots.hour = snapshot_hour(flags)?;
+
     config.threads = match flags.number("threads") {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => usize::try_from(threads.min(MAX_THREADS)).unwrap_or(1),
@@ -214,12 +224,30 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
         true => flags.number("max_memory_mb").saturating_mul(1 << 20),
         false => stela_tablet::resource_limits::default_max_memory(),
     };
+
     config.guard = guard(flags, &config.cluster)?;
     // Start without an access policy: the cluster may require authentication, and this tablet may have been started
     // without the credentials for it.
     config.guard.clear_policy();
     config.guard.restrict_discovery();
     Ok(config)
+}
+
+fn data_format(flags: &Flags) -> Result<stela_tablet::config::Format, FlagError> {
+    match flags.number("data_format") {
+        1 => Ok(stela_tablet::config::Format::Plain),
+        2 => Ok(stela_tablet::config::Format::Summed),
+        other => Err(FlagError::new(format!("--data_format={other} is invalid: it takes 1 or 2"))),
+    }
+}
+
+fn snapshot_hour(flags: &Flags) -> Result<u32, FlagError> {
+    match flags.number("make_snapshot_time") {
+        hour @ 0..=24 => Ok(u32::try_from(hour).unwrap_or(24)),
+        other => Err(FlagError::new(format!(
+            "--make_snapshot_time={other} is invalid: it takes an hour, or 24 for never"
+        ))),
+    }
 }
 
 #[cfg(test)]

@@ -68,8 +68,8 @@ fn from_flags(config: &Config, flags: &Flags) -> Result<Option<InitialAccess>, F
         return Err(invalid("the file must contain only the password, as one line of text"));
     }
     if password.chars().count() < config.min_password {
-        let least = config.min_password;
-        return Err(invalid(&format!("--min_password requires at least {least} characters")));
+        let minimum = config.min_password;
+        return Err(invalid(&format!("--min_password requires at least {minimum} characters")));
     }
 
     let initial = InitialAccess::new(config, admin, &password, requires_tls);
@@ -89,6 +89,7 @@ fn check_server_credentials(
             config.cluster
         )));
     }
+
     if initial.requires_tls() && (config.guard.tls().is_none() || flags.text("tls_ca").is_empty()) {
         return Err(FlagError::new(
             "--bootstrap_tls requires TLS on every server: give --tls_cert, --tls_key and --tls_ca"

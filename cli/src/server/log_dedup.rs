@@ -8,7 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 /// How long duplicates of a line are suppressed.
-const SUPPRESSION_WINDOW: Duration = Duration::from_secs(10);
+const SUPPRESSION_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked.
 const MAX_TRACKED_LINES: usize = 1_000;
 
@@ -43,11 +43,14 @@ impl LogDeduplicator {
         if content.contains(" audit: ") || content.contains("\"target\":\"audit\"") {
             return out + line;
         }
+
         let key = self.hasher.hash_one(content);
-        if let Some(known) = self.lines.get_mut(&key) {
-            known.suppressed += 1;
+        if let Some(tracked) = self.lines.get_mut(&key) {
+            tracked.suppressed += 1;
             return out;
         }
+
+        // Once the map is full, new lines are still written, but their duplicates are not suppressed.
         if self.lines.len() < MAX_TRACKED_LINES {
             let text = line.trim_end().to_owned();
             self.lines.insert(key, TrackedLine { since: now, suppressed: 0, text });
@@ -56,22 +59,23 @@ impl LogDeduplicator {
         out
     }
 
-    /// Stops tracking lines whose window has ended, and returns a summary for each that had duplicates.
+    /// Stops tracking lines whose interval has ended, and returns a summary for each that had duplicates.
     fn flush_expired(&mut self, now: Instant) -> String {
         // The sweep visits every tracked line, so it runs at most once a second.
-        if self.swept.is_some_and(|swept| now < swept + SUPPRESSION_WINDOW / 10) {
+        if self.swept.is_some_and(|swept| now < swept + SUPPRESSION_INTERVAL / 10) {
             return String::new();
         }
         self.swept = Some(now);
-        let old = self.lines.extract_if(|_, line| now >= line.since + SUPPRESSION_WINDOW);
-        let counted = old.filter(|(_, line)| line.suppressed > 0);
-        counted.map(|(_, line)| format_summary(&line)).collect()
+
+        let expired = self.lines.extract_if(|_, line| now >= line.since + SUPPRESSION_INTERVAL);
+        let repeated = expired.filter(|(_, line)| line.suppressed > 0);
+        repeated.map(|(_, line)| format_summary(&line)).collect()
     }
 }
 
 /// Formats the number of suppressed duplicates in the line's own format, text or JSON.
 fn format_summary(line: &TrackedLine) -> String {
-    let seconds = SUPPRESSION_WINDOW.as_secs();
+    let seconds = SUPPRESSION_INTERVAL.as_secs();
     match line.text.strip_suffix('}').filter(|text| text.starts_with('{')) {
         Some(json) => format!("{json},\"more_within_{seconds}_s\":{}}}\n", line.suppressed),
         None => format!("{} ({} more within {seconds} s)\n", line.text, line.suppressed),
@@ -84,7 +88,8 @@ mod tests {
 
     #[test]
     fn duplicate_lines_are_suppressed_and_counted() {
-        let (mut repeats, started) = (LogDeduplicator::default(), Instant::now());
+        let mut repeats = LogDeduplicator::default();
+        let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         assert_eq!(repeats.filter_line("1:00 WARN the disk\n", at(0)), "1:00 WARN the disk\n");
         for ms in 1..500 {
@@ -108,7 +113,8 @@ mod tests {
 
     #[test]
     fn tracked_lines_are_bounded() {
-        let (mut repeats, now) = (LogDeduplicator::default(), Instant::now());
+        let mut repeats = LogDeduplicator::default();
+        let now = Instant::now();
         for n in 0..2 * MAX_TRACKED_LINES {
             assert!(!repeats.filter_line(&format!("1:00 line {n}\n"), now).is_empty());
         }

@@ -54,6 +54,7 @@ impl LogQueue {
 impl Shared {
     fn run(&self, mut output: impl Write) {
         loop {
+            // All waiting lines are taken together, so that they are written without the lock.
             let State { lines, dropped, .. } = {
                 let mut state = self.state.lock();
                 state.is_writing = false;
@@ -61,6 +62,7 @@ impl Shared {
                 self.changed.wait_while(&mut state, |state| state.lines.is_empty());
                 std::mem::replace(&mut *state, State { is_writing: true, ..State::default() })
             };
+
             for line in lines {
                 // There is nowhere to report that the log cannot be written.
                 let _ = output.write_all(&line);

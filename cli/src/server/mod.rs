@@ -51,44 +51,47 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a nameserver until it is stopped.
 pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
-    match config::nameserver(flags) {
-        Ok(config) => run(Role::Nameserver, 1, flags, config.guard.clone(), |stop| {
-            let guard = config.guard.clone();
-            let ended = stela_meta::run(config, stop, move |at| {
-                announce_ready(Role::Nameserver, at, flags, &guard)
-            });
-            // Restarting a nameserver that was removed from its Raft group is pointless.
-            let status = |e: &StartError| match e {
-                StartError::Removed { .. } => EXIT_USAGE,
-                _ => EXIT_FAILURE,
-            };
-            async move { ended.await.map_err(|e| ServerFailure { status: status(&e), error: e.into() }) }
-        }),
-        Err(error) => fail(&error.to_string(), EXIT_USAGE),
-    }
+    let config = match config::nameserver(flags) {
+        Ok(config) => config,
+        Err(error) => return fail(&error.to_string(), EXIT_USAGE),
+    };
+
+    run(Role::Nameserver, 1, flags, config.guard.clone(), |stop| {
+        let guard = config.guard.clone();
+        let on_ready = move |address| announce_ready(Role::Nameserver, address, flags, &guard);
+        let server = stela_meta::run(config, stop, on_ready);
+
+        // Restarting a nameserver that was removed from its Raft group is pointless.
+        let status = |e: &StartError| match e {
+            StartError::Removed { .. } => EXIT_USAGE,
+            _ => EXIT_FAILURE,
+        };
+        async move { server.await.map_err(|e| ServerFailure { status: status(&e), error: e.into() }) }
+    })
 }
 
 /// Runs a tablet until it is stopped.
 pub(crate) fn tablet(flags: &Flags) -> ExitCode {
-    match config::tablet(flags) {
-        Ok(config) => run(Role::Tablet, config.threads, flags, config.guard.clone(), |stop| {
-            let guard = config.guard.clone();
-            let ended = stela_tablet::run(config, stop, move |at| {
-                announce_ready(Role::Tablet, at, flags, &guard)
-            });
-            async {
-                ended.await.map_err(|e| ServerFailure { status: EXIT_FAILURE, error: e.into() })
-            }
-        }),
-        Err(error) => fail(&error.to_string(), EXIT_USAGE),
-    }
+    let config = match config::tablet(flags) {
+        Ok(config) => config,
+        Err(error) => return fail(&error.to_string(), EXIT_USAGE),
+    };
+
+    run(Role::Tablet, config.threads, flags, config.guard.clone(), |stop| {
+        let guard = config.guard.clone();
+        let on_ready = move |address| announce_ready(Role::Tablet, address, flags, &guard);
+        let server = stela_tablet::run(config, stop, on_ready);
+        async { server.await.map_err(|e| ServerFailure { status: EXIT_FAILURE, error: e.into() }) }
+    })
 }
 
 /// Prints that the server is ready, in one line that scripts wait for.
-fn announce_ready(role: Role, at: SocketAddr, flags: &Flags, guard: &Guard) {
+fn announce_ready(role: Role, address: SocketAddr, flags: &Flags, guard: &Guard) {
     exit_on_panic();
-    open_warning::start(guard, at, flags);
-    let line = format!("stela {} ready at {at}\n", role.word());
+    open_warning::start(guard, address, flags);
+
+    // Another thread prints the line, because a standard output that nobody reads would block the server.
+    let line = format!("stela {} ready at {address}\n", role.word());
     let print = move || {
         logging::flush();
         // A closed standard output does not stop the server.
@@ -120,10 +123,14 @@ where
         Ok(output) => output,
         Err(error) => return fail(&error.to_string(), EXIT_USAGE),
     };
+
     // Metadata and rows must be readable by their owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    config::notes(flags).iter().for_each(|note| tracing::info!("{note}"));
+    for note in config::notes(flags) {
+        tracing::info!("{note}");
+    }
     raise_open_files();
+
     let runtime = match runtime(threads) {
         Ok(runtime) => runtime,
         Err(e) => return fail(&format!("cannot start: {e}; see ulimit -n and ulimit -u"), 1),
@@ -132,16 +139,20 @@ where
     if let Err(e) = signals::watch(role, stop.clone(), output) {
         return fail(&format!("cannot wait for signals: {e}"), 1);
     }
-    let listen =
-        [flags.text("listen"), flags.text("endpoint")].into_iter().find(|at| !at.is_empty());
+
+    let listen = [flags.text("listen"), flags.text("endpoint")]
+        .into_iter()
+        .find(|address| !address.is_empty());
     let notifications =
         runtime.spawn(systemd::run(listen.unwrap_or_default().to_owned(), guard, stop.clone()));
+
     let outcome = runtime.block_on(Box::pin(server(stop.clone())));
     if stop.is_cancelled() {
         // A server that stops immediately must still report that it does.
         let _ = runtime.block_on(notifications);
     }
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+
     match outcome {
         Ok(()) => {
             tracing::info!(role = role.word(), "stopped");
@@ -207,13 +218,15 @@ fn is_state_copy_thread(thread: Option<&str>) -> bool {
     thread.is_some_and(|name| name == "applied" || name.starts_with("sled-io-"))
 }
 
+/// Installs the logger, with a filter that can be changed at run time. Returns the destination of the log.
 fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
-    let wanted = flags.text("log");
-    let filter = EnvFilter::try_new(wanted).map_err(|e| {
+    let directives = flags.text("log");
+    let filter = EnvFilter::try_new(directives).map_err(|e| {
         FlagError::new(format!(
-            "--log={wanted} is invalid: {e}; it must be error, warn, info, debug, trace or a filter"
+            "--log={directives} is invalid: {e}; it must be error, warn, info, debug, trace or a filter"
         ))
     })?;
+
     let path = Some(flags.text("log_file")).filter(|path| !path.is_empty());
     let rotation = Rotation {
         bytes: flags.number("log_file_mb").saturating_mul(1 << 20),
@@ -225,17 +238,20 @@ fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
             "cannot write --log_file={path}: {e}; correct the path or its owner"
         ))
     })?;
+
     let colour = !output.is_file() && std::io::stderr().is_terminal();
     let queue = LogQueue::start(output.clone()).map_err(|e| {
         FlagError::new(format!("cannot start the log's thread: {e}; see ulimit -u"))
     })?;
     let writer = queue.clone();
+
     let (filter, handle) = reload::Layer::new(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
     let lines = match flags.text("log_format") {
         "json" => lines.json().flatten_event(true).boxed(),
         _ => lines.with_ansi(colour).boxed(),
     };
+
     // Logging is initialized once per process. A server that runs inside a test uses the test's subscriber.
     let installed =
         tracing_subscriber::registry().with(lines.with_filter(filter)).try_init().is_ok();
@@ -247,10 +263,10 @@ fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
         }));
         let _ = CONTROL.set(LogFilterControl {
             show: Box::new(move || reader.with_current(ToString::to_string).unwrap_or_default()),
-            set: Box::new(move |wanted| {
-                let filter = EnvFilter::try_new(wanted)
-                    .map_err(|e| format!("'{wanted}' is invalid: {e}"))?;
-                tracing::info!(filter = wanted, "changing the log filter");
+            set: Box::new(move |directives| {
+                let filter = EnvFilter::try_new(directives)
+                    .map_err(|e| format!("'{directives}' is invalid: {e}"))?;
+                tracing::info!(filter = directives, "changing the log filter");
                 Ok(handle.reload(filter)?)
             }),
         });

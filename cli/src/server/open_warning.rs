@@ -17,10 +17,13 @@ pub(super) fn start(guard: &Guard, address: SocketAddr, flags: &Flags) {
         loop {
             let warning =
                 policies.borrow_and_update().as_ref().and_then(|policy| exposure.warning(policy));
-            if let Some(text) = warning.as_ref().filter(|_| warning != previous) {
+            if warning != previous
+                && let Some(text) = &warning
+            {
                 tracing::warn!("{text}");
             }
             previous = warning;
+
             if policies.changed().await.is_err() {
                 return;
             }

@@ -45,7 +45,7 @@ struct OpenLogFile {
 fn open(path: &Path, mode: Option<u32>) -> io::Result<OpenLogFile> {
     let is_new = !fs::exists(path);
     let file = fs::open_append(path)?;
-    if let Some(mode) = mode.filter(|_| is_new) {
+    if is_new && let Some(mode) = mode {
         fs::set_mode(path, mode);
     }
     let bytes = file.metadata()?.len();
@@ -53,7 +53,7 @@ fn open(path: &Path, mode: Option<u32>) -> io::Result<OpenLogFile> {
 }
 
 fn mode(file: &File) -> Option<u32> {
-    file.metadata().ok().map(|found| found.permissions().mode())
+    file.metadata().ok().map(|metadata| metadata.permissions().mode())
 }
 
 /// Returns the path of a rotated file. `log.1` is the newest.
@@ -69,10 +69,13 @@ impl Rotation {
         if self.bytes == 0 || opened.bytes < self.bytes {
             return;
         }
+
+        // The oldest file moves first, so that each rename frees the name for the next one.
         for number in (1..self.files).rev().filter(|n| fs::exists(rotated_path(path, *n))) {
             // A file that cannot be renamed is overwritten.
             let _ = fs::rename(rotated_path(path, number), rotated_path(path, number + 1));
         }
+
         let moved = fs::rename(path, rotated_path(path, 1));
         match moved.and_then(|()| open(path, mode(&opened.file))) {
             Ok(new) => *opened = new,
@@ -96,8 +99,9 @@ impl LogOutput {
     /// Reopens the file by name. If that fails, logging continues in the file that is already open.
     pub(super) fn reopen(&self) {
         let Some(path) = &self.0.path else { return };
-        let before = self.0.file.lock().as_ref().and_then(|opened| mode(&opened.file));
-        match open(path, before) {
+        let previous_mode = self.0.file.lock().as_ref().and_then(|opened| mode(&opened.file));
+
+        match open(path, previous_mode) {
             Ok(file) => {
                 *self.0.file.lock() = Some(file);
                 tracing::info!(path = %path.display(), "the log continues in a new file");
@@ -116,6 +120,7 @@ impl Write for LogOutput {
             Ok(line) => self.0.repeats.lock().filter_line(line, Instant::now()).into_bytes(),
             Err(_) => bytes.to_vec(),
         };
+
         let mut file = self.0.file.lock();
         let _ = match (&mut *file, &self.0.path) {
             (Some(opened), Some(path)) => {
@@ -140,7 +145,8 @@ mod tests {
     #[test]
     fn reopen_switches_to_a_new_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, old) = (dir.path().join("log"), dir.path().join("log.1"));
+        let path = dir.path().join("log");
+        let old = dir.path().join("log.1");
         let mut output = LogOutput::open(Some(path.clone()), Rotation::default()).unwrap();
         output.write_all(b"one\n").unwrap();
         fs::rename(&path, &old).unwrap();

@@ -15,20 +15,22 @@ const EXIT_FORCED: i32 = 130;
 /// reopens the log.
 pub(super) fn watch(role: Role, stop: CancellationToken, log: LogOutput) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
     // The handlers are installed before this returns, so that no signal is missed during startup.
-    let (mut term, mut int, mut hangup) = {
-        let _inside = runtime.enter();
-        let on = |kind| signal(kind);
-        (on(SignalKind::terminate())?, on(SignalKind::interrupt())?, on(SignalKind::hangup())?)
-    };
+    let runtime_context = runtime.enter();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    drop(runtime_context);
+
     let on_terminal = !log.is_file() && io::stderr().is_terminal();
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         runtime.block_on(async {
             let mut is_stopping = false;
             loop {
                 tokio::select! {
-                    _ = term.recv() => {}
-                    _ = int.recv() => {}
+                    _ = terminate.recv() => {}
+                    _ = interrupt.recv() => {}
                     _ = hangup.recv() => if !on_terminal {
                         // Reopening waits for the log's disk, and this thread must stay free for the next signal.
                         let log = log.clone();
@@ -36,6 +38,7 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: LogOutput) -> io::
                         continue;
                     },
                 }
+
                 if std::mem::replace(&mut is_stopping, true) {
                     std::process::exit(EXIT_FORCED);
                 }

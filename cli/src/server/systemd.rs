@@ -91,6 +91,7 @@ async fn ping_watchdog(supervisor: &Supervisor) {
         None if std::env::var_os("WATCHDOG_PID").is_some() => return,
         None => POLL_INTERVAL,
     };
+
     loop {
         supervisor.notify(&[NotifyState::Watchdog]);
         sleep(interval).await;
@@ -103,6 +104,7 @@ async fn fetch_readiness(address: &str) -> io::Result<String> {
     stream
         .write_all(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .await?;
+
     let mut response = String::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut response).await?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -131,6 +133,7 @@ impl Supervisor {
             }
             None => SocketAddr::from_pathname(name)?,
         };
+
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
         Ok(Self { socket, address, is_failing: AtomicBool::new(false) })
