@@ -4,7 +4,7 @@
 //! if the flag cannot be combined with the command line. Clap's own support for variables would report these cases as
 //! errors, so an exported `STELA_NAMESERVERS` would break `stela bench --dir`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use anyhow::{Context as _, Result, bail};
 use clap::error::ErrorKind;
@@ -53,12 +53,14 @@ pub(crate) fn complete(
     let absent = line.absent_flags();
     let mut lacks_nameservers = false;
     let mut ignored_database = None;
+
     for flag in absent {
         let Some(long) = flag.get_long() else { continue };
         let variable = format!("STELA_{}", long.replace('-', "_").to_ascii_uppercase());
         let is_shared = SHARED_FLAGS.contains(&long);
         let is_of_role = !is_shared && Flags::is_defined(&long.replace('-', "_"));
         let is_ignored = is_of_role || flag.get_id().as_str() == EXPLICIT_DB;
+
         let Some(value) = environment(&variable).filter(|value| !value.is_empty() && !is_ignored)
         else {
             lacks_nameservers |= long == "nameservers";
@@ -69,33 +71,46 @@ pub(crate) fn complete(
             }
             continue;
         };
-        let mut arg = OsString::from(format!("--{long}"));
-        if !matches!(flag.get_action(), ArgAction::SetTrue) {
-            arg.extend(["=".as_ref(), value.as_os_str()]);
-        } else if !value.to_str().and_then(flags::parse_bool).with_context(|| {
-            format!(
-                "environment variable {variable} must be true or false, not '{}'",
-                value.display()
-            )
-        })? {
-            continue;
-        }
+
+        let Some(arg) = argument_from_variable(flag, long, &variable, &value)? else { continue };
         line.add(Fallback { arg, variable: (!is_shared).then(|| variable.clone()) })
             .with_context(|| format!("environment variable {variable}"))?;
     }
+
+    // The default cluster is the last resort, for a command that does not parse without nameservers.
     if lacks_nameservers
         && line.parse_error().is_some_and(|error| error_cause(&error).contains("--nameservers"))
         && let Some(nameservers) = configured_nameservers()?
     {
         line.add(Fallback { arg: format!("--nameservers={nameservers}").into(), variable: None })?;
     }
+
     line.remove_inapplicable();
     let args = line.completed();
     Ok(Completed {
         args,
-        variables: line.fallbacks.into_iter().filter_map(|f| f.variable).collect(),
+        variables: line.fallbacks.into_iter().filter_map(|fallback| fallback.variable).collect(),
         ignored_database,
     })
+}
+
+/// Converts the value of a variable to an argument for the flag `--long`. Returns `None` for a switch that is off.
+fn argument_from_variable(
+    flag: &Arg,
+    long: &str,
+    variable: &str,
+    value: &OsStr,
+) -> Result<Option<OsString>> {
+    let mut arg = OsString::from(format!("--{long}"));
+    if !matches!(flag.get_action(), ArgAction::SetTrue) {
+        arg.extend(["=".as_ref(), value]);
+        return Ok(Some(arg));
+    }
+
+    let is_on = value.to_str().and_then(flags::parse_bool).with_context(|| {
+        format!("environment variable {variable} must be true or false, not '{}'", value.display())
+    })?;
+    Ok(is_on.then_some(arg))
 }
 
 /// Warns that a variable does not select the database. Obeying it would change the target of released scripts.
@@ -120,15 +135,21 @@ impl<'a> CommandLine<'a> {
         if self.error_kind().is_some_and(|kind| kind != ErrorKind::MissingRequiredArgument) {
             return Vec::new();
         }
+
         let lenient = self.parser.clone().ignore_errors(true);
         let Ok(matches) = lenient.try_get_matches_from(self.args) else { return Vec::new() };
-        let (mut command, mut matches) = (self.parser, &matches);
+
+        // The flags belong to the innermost subcommand.
+        let mut command = self.parser;
+        let mut matches = &matches;
         while let Some((name, inner)) = matches.subcommand()
             && let Some(subcommand) = command.find_subcommand(name)
         {
-            (command, matches) = (subcommand, inner);
+            command = subcommand;
+            matches = inner;
             self.flags_start += 1;
         }
+
         let is_absent = |flag: &&Arg| {
             matches.value_source(flag.get_id().as_str()) != Some(ValueSource::CommandLine)
         };
@@ -152,13 +173,13 @@ impl<'a> CommandLine<'a> {
 
     /// Removes a flag that is valid only together with an absent one, such as `--nameservers` of `backup verify`.
     fn remove_inapplicable(&mut self) {
-        for at in 0..self.fallbacks.len() {
+        for i in 0..self.fallbacks.len() {
             if self.error_kind().is_none() {
                 return;
             }
-            let removed = self.fallbacks.remove(at);
+            let removed = self.fallbacks.remove(i);
             if self.error_kind().is_some() {
-                self.fallbacks.insert(at, removed);
+                self.fallbacks.insert(i, removed);
             }
         }
     }

@@ -20,9 +20,11 @@ pub fn line(text: &str) {
     if let Some(Ok(pairs)) = Pairs::read(&args, "table_name") {
         let _ = (words.command(), pairs.get("key"));
     }
+
     if !text.contains(['"', '\\']) {
         let typed = format!("put \"{}\"", print::escaped(text));
         assert_eq!(Words::new(&typed).args(), [text], "what is printed can be typed");
     }
+
     sql::fuzz(text);
 }

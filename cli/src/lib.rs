@@ -1,11 +1,10 @@
 //! The `stela` binary: the nameserver, the tablet, the operator clients, the demo and the import tool.
 //!
-//! ```text
-//! invocation --> flags --> server (nameserver, tablet)
-//!            |         \-> ns, tablet, sql: the commands --> answers --> print
-//!            |                  ^--- shell: prompt, pipe or --cmd
-//!            \-> demo, import
-//! ```
+//! [`invocation`] dispatches the command line to one of these:
+//! * A [`server`], or one of the clients [`ns`], [`tablet`] and [`sql`]. They take gflags-style [`flags`], and the
+//!   clients read their commands through the [`shell`].
+//! * A subcommand that clap parses, such as those of [`admin`], [`demo`] and [`mod@bench`]. The last two can start a
+//!   [`local`] cluster.
 //!
 //! Invariants:
 //! * Servers and Stela's own subcommands report an error as one line on standard error, `stela: cause; remedy`, and

@@ -55,6 +55,7 @@ pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)>
     let is_displayed = |option: &&TableOption| {
         option.is_displayed_at_default || option.value(options) != option.value(&Options::default())
     };
+
     TableOption::ALL
         .iter()
         .filter(is_displayed)

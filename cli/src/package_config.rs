@@ -15,17 +15,19 @@ pub(crate) const PATH_VARIABLE: &str = "STELA_CLUSTER_CONF";
 /// # Errors
 /// Fails if the file cannot be read, or if only a shell can evaluate the value.
 pub(crate) fn nameservers() -> Result<Option<String>> {
-    let given = std::env::var_os(PATH_VARIABLE).map(PathBuf::from);
-    let path = given.clone().unwrap_or_else(|| DEFAULT_PATH.into());
+    let explicit_path = std::env::var_os(PATH_VARIABLE).map(PathBuf::from);
+    let path = explicit_path.clone().unwrap_or_else(|| DEFAULT_PATH.into());
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let found = match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound && given.is_none() => Ok(None),
+
+    // Only the default file may be missing, since the package need not be installed.
+    let nameservers = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && explicit_path.is_none() => Ok(None),
         Err(error) => Err(error.into()),
         Ok(bytes) => parse(&String::from_utf8_lossy(&bytes)),
     };
-    found.with_context(|| {
+    nameservers.with_context(|| {
         format!("give --nameservers, because they cannot be read from {}", path.display())
     })
 }
@@ -37,16 +39,21 @@ fn parse(text: &str) -> Result<Option<String>> {
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
         line.strip_prefix("NAMESERVERS").filter(|rest| rest.trim_start().starts_with('='))
     });
+
     let Some(assignment) = assignments.next_back() else { return Ok(None) };
     let Some(assigned) = assignment.strip_prefix('=') else {
         bail!("NAMESERVERS must be a literal list that follows = without spaces");
     };
-    let is_comment = |at: &usize| assigned[..*at].ends_with(char::is_whitespace);
-    let end = assigned.match_indices('#').map(|(at, _)| at).find(is_comment);
+
+    // As in a shell, `#` begins a comment only after whitespace.
+    let is_comment = |offset: &usize| assigned[..*offset].ends_with(char::is_whitespace);
+    let end = assigned.match_indices('#').map(|(offset, _)| offset).find(is_comment);
     let value = assigned[..end.unwrap_or(assigned.len())].trim_end();
     let unquoted =
         ['"', '\''].iter().find_map(|&quote| value.strip_prefix(quote)?.strip_suffix(quote));
     let value = unquoted.unwrap_or(value);
+
+    // Any other character may be shell syntax, such as a variable.
     if !value.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:,[]%".contains(c)) {
         bail!(
             "NAMESERVERS must be a literal list such as 10.0.0.1:6527,10.0.0.2:6527, not {value:?}"

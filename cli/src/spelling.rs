@@ -25,6 +25,7 @@ pub(crate) fn accept_all(command: Command) -> Command {
 fn add_aliases(flag: Arg) -> Arg {
     let mut declared = flag.get_all_aliases().unwrap_or_default();
     declared.extend(flag.get_long());
+
     let mut aliases: Vec<String> = declared.iter().copied().flat_map(spellings).collect();
     aliases.sort_unstable();
     aliases.dedup();
@@ -42,6 +43,7 @@ fn spellings(name: &str) -> Vec<String> {
         return vec![DB.to_owned(), DATABASE.to_owned()];
     }
 
+    // Each separator may be written either way, independently of the others.
     let mut words = name.split(['-', '_']);
     let first = vec![words.next().unwrap_or_default().to_owned()];
     words.fold(first, |prefixes, word| {

@@ -139,8 +139,9 @@ const STRING_FLAGS: &[&str] = &[
 
 /// Looks up an OpenMLDB-only flag by name.
 pub(super) fn find(name: &str) -> Option<(&'static str, Kind)> {
-    let among =
-        |names: &[&'static str], kind| names.iter().find(|n| **n == name).map(|n| (*n, kind));
+    let among = |names: &[&'static str], kind| {
+        names.iter().find(|flag| **flag == name).map(|flag| (*flag, kind))
+    };
     among(BOOLEAN_FLAGS, Kind::Truth).or_else(|| among(STRING_FLAGS, Kind::Text))
 }
 

@@ -38,7 +38,7 @@ impl Flags {
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.given.get(name) {
             Some(text) => text,
-            None => FLAGS.iter().find(|f| f.name == name).map_or("", |f| f.default),
+            None => FLAGS.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default),
         }
     }
 
@@ -57,7 +57,7 @@ impl Flags {
         self.text(name)
             .split(',')
             .map(str::trim)
-            .filter(|e| !e.is_empty())
+            .filter(|item| !item.is_empty())
             .map(Into::into)
             .collect()
     }
@@ -72,14 +72,14 @@ impl Flags {
     /// # Errors
     /// Fails if both flags are given and differ.
     pub(crate) fn cluster(&self) -> Result<Option<&str>, FlagError> {
-        let (name, path) =
-            (self.text("cluster"), self.text("zk_root_path").trim_start_matches('/'));
+        let name = self.text("cluster");
+        let path = self.text("zk_root_path").trim_start_matches('/');
         if !name.is_empty() && !path.is_empty() && name != path {
             return Err(FlagError::new(format!(
                 "--cluster={name} and --zk_root_path=/{path} name two clusters; give one of them"
             )));
         }
-        Ok([name, path].into_iter().find(|n| !n.is_empty()))
+        Ok([name, path].into_iter().find(|candidate| !candidate.is_empty()))
     }
 
     /// Looks up a Stela or OpenMLDB flag by name.
@@ -87,8 +87,8 @@ impl Flags {
         let name = table::current_name(name);
         FLAGS
             .iter()
-            .find(|f| f.name == name)
-            .map(|f| (f.name, f.kind))
+            .find(|flag| flag.name == name)
+            .map(|flag| (flag.name, flag.kind))
             .or_else(|| foreign::find(name))
     }
 

@@ -39,19 +39,21 @@ pub(crate) struct Parsed {
 /// Parses the environment and then the arguments.
 pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String>) -> Parsed {
     let mut parser = Parser { flags: Flags::default(), error: None, files: 0 };
-    for flag in FLAGS.iter().filter(|f| !["flagfile", "help", "version"].contains(&f.name)) {
+
+    for flag in FLAGS.iter().filter(|flag| !["flagfile", "help", "version"].contains(&flag.name)) {
         // The current name is read last, so it takes precedence over a former one.
         let renamed = RENAMED_FLAGS.iter().filter(|renamed| renamed.current == flag.name);
         for name in renamed.map(|renamed| renamed.former).chain([flag.name]) {
             let variable = format!("STELA_{}", name.to_ascii_uppercase());
-            if let Some(value) = environment(&variable).filter(|v| !v.is_empty()) {
-                let set = parser.flags.set(flag.name, flag.kind, &value);
+            if let Some(value) = environment(&variable).filter(|value| !value.is_empty()) {
+                let result = parser.flags.set(flag.name, flag.kind, &value);
                 parser.record_error(
-                    set.map_err(|e| FlagError(format!("environment variable {variable}: {e}"))),
+                    result.map_err(|e| FlagError(format!("environment variable {variable}: {e}"))),
                 );
             }
         }
     }
+
     parser.parse_args(args, 0);
     Parsed { flags: parser.flags, error: parser.error }
 }
@@ -98,6 +100,8 @@ impl Parser {
             None => (text, None),
         };
         let name = if written == "h" { "help".to_owned() } else { spelling::internal(written) };
+
+        // An unknown name may still be the negation of a boolean.
         let Some((name, kind)) = Flags::find(&name) else {
             return match name.strip_prefix("no").and_then(Flags::find) {
                 Some((name, Kind::Truth)) if value.is_none() => {
@@ -109,17 +113,19 @@ impl Parser {
                 _ => Err(unknown(&name)),
             };
         };
+
         let value = match value {
             Some(value) => value,
             None if kind == Kind::Truth => "true".into(),
             None => next()
                 .ok_or_else(|| FlagError(format!("--{name} needs a value; write --{name}=...")))?,
         };
+
         if name == "flagfile" {
-            return value
-                .split(',')
-                .filter(|p| !p.is_empty())
-                .try_for_each(|path| self.parse_file(path, depth + 1));
+            for path in value.split(',').filter(|path| !path.is_empty()) {
+                self.parse_file(path, depth + 1)?;
+            }
+            return Ok(());
         }
         self.flags.set(name, kind, &value)
     }
@@ -136,51 +142,54 @@ impl Parser {
                 "--flagfile={path}: more than {MAX_FLAGFILES} files are included"
             )));
         }
+
         let text = fs::read_to_string(Path::new(path)).map_err(|e| {
             FlagError(format!("cannot read --flagfile={path}: {e}; correct the path"))
         })?;
+
         // Editors on Windows begin a file with a byte-order mark.
-        for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+        for (i, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let result = match line.strip_prefix("--").or_else(|| line.strip_prefix('-')) {
-                Some(flag) => {
-                    let (flag, rest) = match flag.split_once(char::is_whitespace) {
-                        // Whitespace before any `=` separates the name from the value. Later whitespace is part of the
-                        // value.
-                        Some((name, rest)) if !name.contains('=') => {
-                            (name, Some(rest.trim().to_owned()))
-                        }
-                        _ => (flag, None),
-                    };
-                    let unused = std::cell::Cell::new(rest);
-                    let result = self.parse_flag(flag, || unused.take(), depth);
-                    match (result, unused.take()) {
-                        (Ok(()), Some(rest)) => {
-                            Err(FlagError(format!("unexpected '{rest}'; write --name=value")))
-                        }
-                        (result, _) => result,
-                    }
-                }
-                None => Err(FlagError(format!(
-                    "'{line}' is not a flag; write --name=value, or # before a comment"
-                ))),
-            };
+            let result = self.parse_file_line(line, depth);
             self.record_error(
-                result.map_err(|e| FlagError(format!("{path}, line {}: {e}", at + 1))),
+                result.map_err(|e| FlagError(format!("{path}, line {}: {e}", i + 1))),
             );
         }
         Ok(())
     }
+
+    /// Parses a line of a flag file that is neither empty nor a comment.
+    fn parse_file_line(&mut self, line: &str, depth: usize) -> Result<(), FlagError> {
+        let Some(flag) = line.strip_prefix("--").or_else(|| line.strip_prefix('-')) else {
+            return Err(FlagError(format!(
+                "'{line}' is not a flag; write --name=value, or # before a comment"
+            )));
+        };
+
+        // Whitespace before any `=` separates the name from the value. Later whitespace is part of the value.
+        let (flag, mut value) = match flag.split_once(char::is_whitespace) {
+            Some((name, rest)) if !name.contains('=') => (name, Some(rest.trim().to_owned())),
+            _ => (flag, None),
+        };
+        self.parse_flag(flag, || value.take(), depth)?;
+
+        // A boolean does not consume a separate value.
+        match value {
+            Some(rest) => Err(FlagError(format!("unexpected '{rest}'; write --name=value"))),
+            None => Ok(()),
+        }
+    }
 }
 
+/// Returns the error for an unknown flag, with a suggestion if it looks like a typo.
 fn unknown(name: &str) -> FlagError {
-    let close = FLAGS.iter().map(|f| (strsim::osa_distance(name, f.name), f.name)).min();
-    match close {
-        Some((distance, close)) if distance <= 1 + name.len() / 4 => {
-            FlagError(format!("unknown flag --{name}; did you mean --{close}?"))
+    let nearest = FLAGS.iter().map(|flag| (strsim::osa_distance(name, flag.name), flag.name)).min();
+    match nearest {
+        Some((distance, nearest)) if distance <= 1 + name.len() / 4 => {
+            FlagError(format!("unknown flag --{name}; did you mean --{nearest}?"))
         }
         _ => FlagError(format!("unknown flag --{name}; --help lists the flags")),
     }

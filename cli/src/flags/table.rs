@@ -44,7 +44,7 @@ impl Role {
 
     /// Returns the role with this name or subcommand.
     pub(crate) fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|r| r.word() == word || r.command() == word)
+        Self::ALL.into_iter().find(|role| role.word() == word || role.command() == word)
     }
 
     /// Returns whether the role is a client. Scripts depend on the exit status of the clients.
@@ -81,8 +81,8 @@ impl Kind {
     /// # Errors
     /// Returns an error that states the expected kind of value.
     pub(super) fn check(self, name: &str, value: &str) -> Result<(), FlagError> {
-        let invalid = |want: &str| {
-            Err(FlagError::new(format!("--{name}={value} is invalid: it takes {want}")))
+        let invalid = |expected: &str| {
+            Err(FlagError::new(format!("--{name}={value} is invalid: it takes {expected}")))
         };
         match self {
             Self::Text => Ok(()),

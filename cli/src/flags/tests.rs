@@ -238,7 +238,8 @@ fn former_flag_names_are_hidden_aliases() {
                 .all(|role| !help::role(role).contains(&crate::spelling::displayed(former))),
             "{former}"
         );
-        let (old, new) = (format!("--{former}=1"), format!("--{current}=2"));
+        let old = format!("--{former}=1");
+        let new = format!("--{current}=2");
         assert_eq!(flags(&[&new, &old]).text(current), "1");
         assert_eq!(flags(&[&old, &new]).text(current), "2");
 

@@ -55,6 +55,7 @@ fn script(shell: Shell) -> String {
         Shell::Zsh => (clap_complete::Shell::Zsh, ""),
         Shell::Fish => (clap_complete::Shell::Fish, ""),
     };
+
     let mut script = Vec::new();
     clap_complete::generate(generator, &mut command_tree(), "stela", &mut script);
     String::from_utf8_lossy(&script).into_owned() + wrapper
@@ -72,6 +73,7 @@ fn command_tree() -> Command {
             parser.args(credentials.map(|flag| argument(flag).global(true)))
         }
     });
+
     Command::new("stela")
         .version(crate::VERSION)
         .disable_help_subcommand(true)
@@ -88,6 +90,7 @@ fn argument(flag: &Flag) -> Arg {
     let id = spelling::into_static(format!("flag_{}", flag.name));
     let argument =
         Arg::new(id).long(spelling::into_static(spelling::displayed(flag.name))).help(flag.help);
+
     match flag.kind {
         Kind::Truth => argument.action(ArgAction::SetTrue),
         Kind::Word(words) => argument.value_parser(words.to_vec()),

@@ -1,7 +1,7 @@
 //! The help, generated from the tables of flags and commands.
 
 use super::{COMMANDS, Command, CommandKind};
-use crate::flags::{FLAGS, Kind, Role};
+use crate::flags::{FLAGS, Flag, Kind, Role};
 use crate::spelling;
 use crate::sql::STATEMENTS;
 
@@ -14,6 +14,7 @@ pub(crate) fn overview() -> String {
         CommandKind::Clap(..) => format!("  {:12} {}\n", command.name, command.about),
     };
     let commands: String = COMMANDS.iter().map(line).collect();
+
     format!(
         "\
 Stela: a replicated time-series key-value store.
@@ -52,35 +53,43 @@ pub(crate) fn role(role: Role) -> String {
         about(role),
         role.command()
     );
-    for flag in FLAGS.iter().filter(|f| f.roles.contains(&role) && f.name != "role") {
-        let value = match flag.kind {
-            Kind::Truth => "",
-            Kind::Number => "=N",
-            Kind::Text | Kind::Word(_) => "=X",
-        };
-        let words = if let Kind::Word(words) = flag.kind {
-            format!(" ({})", words.join("|"))
-        } else {
-            String::new()
-        };
-        let default = match (flag.kind, flag.default) {
-            (_, "") | (Kind::Truth, "false") => String::new(),
-            (_, default) => format!(" [{default}]"),
-        };
-        text.push_str(&format!("  --{}{value}{words}{default}\n", spelling::displayed(flag.name)));
+
+    for flag in FLAGS.iter().filter(|flag| flag.roles.contains(&role) && flag.name != "role") {
+        text.push_str(&format!("  {}\n", flag_syntax(flag)));
         for line in wrap(flag.help, 92) {
             text.push_str(&format!("        {line}\n"));
         }
     }
+
     if role == Role::SqlClient {
         text.push_str("\nStatements:\n");
         for (syntax, description) in STATEMENTS {
             text.push_str(&format!("  {syntax}\n        {description}\n"));
         }
     }
+
     // The line continuation at the start of the examples swallows the first indentation.
     text.push_str(&format!("\nExamples:\n  {}", examples(role)));
     text
+}
+
+/// Formats a flag with the values that it takes and its default.
+fn flag_syntax(flag: &Flag) -> String {
+    let value = match flag.kind {
+        Kind::Truth => "",
+        Kind::Number => "=N",
+        Kind::Text | Kind::Word(_) => "=X",
+    };
+    let words = match flag.kind {
+        Kind::Word(words) => format!(" ({})", words.join("|")),
+        _ => String::new(),
+    };
+    let default = match (flag.kind, flag.default) {
+        (_, "") | (Kind::Truth, "false") => String::new(),
+        (_, default) => format!(" [{default}]"),
+    };
+
+    format!("--{}{value}{words}{default}", spelling::displayed(flag.name))
 }
 
 fn about(role: Role) -> &'static str {
@@ -130,10 +139,13 @@ fn examples(role: Role) -> &'static str {
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
-        let full = lines.last().is_some_and(|l| !l.is_empty() && l.len() + 1 + word.len() > width);
-        if full {
+        let is_full = lines
+            .last()
+            .is_some_and(|line| !line.is_empty() && line.len() + 1 + word.len() > width);
+        if is_full {
             lines.push(String::new());
         }
+
         if let Some(line) = lines.last_mut() {
             if !line.is_empty() {
                 line.push(' ');

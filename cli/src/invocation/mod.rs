@@ -64,8 +64,8 @@ const fn clap_command(
 }
 
 /// Defines the arguments of a command that consists of subcommands.
-fn group<C: Subcommand>(line: clap::Command) -> clap::Command {
-    C::augment_subcommands(line).subcommand_required(true)
+fn group<C: Subcommand>(parser: clap::Command) -> clap::Command {
+    C::augment_subcommands(parser).subcommand_required(true)
 }
 
 fn read<A: FromArgMatches>(matches: &mut ArgMatches) -> Result<A, clap::Error> {
@@ -78,34 +78,35 @@ pub(crate) const COMMANDS: &[Command] = &[
         "demo",
         "run a local cluster, kill a leader under load, and verify that no write is lost",
         demo::Args::augment_args,
-        |m| Ok(demo::run(read(m)?)),
+        |matches| Ok(demo::run(read(matches)?)),
     ),
     clap_command(
         "bench",
         "benchmark a cluster: throughput, latency and CPU usage",
         bench::Args::augment_args,
-        |m| Ok(bench::run(&read(m)?)),
+        |matches| Ok(bench::run(&read(matches)?)),
     ),
     clap_command(
         "import",
         "import files or standard input into a table",
         import::Args::augment_args,
-        |m| {
-            let delimiter_given = m.value_source("delimiter") == Some(ValueSource::CommandLine);
-            Ok(import::run(&read(m)?, delimiter_given))
+        |matches| {
+            let delimiter_given =
+                matches.value_source("delimiter") == Some(ValueSource::CommandLine);
+            Ok(import::run(&read(matches)?, delimiter_given))
         },
     ),
     clap_command(
         "export",
         "export all rows of a table to a file",
         export::Args::augment_args,
-        |m| Ok(export::run(&read(m)?)),
+        |matches| Ok(export::run(&read(matches)?)),
     ),
     clap_command(
         "openmldb",
         "migrate from OpenMLDB: inspect its files, import them, follow a running cluster",
         group::<openmldb::Command>,
-        |m| Ok(openmldb::run(read(m)?)),
+        |matches| Ok(openmldb::run(read(matches)?)),
     ),
     role(Role::Nameserver, "run a nameserver"),
     role(Role::Tablet, "run a tablet"),
@@ -116,91 +117,91 @@ pub(crate) const COMMANDS: &[Command] = &[
         "cluster",
         "manage the nameservers, tablets and format level of the cluster",
         group::<admin::cluster::Command>,
-        |m| Ok(admin::cluster::run(read(m)?)),
+        |matches| Ok(admin::cluster::run(read(matches)?)),
     ),
     clap_command(
         "doctor",
         "diagnose problems of the cluster and suggest remedies",
         admin::doctor::Args::augment_args,
-        |m| Ok(admin::doctor::run(&admin::doctor::Args::read(m)?)),
+        |matches| Ok(admin::doctor::run(&admin::doctor::Args::read(matches)?)),
     ),
     clap_command(
         "access",
         "show or set whether authentication and TLS are required",
         group::<admin::access::Command>,
-        |m| Ok(admin::access::run(read(m)?)),
+        |matches| Ok(admin::access::run(read(matches)?)),
     ),
     clap_command(
         "user",
         "manage users and their roles, passwords and tokens",
         group::<admin::user::Command>,
-        |m| Ok(admin::user::run(read(m)?)),
+        |matches| Ok(admin::user::run(read(matches)?)),
     ),
     clap_command(
         "cert",
         "create a certificate authority, and issue or revoke certificates",
         group::<admin::cert::Command>,
-        |m| Ok(admin::cert::run(read(m)?)),
+        |matches| Ok(admin::cert::run(read(matches)?)),
     ),
     clap_command(
         "table",
         "list, create and drop tables, set their options, merge runs and check indexes",
         group::<admin::table::Command>,
-        |m| Ok(admin::table::run(read(m)?)),
+        |matches| Ok(admin::table::run(read(matches)?)),
     ),
     clap_command(
         "defaults",
         "show or set the TTL, partitions, replicas and options of a database's new tables",
         group::<admin::defaults::Command>,
-        |m| Ok(admin::defaults::run(read(m)?)),
+        |matches| Ok(admin::defaults::run(read(matches)?)),
     ),
     clap_command(
         "quota",
         "show or set the storage and write rate quotas of databases",
         group::<admin::quota::Command>,
-        |m| Ok(admin::quota::run(read(m)?)),
+        |matches| Ok(admin::quota::run(read(matches)?)),
     ),
     clap_command(
         "ops",
         "run cluster-wide jobs (recovery, scaling, upgrades) and unclean elections",
         group::<admin::ops::Command>,
-        |m| Ok(admin::ops::run(read(m)?)),
+        |matches| Ok(admin::ops::run(read(matches)?)),
     ),
     clap_command(
         "backup",
         "create, schedule, list, verify and delete backups",
         group::<admin::backup::Command>,
-        |m| Ok(admin::backup::run(read(m)?)),
+        |matches| Ok(admin::backup::run(read(matches)?)),
     ),
     clap_command(
         "restore",
         "restore tables from a backup, into this cluster or another one",
         admin::backup::Args::augment_args,
-        |m| Ok(admin::backup::restore(read(m)?)),
+        |matches| Ok(admin::backup::restore(read(matches)?)),
     ),
     clap_command(
         "replication",
         "replicate to standby clusters, and switch or fail over to one of them",
         group::<admin::replication::Command>,
-        |m| Ok(admin::replication::run(read(m)?)),
+        |matches| Ok(admin::replication::run(read(matches)?)),
     ),
     clap_command(
         "lost",
         "list, show, export, reinsert or remove rows that replicas saved to lost+found",
         group::<admin::lost::Command>,
-        |m| Ok(admin::lost::run(read(m)?)),
+        |matches| Ok(admin::lost::run(read(matches)?)),
     ),
     clap_command(
         "inspect",
         "list the contents of a tablet's directory and verify their checksums",
         admin::inspect::Args::augment_args,
-        |m| Ok(admin::inspect::run(&read(m)?)),
+        |matches| Ok(admin::inspect::run(&read(matches)?)),
     ),
     clap_command(
         "completions",
         "print a completion script for bash, zsh or fish",
         completions::Args::augment_args,
-        |m| Ok(Ok(completions::run(read(m)?))),
+        |matches| Ok(Ok(completions::run(read(matches)?))),
     ),
     clap_command(
         "version",
@@ -215,28 +216,36 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let mut args: Vec<OsString> = args.skip(1).collect();
     credentials::redact_arguments();
     stela_common::version::set_commit(COMMIT);
+
     let Some(first) = args.first() else {
         // A closed standard error is ignored.
         let _ = std::io::stderr().write_all(help::overview().as_bytes());
         return ExitCode::from(EXIT_USAGE);
     };
-    let own = |name: &str| COMMANDS.iter().any(|c| c.name == name && c.takes_credentials());
-    if first.to_str().is_some_and(own)
+
+    // The credential flags are common to the subcommands, whose own parsers do not know them.
+    let takes_credentials = |name: &str| {
+        COMMANDS.iter().any(|command| command.name == name && command.takes_credentials())
+    };
+    if first.to_str().is_some_and(takes_credentials)
         && let Err(error) = credentials::extract_and_apply(&mut args)
     {
         return fail(&format!("{error:#}"), EXIT_USAGE);
     }
+
     let Some(first) = args.first() else { return ExitCode::from(EXIT_USAGE) };
     // Clap subcommands get the raw arguments, because file names need not be UTF-8.
     if let Some(status) = first.to_str().and_then(|name| run_clap_command(name, &args)) {
         return status;
     }
+
     let text = |arg: OsString| arg.into_string().map_err(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = match args.into_iter().map(text).collect() {
         Ok(args) => args,
         // A lossy conversion would silently change a key or a value.
         Err(arg) => return fail(&format!("the argument '{arg}' is not UTF-8"), EXIT_USAGE),
     };
+
     let first = &args[0];
     match first.as_str() {
         "help" => help(args.get(1).map(String::as_str)),
@@ -284,6 +293,7 @@ fn with_flags(parsed: Parsed) -> ExitCode {
     }
 }
 
+/// Starts a role, unless the flags are invalid or ask for help or the version. `usage` is the status for invalid flags.
 fn with_role(role: Role, parsed: Parsed, usage: u8) -> ExitCode {
     let Parsed { flags, error } = parsed;
     if flags.boolean("version") {
@@ -292,11 +302,12 @@ fn with_role(role: Role, parsed: Parsed, usage: u8) -> ExitCode {
     if flags.boolean("help") {
         return help(Some(role.word()));
     }
+
     if let Some(error) = error {
         return fail(&error.to_string(), usage);
     }
-    let other = |word: &str| !word.is_empty() && Role::parse(word) != Some(role);
-    if other(flags.text("role")) {
+    let is_other_role = |word: &str| !word.is_empty() && Role::parse(word) != Some(role);
+    if is_other_role(flags.text("role")) {
         return fail(
             &format!(
                 "--role={} after the command {}; give one of them",
@@ -306,6 +317,7 @@ fn with_role(role: Role, parsed: Parsed, usage: u8) -> ExitCode {
             usage,
         );
     }
+
     if let Err(error) = credentials::apply(|name| flags.text(name).to_owned()) {
         return fail(&format!("{error:#}"), usage);
     }
@@ -355,47 +367,52 @@ pub(crate) fn build_parser(
 ) -> clap::Command {
     let name = format!("stela {}", command.name);
     let (first, rest) = command.about.split_at(1);
-    let line = spelling::accept_all(args(clap::Command::new("stela")))
+    let parser = spelling::accept_all(args(clap::Command::new("stela")))
         .bin_name(name.clone())
         .display_name(name)
         .version(VERSION)
         .about(first.to_uppercase() + rest)
         .max_term_width(100);
+
     if !command.takes_credentials() {
-        return line;
+        return parser;
     }
 
-    let own = line.get_after_help().map(|help| format!("{help}\n\n")).unwrap_or_default();
-    line.after_help(own + credentials::HELP)
+    let notes = parser.get_after_help().map(|help| format!("{help}\n\n")).unwrap_or_default();
+    parser.after_help(notes + credentials::HELP)
 }
 
 /// Returns the parser of a clap subcommand.
 #[cfg(test)]
 pub(crate) fn parser_of(name: &str) -> Option<clap::Command> {
-    let command = COMMANDS.iter().find(|c| c.name == name)?;
-    let CommandKind::Clap(own, _) = command.start else { return None };
-    Some(build_parser(command, own))
+    let command = COMMANDS.iter().find(|command| command.name == name)?;
+    let CommandKind::Clap(define_args, _) = command.start else { return None };
+    Some(build_parser(command, define_args))
 }
 
 /// Runs a clap subcommand. `args` starts with its name. Returns `None` if there is no such subcommand.
 fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
-    let command = COMMANDS.iter().find(|c| c.name == name)?;
-    let CommandKind::Clap(own, run) = command.start else { return None };
-    let mut line = build_parser(command, own);
+    let command = COMMANDS.iter().find(|command| command.name == name)?;
+    let CommandKind::Clap(define_args, run) = command.start else { return None };
+    let mut parser = build_parser(command, define_args);
+
+    // Flags that the command line lacks may come from the environment.
     let variable = |name: &str| std::env::var_os(name);
-    let completed = match environment::complete(&line, args, variable, default_cluster::nameservers)
-    {
-        Ok(completed) => completed,
-        Err(error) => return Some(fail(&format!("{error:#}"), EXIT_USAGE)),
-    };
+    let completed =
+        match environment::complete(&parser, args, variable, default_cluster::nameservers) {
+            Ok(completed) => completed,
+            Err(error) => return Some(fail(&format!("{error:#}"), EXIT_USAGE)),
+        };
     if !completed.variables.is_empty() {
         eprint_status(&format!("using {} from the environment", completed.variables.join(", ")));
     }
     if let Some(variable) = completed.ignored_database {
         environment::warn_of_ignored_database(variable);
     }
-    let matches = line.try_get_matches_from_mut(completed.args);
-    let outcome = matches.and_then(|mut m| run(&mut m).map_err(|e| e.format(&mut line)));
+
+    let matches = parser.try_get_matches_from_mut(completed.args);
+    let outcome =
+        matches.and_then(|mut matches| run(&mut matches).map_err(|e| e.format(&mut parser)));
     Some(match outcome {
         Ok(outcome) => outcome.unwrap_or_else(|error| fail(&format!("{error:#}"), 1)),
         Err(error) if !error.use_stderr() => {
