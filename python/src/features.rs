@@ -11,9 +11,9 @@ use stela_client::{ColumnType, Refusal, TimeUnit, Value as ColumnValue};
 
 use super::arrow::{self, Array, Element};
 use super::run::run;
-use super::table::{Fields, column_fields, dicts, type_name};
+use super::table::{column_fields, dicts, type_name};
 use super::time::{Instant, Rounding, parse_unit};
-use super::value::{InputRow, ReadRow, Value, with_context};
+use super::value::{Fields, InputRow, ReadRow, Value, with_context};
 use super::{ConnectionState, request_error};
 
 /// The values of a data frame's column.

@@ -20,7 +20,7 @@ use super::run::run;
 use super::selection::{Selection, SelectionArgs, Time, restrict};
 use super::threads::process_runtime;
 use super::time::{Rounding, parse_unit};
-use super::value::{FieldKind, InputColumn, InputRow, ReadRow, Value, key};
+use super::value::{FieldKind, Fields, InputColumn, InputRow, ReadRow, Value, key};
 use super::{
     ConnectionState, column_type, none, object, request_error, row_or_write_error, write_error,
 };
@@ -32,9 +32,6 @@ const MAX_CONCURRENT_GETS: usize = 256;
 const MAX_BUFFERED_BATCHES: usize = 2;
 /// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The names and the kinds of the fields of a row.
-pub(crate) type Fields = Arc<Vec<(Py<PyString>, FieldKind)>>;
 
 /// Returns the values of a row in field order. Columns added after the row was read are `None`. The last field may be
 /// the row's time, which is not a column.

@@ -3,6 +3,7 @@
 //! A time is a `datetime` with a time zone, or an integer in ms since 1970. A date is a `date`.
 
 use std::fmt;
+use std::sync::Arc;
 
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -14,7 +15,6 @@ use serde::de::{Deserialize, Deserializer, Visitor};
 use serde::ser::{Serialize, Serializer};
 use stela_client::{GivenKey, Key as _};
 
-use super::table::Fields;
 use super::time::{Instant, parse_unit};
 
 /// The value of a column.
@@ -139,6 +139,9 @@ impl Value {
         })
     }
 }
+
+/// The names and the kinds of the fields of a row.
+pub(crate) type Fields = Arc<Vec<(Py<PyString>, FieldKind)>>;
 
 /// Determines how a field is converted to Python.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
