@@ -45,8 +45,8 @@ pub(crate) fn to_buffers<'py>(
 }
 
 fn bitmap(values: &[Value], is_set: impl Fn(&Value) -> bool) -> Vec<u8> {
-    let byte = |eight: &[Value]| {
-        eight.iter().rfold(0, |bits, value| (bits << 1) | u8::from(is_set(value)))
+    let byte = |chunk: &[Value]| {
+        chunk.iter().rfold(0, |bits, value| (bits << 1) | u8::from(is_set(value)))
     };
     values.chunks(8).map(byte).collect()
 }
@@ -72,27 +72,27 @@ impl Array<'_> {
     ) -> PyResult<Vec<Value>> {
         let Self(kind, length, buffers) = self;
         let [validity, words, text] =
-            [0, 1, 2].map(|at| buffers.get(at).map_or(&[][..], |buffer| buffer.as_bytes()));
+            [0, 1, 2].map(|i| buffers.get(i).map_or(&[][..], |buffer| buffer.as_bytes()));
         let (words, _) = words.as_chunks::<8>();
 
-        let offset = |at: usize| usize::try_from(i64::from_ne_bytes(*words.get(at)?)).ok();
-        let element = |at: usize| match kind.as_str() {
-            _ if validity.get(at / 8).is_some_and(|bits| (bits >> (at % 8)) & 1 == 0) => {
+        let offset = |i: usize| usize::try_from(i64::from_ne_bytes(*words.get(i)?)).ok();
+        let element = |i: usize| match kind.as_str() {
+            _ if validity.get(i / 8).is_some_and(|bits| (bits >> (i % 8)) & 1 == 0) => {
                 Some(Element::Null)
             }
-            "int64" => Some(Element::Int(i64::from_ne_bytes(*words.get(at)?))),
-            "double" => Some(Element::Float(f64::from_ne_bytes(*words.get(at)?))),
+            "int64" => Some(Element::Int(i64::from_ne_bytes(*words.get(i)?))),
+            "double" => Some(Element::Float(f64::from_ne_bytes(*words.get(i)?))),
             "large_string" => {
-                std::str::from_utf8(text.get(offset(at)?..offset(at + 1)?)?).ok().map(Element::Text)
+                std::str::from_utf8(text.get(offset(i)?..offset(i + 1)?)?).ok().map(Element::Text)
             }
             _ => None,
         };
 
         let mut values = Vec::with_capacity(words.len());
-        for at in 0..*length {
+        for i in 0..*length {
             let invalid =
-                || PyValueError::new_err(format!("value {} of a {kind} array is invalid", at + 1));
-            values.push(convert(at, element(at).ok_or_else(invalid)?)?);
+                || PyValueError::new_err(format!("value {} of a {kind} array is invalid", i + 1));
+            values.push(convert(i, element(i).ok_or_else(invalid)?)?);
         }
         Ok(values)
     }

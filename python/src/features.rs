@@ -28,20 +28,20 @@ enum FrameColumn<'py> {
 pub(crate) struct Features {
     features: Arc<stela_client::Features>,
     fields: Fields,
-    life: Arc<ConnectionState>,
+    state: Arc<ConnectionState>,
 }
 
 impl Features {
     pub(crate) fn new(
         py: Python<'_>,
         features: stela_client::Features,
-        life: Arc<ConnectionState>,
+        state: Arc<ConnectionState>,
     ) -> Self {
         let columns = features.output().columns.iter().map(|column| (&*column.name, column.kind));
         Self {
             fields: Arc::new(column_fields(py, columns).collect()),
             features: Arc::new(features),
-            life,
+            state,
         }
     }
 }
@@ -94,7 +94,7 @@ impl Features {
         let columns = &self.features.input().columns;
         self.features
             .time_units()
-            .map(|(at, unit)| (&*columns[at].name, unit.to_string()))
+            .map(|(field, unit)| (&*columns[field].name, unit.to_string()))
             .collect()
     }
 
@@ -110,9 +110,12 @@ impl Features {
         entities: &Bound<'py, PyAny>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.life.check_usable()?;
+        self.state.check_usable()?;
+
         let mut entities = InputRow::all_from_python(entities)?;
-        entities.iter_mut().for_each(InputRow::clear_nans);
+        for entity in &mut entities {
+            entity.clear_nans();
+        }
         for (field, unit) in self.features.time_units() {
             let name = &self.features.input().columns[field].name;
             for time in entities.iter_mut().filter_map(|entity| entity.value_mut(name, field)) {
@@ -134,7 +137,8 @@ impl Features {
         py: Python<'py>,
         columns: BTreeMap<String, (FrameColumn<'py>, Option<String>)>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.life.check_usable()?;
+        self.state.check_usable()?;
+
         let mut entities = BTreeMap::new();
         for (name, (column, unit)) in columns {
             let values = self.convert_column(&name, &column, parse_unit(unit.as_deref())?)?;
@@ -165,7 +169,10 @@ impl Features {
         let input = self.features.input();
         let field = input.column(name).ok_or_else(|| PyKeyError::new_err(name.to_owned()))?;
         let kind = input.columns[field].kind;
-        let unit = self.features.time_units().find_map(|(at, unit)| (at == field).then_some(unit));
+        let unit = self
+            .features
+            .time_units()
+            .find_map(|(position, unit)| (position == field).then_some(unit));
 
         let convert = |entity: usize, mut value: Value| {
             if let (Value::Int(count), Some(frame_unit)) = (&value, frame_unit) {
@@ -178,10 +185,10 @@ impl Features {
             })
         };
         let convert_object = |(entity, object): (usize, Bound<'_, PyAny>)| {
-            let named = |error| {
+            let add_context = |error| {
                 with_context(object.py(), &format!("row {}: column {name}", entity + 1), &error)
             };
-            convert(entity, Value::from_python(&object).map_err(named)?)
+            convert(entity, Value::from_python(&object).map_err(add_context)?)
         };
 
         match column {

@@ -70,6 +70,7 @@ fn exception_with_code<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyE
             let Self(create, error) = self;
             let delay = retry_after(&error);
             let exception = create(error.text).into_value(py);
+
             // Setting an attribute on an exception cannot fail.
             let _ = exception.setattr(py, "code", error.code as i32);
             if let Some(delay) = delay {
@@ -78,6 +79,7 @@ fn exception_with_code<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyE
             exception.into_any()
         }
     }
+
     PyErr::new::<E, _>(Arguments(PyErr::new::<E, String>, Refusal { code, text }))
 }
 
@@ -86,10 +88,10 @@ fn request_error(refusal: Refusal) -> PyErr {
 }
 
 fn write_error(error: WriteError) -> PyErr {
-    let unknown = matches!(error, WriteError::Unknown(_));
+    let is_unknown = matches!(error, WriteError::Unknown(_));
     let Refusal { code, text } = error.refusal();
     match code {
-        _ if unknown => exception_with_code::<UnknownOutcomeError>(text, code),
+        _ if is_unknown => exception_with_code::<UnknownOutcomeError>(text, code),
         Code::QuotaExceeded => exception_with_code::<QuotaExceededError>(text, code),
         Code::RateLimited => exception_with_code::<RateLimitedError>(text, code),
         _ => exception_with_code::<NotStoredError>(text, code),
@@ -107,9 +109,11 @@ fn row_or_write_error<'py>(
     if !codes.contains(code) {
         return write_error(error);
     }
+
     // If there are several rows, the message starts with the row number.
     let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
     let number: usize = number.unwrap_or(1);
+
     let exception = exception_with_code::<RowError>(text.clone(), *code);
     let object = exception.value(py);
     // Setting an attribute on an exception cannot fail.
@@ -120,9 +124,9 @@ fn row_or_write_error<'py>(
 
 fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {
     ColumnType::parse(kind).ok_or_else(|| {
-        let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
+        let supported = "bool, smallint, int, bigint, float, double, string, date, timestamp";
         pyo3::exceptions::PyValueError::new_err(format!(
-            "column {name}: unknown type '{kind}'; supported types: {known}"
+            "column {name}: unknown type '{kind}'; supported types: {supported}"
         ))
     })
 }
@@ -131,12 +135,12 @@ fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {
 #[pyclass(frozen)]
 struct Connection {
     client: Client,
-    life: Arc<ConnectionState>,
+    state: Arc<ConnectionState>,
 }
 
 impl Connection {
     fn client(&self) -> PyResult<Client> {
-        self.life.check_usable()?;
+        self.state.check_usable()?;
         Ok(self.client.clone())
     }
 }
@@ -164,6 +168,23 @@ impl ConnectionState {
 /// The user name, password and token, and the paths of the CA certificate, client certificate and private key.
 type Login = [Option<String>; 6];
 
+/// Returns the security settings for a login, or those of the process if the login is empty.
+fn security_for(login: Login) -> PyResult<Security> {
+    if login.iter().all(Option::is_none) {
+        return Ok(Security::process_default());
+    }
+
+    let [user, password, token, tls_ca, tls_cert, tls_key] = login;
+    let credentials = Credentials {
+        tls_ca: tls_ca.map(Into::into),
+        tls_cert: tls_cert.zip(tls_key).map(|(cert, key)| (cert.into(), key.into())),
+        user: user.map(|user| (user, password.unwrap_or_default())),
+        token,
+        ..Credentials::default()
+    };
+    Security::new(&credentials).map_err(pyo3::exceptions::PyValueError::new_err)
+}
+
 /// Connects to a cluster.
 #[pyfunction]
 fn connect(
@@ -178,20 +199,8 @@ fn connect(
     let timeout = Duration::try_from_secs_f64(timeout)
         .map_err(|e| pyo3::exceptions::PyValueError::new_err(format!("timeout: {e}")))?;
     let options = Options { cluster, timeout, ..Options::new(nameservers) };
-    let security = match credentials.iter().any(Option::is_some) {
-        false => Security::process_default(),
-        true => {
-            let [user, password, token, tls_ca, tls_cert, tls_key] = credentials;
-            let credentials = Credentials {
-                tls_ca: tls_ca.map(Into::into),
-                tls_cert: tls_cert.zip(tls_key).map(|(cert, key)| (cert.into(), key.into())),
-                user: user.map(|user| (user, password.unwrap_or_default())),
-                token,
-                ..Credentials::default()
-            };
-            Security::new(&credentials).map_err(pyo3::exceptions::PyValueError::new_err)?
-        }
-    };
+    let security = security_for(credentials)?;
+
     let connect = async move {
         let client = Client::connect_with(options, security).await.map_err(|e: ConnectError| {
             exception_with_code::<Error>(e.to_string(), Code::RpcFailed)
@@ -199,10 +208,11 @@ fn connect(
         client.set_zone(&zone.unwrap_or_default()).map_err(request_error)?;
         Ok(client)
     };
+
     run(py, blocking, connect, |py, client| {
         let state =
             ConnectionState { owner_pid: std::process::id(), is_closed: AtomicBool::new(false) };
-        Ok(Py::new(py, Connection { client, life: Arc::new(state) })?.into_any())
+        Ok(Py::new(py, Connection { client, state: Arc::new(state) })?.into_any())
     })
 }
 
@@ -220,7 +230,7 @@ impl Connection {
 
     /// Closes the connection. All further requests fail, including those on open tables.
     fn close(&self) {
-        self.life.is_closed.store(true, Ordering::Relaxed);
+        self.state.is_closed.store(true, Ordering::Relaxed);
     }
 
     #[allow(clippy::too_many_arguments)] // called by `Client.create_table` alone
@@ -251,6 +261,8 @@ impl Connection {
                 table = table.time_unit(unit);
             }
         }
+
+        // A setting that the application omits keeps its default.
         if let Some((minutes, rows)) = ttl {
             table = table.ttl(Ttl::either(minutes, rows));
         }
@@ -273,13 +285,10 @@ impl Connection {
         if let Some(replicas) = replicas {
             table = table.replicas(replicas);
         }
+
         let client = self.client()?;
-        run(
-            py,
-            blocking,
-            async move { client.create_table(table).await.map_err(request_error) },
-            none,
-        )
+        let create = async move { client.create_table(table).await.map_err(request_error) };
+        run(py, blocking, create, none)
     }
 
     fn drop_table<'py>(
@@ -290,12 +299,8 @@ impl Connection {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let client = self.client()?;
-        run(
-            py,
-            blocking,
-            async move { client.drop_table(&db, &name).await.map_err(request_error) },
-            none,
-        )
+        let request = async move { client.drop_table(&db, &name).await.map_err(request_error) };
+        run(py, blocking, request, none)
     }
 
     fn create_db<'py>(
@@ -345,8 +350,10 @@ impl Connection {
         definition: &str,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (client, state, definition) =
-            (self.client()?, self.life.clone(), definition.parse().map_err(request_error)?);
+        let client = self.client()?;
+        let state = self.state.clone();
+        let definition = definition.parse().map_err(request_error)?;
+
         let open = async move { client.features(&db, &definition).await.map_err(request_error) };
         run(py, blocking, open, move |py, opened| {
             Ok(Py::new(py, features::Features::new(py, opened, state))?.into_any())
@@ -361,8 +368,10 @@ impl Connection {
         follower_reads: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (client, state) = (self.client()?, self.life.clone());
+        let client = self.client()?;
+        let state = self.state.clone();
         let replicas = if follower_reads { ReadFrom::Any } else { ReadFrom::Leader };
+
         let open = async move { client.table(&db, &name).await.map_err(request_error) };
         run(py, blocking, open, move |py, table| {
             Ok(Py::new(py, Table::new(py, Arc::clone(&table), state, replicas))?.into_any())
@@ -389,6 +398,7 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("RowError", py.get_type::<RowError>())?;
     module.add("UnknownOutcomeError", py.get_type::<UnknownOutcomeError>())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+
     module.add_class::<Connection>()?;
     module.add_class::<Table>()?;
     module.add_class::<features::Features>()?;

@@ -41,11 +41,14 @@ pub(crate) fn run<'py, T: Send + 'static>(
         let request = Request { work: Mutex::new(Some(Box::pin(work))), ..Request::default() };
         return WAIT.import(py, "stela._event_loop", "wait")?.call1((request,));
     }
+
     let (sender, mut receiver) = sync_channel(1);
     let task = process_runtime(py)?.spawn(async move {
         // The receiver is gone if the caller was interrupted.
         let _ = sender.send(work.await);
     });
+
+    // Python handles signals only while this thread is attached, so the wait is interrupted regularly.
     loop {
         let waiting = &mut receiver;
         match py.detach(move || waiting.recv_timeout(SIGNAL_POLL_INTERVAL)) {
@@ -77,12 +80,13 @@ impl Request {
     /// Starts the request. When it finishes, `id` is added to `completions`.
     fn start(&self, py: Python<'_>, completions: &Completions, id: u64) -> PyResult<()> {
         let work = self.work.lock().take().ok_or_else(no_result)?;
-        let (result, notice) =
-            (self.result.clone(), CompletionGuard { queue: completions.0.clone(), id });
+        let result = self.result.clone();
+        let completion = CompletionGuard { queue: completions.0.clone(), id };
+
         let task = process_runtime(py)?.spawn(async move {
             let conversion = work.await;
             *result.lock() = Some(conversion);
-            drop(notice);
+            drop(completion);
         });
         *self.task.lock() = Some(task.abort_handle());
         Ok(())

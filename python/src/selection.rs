@@ -65,12 +65,16 @@ impl Time {
 
 impl SelectionArgs<'_> {
     pub(crate) fn selection(self) -> PyResult<Selection<Time>> {
-        let (start, after) = (Time::from_python(self.start)?, Time::from_python(self.after)?);
-        let (end, until) = (Time::from_python(self.end)?, Time::from_python(self.until)?);
+        let start = Time::from_python(self.start)?;
+        let after = Time::from_python(self.after)?;
+        let end = Time::from_python(self.end)?;
+        let until = Time::from_python(self.until)?;
         if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
             return Err(PyValueError::new_err("give start and end, or after and until"));
         }
-        let (key, index, condition) = (key(&self.key)?, self.index, self.condition);
+
+        let key = key(&self.key)?;
+        let Self { index, condition, .. } = self;
         Ok(Selection { key, index, start, end, after, until, at: None, condition })
     }
 }
@@ -102,6 +106,7 @@ impl Selection<Time> {
                 Time::Instant(time) => u64::try_from(time.in_unit(unit, rounding)).unwrap_or(0),
             })
         };
+
         Selection {
             start: convert(self.start, Rounding::Up),
             end: convert(self.end, Rounding::Up),

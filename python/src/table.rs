@@ -10,8 +10,8 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
 use stela_client::{
-    ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
-    WriteError,
+    ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, Watch, WatchRows,
+    WatchToken, WriteError,
 };
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -36,10 +36,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the values of a row in field order. Columns added after the row was read are `None`. The last field may be
 /// the row's time, which is not a column.
 fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
-    let added = fields.len().saturating_sub(row.0.len());
-    let timed = fields.last().is_some_and(|(_, kind)| *kind == FieldKind::RowTime);
-    let (columns, time) = row.0.split_at(row.0.len() - usize::from(timed && !row.0.is_empty()));
-    let missing = std::iter::repeat_n(None, added);
+    let added_columns = fields.len().saturating_sub(row.0.len());
+    let has_row_time = fields.last().is_some_and(|(_, kind)| *kind == FieldKind::RowTime);
+    let (columns, time) =
+        row.0.split_at(row.0.len() - usize::from(has_row_time && !row.0.is_empty()));
+    let missing = std::iter::repeat_n(None, added_columns);
     columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
 }
 
@@ -51,13 +52,13 @@ struct FieldCache {
 
 impl FieldCache {
     fn new(py: Python<'_>, table: Arc<TableHandle>) -> Arc<Self> {
-        let known = StdMutex::new(Self::read(py, &table));
-        Arc::new(Self { table, cached: known })
+        let cached = StdMutex::new(Self::read(py, &table));
+        Arc::new(Self { table, cached })
     }
 
     fn read(py: Python<'_>, table: &TableHandle) -> Fields {
         let schema = table.schema();
-        let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
+        let kind = |name: &str| match schema.column(name).map(|i| schema.columns[i].kind) {
             Some(ColumnType::Timestamp) => FieldKind::Time,
             Some(ColumnType::Date) => FieldKind::Day,
             Some(_) => FieldKind::Plain,
@@ -70,11 +71,11 @@ impl FieldCache {
 
     /// Returns the current fields.
     fn current(&self, py: Python<'_>) -> Fields {
-        let mut known = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() != self.table.fields().len() {
-            *known = Self::read(py, &self.table);
+        let mut fields = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if fields.len() != self.table.fields().len() {
+            *fields = Self::read(py, &self.table);
         }
-        known.clone()
+        fields.clone()
     }
 }
 
@@ -97,7 +98,7 @@ pub(crate) fn column_fields<'a>(
         ColumnType::Date => FieldKind::Day,
         _ => FieldKind::Plain,
     };
-    columns.map(move |(name, of)| (PyString::new(py, name).unbind(), kind(of)))
+    columns.map(move |(name, column_type)| (PyString::new(py, name).unbind(), kind(column_type)))
 }
 
 pub(crate) fn type_name(kind: ColumnType) -> String {
@@ -108,8 +109,8 @@ pub(crate) fn type_name(kind: ColumnType) -> String {
 #[pyclass(frozen)]
 pub(crate) struct Table {
     table: Arc<TableHandle>,
-    names: Arc<FieldCache>,
-    life: Arc<ConnectionState>,
+    field_cache: Arc<FieldCache>,
+    state: Arc<ConnectionState>,
     /// The replicas that may serve reads by key and aggregate queries.
     replicas: ReadFrom,
     /// Whether the stored times were checked before an instant was written to a column without a declared unit.
@@ -123,12 +124,12 @@ impl Table {
         state: Arc<ConnectionState>,
         replicas: ReadFrom,
     ) -> Self {
-        let names = FieldCache::new(py, Arc::clone(&table));
-        Self { table, names, life: state, replicas, is_unit_checked: Arc::default() }
+        let field_cache = FieldCache::new(py, Arc::clone(&table));
+        Self { table, field_cache, state, replicas, is_unit_checked: Arc::default() }
     }
 
     fn checked_handle(&self) -> PyResult<Arc<TableHandle>> {
-        self.life.check_usable()?;
+        self.state.check_usable()?;
         Ok(self.table.clone())
     }
 }
@@ -143,7 +144,9 @@ fn dict<'py>(py: Python<'py>, fields: &Fields, row: &ReadRow) -> PyResult<Bound<
 
 pub(crate) fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
-    rows.iter().try_for_each(|row| list.append(dict(py, fields, row)?))?;
+    for row in rows {
+        list.append(dict(py, fields, row)?)?;
+    }
     Ok(list.into_any().unbind())
 }
 
@@ -157,6 +160,7 @@ fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyA
             list.append(value.map(|value| value.to_python(py, kind)).transpose()?)?;
         }
     }
+
     let lists = PyDict::new(py);
     for ((name, _), list) in fields.iter().zip(columns) {
         lists.set_item(name, list)?;
@@ -180,12 +184,14 @@ impl Table {
     #[getter]
     fn fields(&self, py: Python<'_>) -> Vec<(Py<PyString>, String)> {
         let schema = self.table.schema();
-        let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
+        let kind = |name: &str| match schema.column(name).map(|i| schema.columns[i].kind) {
             Some(kind) => type_name(kind),
             None if name == "time" => "timestamp".to_owned(),
             None => "bytes".to_owned(),
         };
-        let (fields, names) = (self.names.current(py), self.table.fields());
+
+        let fields = self.field_cache.current(py);
+        let names = self.table.fields();
         fields.iter().zip(names).map(|((name, _), text)| (name.clone_ref(py), kind(text))).collect()
     }
 
@@ -198,8 +204,8 @@ impl Table {
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let given = InputRow::all_from_python(rows)?;
-        self.put_rows(py, given, if_absent, once, blocking)
+        let rows = InputRow::all_from_python(rows)?;
+        self.put_rows(py, rows, if_absent, once, blocking)
     }
 
     /// Stores rows that are given as columns. A column with a unit holds points in time.
@@ -223,8 +229,10 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let mut expected = expected.map(|row| InputRow::from_python(&row)).transpose()?;
-        let (mut row, table, is_checked) =
-            (InputRow::from_python(row)?, self.checked_handle()?, self.is_unit_checked.clone());
+        let mut row = InputRow::from_python(row)?;
+        let table = self.checked_handle()?;
+        let is_checked = self.is_unit_checked.clone();
+
         let put = async move {
             convert_instants(&table, expected.as_mut_slice(), &is_checked).await?;
             convert_instants(&table, std::slice::from_mut(&mut row), &is_checked).await?;
@@ -241,10 +249,12 @@ impl Table {
         at: Option<Bound<'py, PyAny>>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table, names) =
-            (which.selection()?, self.checked_handle()?, self.names.clone());
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
         let selection = Selection { at: Time::from_python(at)?, ..selection };
         let replicas = self.replicas;
+
         let get = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
             let mut get = table.get::<ReadRow>(selection.key).read_from(replicas);
@@ -257,13 +267,14 @@ impl Table {
             if let Some(until) = selection.until {
                 get = get.until(until);
             }
-            if let Some(at) = selection.at {
-                get = get.at(at);
+            if let Some(time) = selection.at {
+                get = get.at(time);
             }
             get.await.map_err(request_error)
         };
+
         run(py, blocking, get, move |py, row| match row {
-            Some(row) => Ok(dict(py, &names.current(py), &row)?.into_any().unbind()),
+            Some(row) => Ok(dict(py, &field_cache.current(py), &row)?.into_any().unbind()),
             None => Ok(py.None()),
         })
     }
@@ -274,16 +285,20 @@ impl Table {
         keys: &Bound<'py, PyAny>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let keys = keys.try_iter()?.map(|one| key(&one?)).collect::<PyResult<Vec<_>>>()?;
-        let (table, names) = (self.checked_handle()?, self.names.clone());
+        let keys = keys.try_iter()?.map(|item| key(&item?)).collect::<PyResult<Vec<_>>>()?;
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
         let replicas = self.replicas;
+
         let get = async move {
             let get = |key| table.get::<ReadRow>(key).read_from(replicas).into_future();
-            let found = stream::iter(keys.into_iter().map(get)).buffered(MAX_CONCURRENT_GETS);
-            found.try_collect::<Vec<_>>().await.map_err(request_error)
+            let rows = stream::iter(keys.into_iter().map(get)).buffered(MAX_CONCURRENT_GETS);
+            rows.try_collect::<Vec<_>>().await.map_err(request_error)
         };
+
         run(py, blocking, get, move |py, rows| {
-            let (list, fields) = (PyList::empty(py), names.current(py));
+            let list = PyList::empty(py);
+            let fields = field_cache.current(py);
             for row in rows {
                 match row {
                     Some(row) => list.append(dict(py, &fields, &row)?)?,
@@ -304,15 +319,18 @@ impl Table {
         as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table, names) =
-            (which.selection()?, self.checked_handle()?, self.names.clone());
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
         let replicas = self.replicas;
+
         let scan = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
             selection.scan(&table, replicas, limit, oldest_first).await.map_err(request_error)
         };
+
         run(py, blocking, scan, move |py, rows| {
-            let fields = names.current(py);
+            let fields = field_cache.current(py);
             if as_columns { columns(py, &fields, &rows) } else { dicts(py, &fields, &rows) }
         })
     }
@@ -327,12 +345,16 @@ impl Table {
         words: Vec<(String, String)>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.checked_handle()?);
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
         let keys =
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
         let mut text = QueryText::default();
-        words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(request_error)?;
+        for (word, value) in &words {
+            text.set(word, value).map_err(request_error)?;
+        }
         let replicas = self.replicas;
+
         let execute = async move {
             let unit = selection
                 .unit(&table, keys.as_deref().unwrap_or_default())
@@ -346,6 +368,7 @@ impl Table {
             let query = restrict!(query, selection).read_from(replicas);
             query.with_query(text).with_columns().await.map_err(request_error)
         };
+
         run(py, blocking, execute, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
             let fields = columns.clone().chain([("time", ColumnType::Timestamp)]);
@@ -361,17 +384,15 @@ impl Table {
         which: SelectionArgs<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.checked_handle()?);
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
         let replicas = self.replicas;
+
         let count = async move {
             let selection = selection.resolve(&table).await.map_err(request_error)?;
             let count = restrict!(table.count(selection.key), selection).read_from(replicas);
-            selection
-                .condition
-                .into_iter()
-                .fold(count, CountRows::filter)
-                .await
-                .map_err(request_error)
+            let count = selection.condition.into_iter().fold(count, CountRows::filter);
+            count.await.map_err(request_error)
         };
         run(py, blocking, count, object)
     }
@@ -382,7 +403,9 @@ impl Table {
         which: SelectionArgs<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (selection, table) = (which.selection()?, self.checked_handle()?);
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
+
         let delete = async move {
             let selection = selection.resolve(&table).await.map_err(not_sent)?;
             restrict!(table.delete(selection.key), selection).await.map(drop).map_err(write_error)
@@ -401,31 +424,34 @@ impl Table {
     ) -> PyResult<Bound<'py, PyAny>> {
         let selections =
             whiches.into_iter().map(SelectionArgs::selection).collect::<PyResult<Vec<_>>>()?;
-        let (table, names) = (self.checked_handle()?, self.names.clone());
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
         let replicas = self.replicas;
+
         let scan = async move {
-            let each = selections
+            let scans = selections
                 .into_iter()
                 .map(|selection| {
                     async {
-                        selection
-                            .resolve(&table)
-                            .await?
-                            .scan(&table, replicas, limit, oldest_first)
-                            .await
+                        let selection = selection.resolve(&table).await?;
+                        selection.scan(&table, replicas, limit, oldest_first).await
                     }
                     .boxed()
                 })
                 .collect::<Vec<_>>();
-            stream::iter(each)
+            stream::iter(scans)
                 .buffered(MAX_CONCURRENT_SCANS)
                 .try_collect::<Vec<_>>()
                 .await
                 .map_err(request_error)
         };
-        run(py, blocking, scan, move |py, keys| {
-            let (list, fields) = (PyList::empty(py), names.current(py));
-            keys.iter().try_for_each(|rows| list.append(dicts(py, &fields, rows)?))?;
+
+        run(py, blocking, scan, move |py, rows_by_key| {
+            let list = PyList::empty(py);
+            let fields = field_cache.current(py);
+            for rows in &rows_by_key {
+                list.append(dicts(py, &fields, rows)?)?;
+            }
             Ok(list.into_any().unbind())
         })
     }
@@ -438,22 +464,21 @@ impl Table {
         limit: Option<usize>,
         oldest_first: bool,
     ) -> PyResult<Rows> {
-        let (selection, table) = (which.selection()?, self.checked_handle()?);
-        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
         let replicas = self.replicas;
+
         process_runtime(py)?.spawn(async move {
             match selection.resolve(&table).await {
                 Ok(selection) => {
-                    forward_rows(
-                        selection.scan(&table, replicas, limit, oldest_first).stream(),
-                        rows,
-                    )
-                    .await
+                    let scan = selection.scan(&table, replicas, limit, oldest_first);
+                    forward_rows(scan.stream(), sender).await
                 }
-                Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), rows).await,
+                Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), sender).await,
             }
         });
-        Ok(Rows { ready: BatchReceiver::new(ready), names: self.names.clone(), as_columns: false })
+        Ok(Rows::new(receiver, self.field_cache.clone(), false))
     }
 
     fn add_column<'py>(
@@ -463,7 +488,8 @@ impl Table {
         kind: String,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, kind) = (self.checked_handle()?, column_type(&name, &kind)?);
+        let table = self.checked_handle()?;
+        let kind = column_type(&name, &kind)?;
         let add = async move { table.add_column(&name, kind).await.map_err(request_error) };
         run(py, blocking, add, none)
     }
@@ -477,7 +503,9 @@ impl Table {
         time_unit: Option<&str>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, time_unit) = (self.checked_handle()?, parse_unit(time_unit)?);
+        let table = self.checked_handle()?;
+        let time_unit = parse_unit(time_unit)?;
+
         let add = async move {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
             table
@@ -513,7 +541,8 @@ impl Table {
         index: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, ttl) = (self.checked_handle()?, Ttl::either(limits.0, limits.1));
+        let table = self.checked_handle()?;
+        let ttl = Ttl::either(limits.0, limits.1);
         let set = async move { table.set_ttl(ttl, index.as_deref()).await.map_err(request_error) };
         run(py, blocking, set, none)
     }
@@ -527,17 +556,18 @@ impl Table {
         as_columns: bool,
     ) -> PyResult<Rows> {
         let table = self.checked_handle()?;
-        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
+
         process_runtime(py)?.spawn(async move {
-            let all = match (newest, condition) {
+            let rows = match (newest, condition) {
                 (true, None) => table.newest::<ReadRow>(),
                 (true, Some(condition)) => table.newest_where(condition),
                 (false, None) => table.rows(),
                 (false, Some(condition)) => table.rows_where(condition),
             };
-            forward_rows(all, rows).await;
+            forward_rows(rows, sender).await;
         });
-        Ok(Rows { ready: BatchReceiver::new(ready), names: self.names.clone(), as_columns })
+        Ok(Rows::new(receiver, self.field_cache.clone(), as_columns))
     }
 
     /// Returns an iterator over new rows.
@@ -553,11 +583,12 @@ impl Table {
         let keys = keys.iter().map(key).collect::<PyResult<Vec<_>>>()?;
         let after =
             after.map(|token| token.parse::<WatchToken>()).transpose().map_err(request_error)?;
-        let (table, names) = (self.checked_handle()?, self.names.clone());
-        let (rows, ready) = mpsc::channel(MAX_BUFFERED_BATCHES);
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
+
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
         let (started_tx, started) = tokio::sync::oneshot::channel();
         process_runtime(py)?.spawn(async move {
-            let gone = rows.clone();
             let watch = async {
                 let mut watch =
                     condition.into_iter().fold(table.watch::<ReadRow>(), WatchRows::filter);
@@ -570,52 +601,29 @@ impl Table {
                 if let Some(after) = after {
                     watch = watch.after(after);
                 }
+
                 let watch = match watch.await {
                     Ok(watch) => watch,
                     Err(e) => return drop(started_tx.send(Err(e))),
                 };
                 let _ = started_tx.send(Ok(watch.token().to_string()));
-                let (mut batches, mut ended) = (watch.ready_chunks(BATCH_ROWS), None);
-                let mut reported = batches.get_ref().token().clone();
-                loop {
-                    let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
-                        // Skip progress reports while the application is not reading, so that the watch keeps up with
-                        // the log.
-                        let token = batches.get_ref().token();
-                        if *token != reported && rows.capacity() == MAX_BUFFERED_BATCHES {
-                            let _ = rows.try_send(vec![Ok((None, Some(token.to_string())))]);
-                            reported = token.clone();
-                        }
-                        continue;
-                    };
-                    let Some(batch) = batch else { break };
-                    let mut ready = Vec::with_capacity(batch.len());
-                    for new in batch {
-                        match new {
-                            Ok(new) => ready.push(Ok((Some(new.row), Some(new.token.to_string())))),
-                            // The error either ends the stream or is retryable, as when a partition has no leader.
-                            // Report it only if the stream ends.
-                            Err(e) => ended = Some(e),
-                        }
-                    }
-                    if rows.send(ready).await.is_err() {
-                        return;
-                    }
-                }
-                // Sending fails if the application has dropped the iterator, in which case it does not need the error.
-                let _ = rows.send(ended.into_iter().map(Err).collect()).await;
+                forward_watch(watch, &sender).await;
             };
+
+            // Even a watch without new rows must end when the application drops its iterator.
             tokio::select! {
-                () = gone.closed() => {}
+                () = sender.closed() => {}
                 () = watch => {}
             }
         });
+
+        // The call returns only once the watch has started, so that it sees the caller's next write.
         let started = async move {
             let closed = |_| Err(Refusal::from(stela_client::Code::RpcFailed));
             started.await.unwrap_or_else(closed).map_err(request_error)
         };
         run(py, blocking, started, move |py, token| {
-            let rows = Rows { ready: BatchReceiver::new(ready), names, as_columns: false };
+            let rows = Rows::new(receiver, field_cache, false);
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
     }
@@ -625,17 +633,19 @@ impl Table {
     fn put_rows<'py>(
         &self,
         py: Python<'py>,
-        mut given: Vec<InputRow>,
+        mut rows: Vec<InputRow>,
         if_absent: bool,
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (table, names) = (self.checked_handle()?, self.names.clone());
+        let table = self.checked_handle()?;
+        let field_cache = self.field_cache.clone();
         let is_checked = self.is_unit_checked.clone();
+
         let put = async move {
-            convert_instants(&table, &mut given, &is_checked).await?;
+            convert_instants(&table, &mut rows, &is_checked).await?;
             let put = async || {
-                let mut put = table.put_all(&given);
+                let mut put = table.put_all(&rows);
                 if if_absent {
                     put = put.if_absent();
                 }
@@ -644,19 +654,21 @@ impl Table {
                 }
                 put.await
             };
-            let columns = table.schema().columns.len();
-            let mut stored = put().await;
+
+            let column_count = table.schema().columns.len();
+            let mut outcome = put().await;
             // A column may have been added since the table was opened.
-            let is_refused = matches!(stored, Err(WriteError::Refused(_)));
-            if is_refused && table.schema().columns.len() > columns {
-                stored = put().await;
+            let is_refused = matches!(outcome, Err(WriteError::Refused(_)));
+            if is_refused && table.schema().columns.len() > column_count {
+                outcome = put().await;
             }
-            Ok((stored, given))
+            Ok((outcome, rows))
         };
-        run(py, blocking, put, move |py, (stored, given)| match stored {
-            Ok(_) => object(py, given.len()),
-            Err(e) => Err(row_or_write_error(py, e, |at| {
-                given.get(at)?.to_python(py, &names.current(py)).ok()
+
+        run(py, blocking, put, move |py, (outcome, rows)| match outcome {
+            Ok(_) => object(py, rows.len()),
+            Err(e) => Err(row_or_write_error(py, e, |i| {
+                rows.get(i)?.to_python(py, &field_cache.current(py)).ok()
             })),
         })
     }
@@ -677,11 +689,9 @@ async fn convert_instants(
     let mut has_checked = false;
     for (_, index) in schema.live_indexes() {
         let index = schema.with_declared_unit(index.clone());
-        let Some((name, position)) =
-            index.ts.as_ref().and_then(|name| Some((name, schema.column(name)?)))
-        else {
-            continue;
-        };
+        let Some(name) = &index.ts else { continue };
+        let Some(position) = schema.column(name) else { continue };
+
         let mut has_instant = false;
         for value in rows.iter_mut().filter_map(|row| row.value_mut(name, position)) {
             let Value::Instant(instant) = *value else { continue };
@@ -690,23 +700,63 @@ async fn convert_instants(
                 *value = Value::Int(instant.in_unit(unit, Rounding::Down));
             }
         }
+
+        // Without a declared unit, an instant is written in ms, which the stored times must not contradict.
         if has_instant && schema.has_unknown_unit(&index) && !is_checked.load(Ordering::Relaxed) {
             table.time_unit(Some(&index.name), &[]).await.map_err(not_sent)?;
             has_checked = true;
         }
     }
+
     is_checked.fetch_or(has_checked, Ordering::Relaxed);
     Ok(())
 }
 
 /// Sends rows to an iterator until the application drops it.
-async fn forward_rows(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
-    let mut batches = found.ready_chunks(BATCH_ROWS);
+async fn forward_rows(rows: BoxStream<'_, Result<ReadRow, Refusal>>, sender: mpsc::Sender<Batch>) {
+    let mut batches = rows.ready_chunks(BATCH_ROWS);
     while let Some(batch) = batches.next().await {
-        if rows.send(batch.into_iter().map(|row| Ok((Some(row?), None))).collect()).await.is_err() {
+        let batch = batch.into_iter().map(|row| Ok((Some(row?), None))).collect();
+        if sender.send(batch).await.is_err() {
             return;
         }
     }
+}
+
+/// Sends the rows and the progress of a watch to an iterator, until either of them ends.
+async fn forward_watch(watch: Watch<'_, ReadRow>, sender: &mpsc::Sender<Batch>) {
+    let mut batches = watch.ready_chunks(BATCH_ROWS);
+    let mut last_error = None;
+    let mut reported_token = batches.get_ref().token().clone();
+
+    loop {
+        let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
+            // Skip progress reports while the application is not reading, so that the watch keeps up with the log.
+            let token = batches.get_ref().token();
+            if *token != reported_token && sender.capacity() == MAX_BUFFERED_BATCHES {
+                let _ = sender.try_send(vec![Ok((None, Some(token.to_string())))]);
+                reported_token = token.clone();
+            }
+            continue;
+        };
+        let Some(batch) = batch else { break };
+
+        let mut rows = Vec::with_capacity(batch.len());
+        for result in batch {
+            match result {
+                Ok(event) => rows.push(Ok((Some(event.row), Some(event.token.to_string())))),
+                // The error either ends the stream or is retryable, as when a partition has no leader.
+                // Report it only if the stream ends.
+                Err(error) => last_error = Some(error),
+            }
+        }
+        if sender.send(rows).await.is_err() {
+            return;
+        }
+    }
+
+    // Sending fails if the application has dropped the iterator, in which case it does not need the error.
+    let _ = sender.send(last_error.into_iter().map(Err).collect()).await;
 }
 
 /// Rows, each with the token of a watch after it. A token without a row reports the progress of a quiet watch.
@@ -742,23 +792,29 @@ impl BatchReceiver {
 /// An iterator over batches of rows.
 #[pyclass(frozen)]
 pub(crate) struct Rows {
-    ready: Arc<BatchReceiver>,
-    names: Arc<FieldCache>,
+    receiver: Arc<BatchReceiver>,
+    field_cache: Arc<FieldCache>,
     as_columns: bool,
+}
+
+impl Rows {
+    fn new(batches: mpsc::Receiver<Batch>, field_cache: Arc<FieldCache>, as_columns: bool) -> Self {
+        Self { receiver: BatchReceiver::new(batches), field_cache, as_columns }
+    }
 }
 
 #[pymethods]
 impl Rows {
     /// Waits for the next rows. Returns `False` if there are no more.
     fn wait<'py>(&self, py: Python<'py>, blocking: bool) -> PyResult<Bound<'py, PyAny>> {
-        let ready = self.ready.clone();
-        run(py, blocking, async move { Ok(ready.wait().await) }, object)
+        let receiver = self.receiver.clone();
+        run(py, blocking, async move { Ok(receiver.wait().await) }, object)
     }
 
     /// Returns the rows that `wait` received: a list of `(row, token)` pairs, or a dict of columns.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let batch = self.ready.next().take().unwrap_or_default();
-        let fields = self.names.current(py);
+        let batch = self.receiver.next().take().unwrap_or_default();
+        let fields = self.field_cache.current(py);
         if self.as_columns {
             let rows = batch
                 .into_iter()
@@ -766,6 +822,7 @@ impl Rows {
                 .collect::<Result<Vec<_>, _>>();
             return columns(py, &fields, &rows.map_err(request_error)?);
         }
+
         let list = PyList::empty(py);
         for row in batch {
             match row {

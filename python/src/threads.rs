@@ -15,14 +15,16 @@ static RUNTIME: Mutex<Option<(u32, &'static runtime::Runtime)>> = Mutex::new(Non
 
 /// Returns the runtime of this process, creating it if necessary.
 pub(crate) fn process_runtime(_attached: Python<'_>) -> io::Result<&'static runtime::Runtime> {
-    let (mut current, process) = (RUNTIME.lock(), std::process::id());
+    let mut current = RUNTIME.lock();
+    let pid = std::process::id();
+
     match *current {
-        Some((owner, threads)) if owner == process => Ok(threads),
+        Some((owner, runtime)) if owner == pid => Ok(runtime),
         _ => {
-            let threads = runtime::Builder::new_multi_thread().enable_all().build()?;
-            let threads: &'static runtime::Runtime = Box::leak(Box::new(threads));
-            *current = Some((process, threads));
-            Ok(threads)
+            let runtime = runtime::Builder::new_multi_thread().enable_all().build()?;
+            let runtime: &'static runtime::Runtime = Box::leak(Box::new(runtime));
+            *current = Some((pid, runtime));
+            Ok(runtime)
         }
     }
 }

@@ -28,12 +28,16 @@ impl Instant {
                 "a datetime without a time zone is ambiguous: use datetime.now(timezone.utc), or .astimezone()",
             ));
         }
+
         let seconds: f64 = time.call_method0("timestamp")?.extract()?;
+
         // The pandas subclass has its nanoseconds in `value`.
-        let exact = (!time.is_exact_instance_of::<PyDateTime>())
-            .then(|| time.getattr("value").ok()?.extract::<i64>().ok());
-        let nanos =
-            exact.flatten().map_or_else(|| (seconds * 1e6).round() as i128 * 1000, i128::from);
+        let exact_nanos = if time.is_exact_instance_of::<PyDateTime>() {
+            None
+        } else {
+            time.getattr("value").ok().and_then(|value| value.extract::<i64>().ok())
+        };
+        let nanos = exact_nanos.map_or_else(|| (seconds * 1e6).round() as i128 * 1000, i128::from);
         Ok(Self { nanos, millis: (seconds * 1000.0).round() as i64 })
     }
 

@@ -56,8 +56,10 @@ impl Value {
         if let Ok(number) = object.cast::<PyFloat>() {
             return Ok(Self::Float(number.value()));
         }
-        if let Ok(yes) = object.cast::<PyBool>() {
-            return Ok(Self::Bool(yes.is_true()));
+
+        // A `bool` is also an `int`, and a `datetime` is also a `date`, so each subclass is tested first.
+        if let Ok(boolean) = object.cast::<PyBool>() {
+            return Ok(Self::Bool(boolean.is_true()));
         }
         if object.is_instance_of::<PyInt>() {
             return Ok(Self::Int(object.extract()?));
@@ -71,6 +73,7 @@ impl Value {
         if let Ok(bytes) = object.extract::<Vec<u8>>() {
             return Ok(Self::Bytes(bytes));
         }
+
         // Handle numpy scalars.
         if object.get_type().name()? == "datetime64" {
             return Instant::from_numpy(object).map(Self::Instant);
@@ -80,6 +83,7 @@ impl Value {
         {
             return Self::from_python(&item);
         }
+
         let kind = object.get_type().name()?;
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
@@ -103,7 +107,7 @@ impl Value {
     fn into_key_text(self) -> PyResult<Option<String>> {
         match self {
             Self::Null => Ok(None),
-            Self::Bool(yes) => Ok(Some(yes.to_string())),
+            Self::Bool(boolean) => Ok(Some(boolean.to_string())),
             Self::Int(number) => Ok(Some(number.to_string())),
             Self::Instant(time) => Ok(Some(time.millis.to_string())),
             Self::Text(text) => Ok(Some(text)),
@@ -130,7 +134,7 @@ impl Value {
             Self::Text(text) if kind == FieldKind::Bytes => {
                 PyBytes::new(py, text.as_bytes()).into_any()
             }
-            Self::Bool(yes) => PyBool::new(py, *yes).to_owned().into_any(),
+            Self::Bool(boolean) => PyBool::new(py, *boolean).to_owned().into_any(),
             Self::Int(number) => number.into_pyobject(py)?.into_any(),
             Self::Instant(instant) => to_datetime(py, instant.millis)?,
             Self::Float(number) => PyFloat::new(py, *number).into_any(),
@@ -172,11 +176,11 @@ impl InputRow {
     /// Converts a mapping, a sequence, or an object with attributes, such as a dataclass.
     pub(crate) fn from_python(row: &Bound<'_, PyAny>) -> PyResult<Self> {
         if let Ok(fields) = row.cast::<PyDict>() {
-            return fields.iter().map(named).collect::<PyResult<_>>().map(Self::Named);
+            return fields.iter().map(named_field).collect::<PyResult<_>>().map(Self::Named);
         }
         if let Ok(fields) = row.cast::<PyMapping>() {
             let items = fields.items()?.try_iter()?;
-            let items = items.map(|item| named(item?.extract()?));
+            let items = items.map(|item| named_field(item?.extract()?));
             return items.collect::<PyResult<_>>().map(Self::Named);
         }
         if let Ok(fields) = row.getattr("__dict__")
@@ -184,6 +188,8 @@ impl InputRow {
         {
             return Self::from_python(&fields);
         }
+
+        // A string is iterable too, but its characters are not the values of a row.
         let values = row.try_iter().ok().filter(|_| !row.is_instance_of::<PyString>());
         let Some(values) = values else {
             let kind = row.get_type().name()?;
@@ -201,17 +207,17 @@ impl InputRow {
         names: &[String],
         columns: &[InputColumn<'_>],
     ) -> PyResult<Vec<Self>> {
-        let rows = columns.first().map_or(0, |(column, _)| column.len());
-        let mut given: Vec<Vec<(String, Value)>> =
-            (0..rows).map(|_| Vec::with_capacity(names.len())).collect();
+        let row_count = columns.first().map_or(0, |(column, _)| column.len());
+        let mut rows: Vec<Vec<(String, Value)>> =
+            (0..row_count).map(|_| Vec::with_capacity(names.len())).collect();
+
         for (name, (column, unit)) in names.iter().zip(columns) {
             let unit = parse_unit(unit.as_deref())?;
-            for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
-                let context = || format!("row {}: column {name}", at + 1);
-                let value = match (
-                    Value::from_python(&value).map_err(|e| with_context(py, &context(), &e))?,
-                    unit,
-                ) {
+            for (i, (row, value)) in rows.iter_mut().zip(column.iter()).enumerate() {
+                let context = || format!("row {}: column {name}", i + 1);
+                let value =
+                    Value::from_python(&value).map_err(|e| with_context(py, &context(), &e))?;
+                let value = match (value, unit) {
                     (Value::Int(count), Some(unit)) => {
                         Value::Instant(Instant::from_count(count, unit))
                     }
@@ -220,14 +226,23 @@ impl InputRow {
                 row.push((name.clone(), value));
             }
         }
-        Ok(given.into_iter().map(Self::Named).collect())
+
+        Ok(rows.into_iter().map(Self::Named).collect())
     }
 
     /// Replaces each NaN with null.
     pub(crate) fn clear_nans(&mut self) {
         match self {
-            Self::Named(values) => values.iter_mut().for_each(|(_, value)| value.clear_nan()),
-            Self::Listed(values) => values.iter_mut().for_each(Value::clear_nan),
+            Self::Named(values) => {
+                for (_, value) in values {
+                    value.clear_nan();
+                }
+            }
+            Self::Listed(values) => {
+                for value in values {
+                    value.clear_nan();
+                }
+            }
         }
     }
 
@@ -247,9 +262,11 @@ impl InputRow {
         py: Python<'py>,
         fields: &Fields,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (dict, is_field) = (PyDict::new(py), |name: &str, field: &Py<PyString>| {
+        let is_field = |name: &str, field: &Py<PyString>| {
             field.bind(py).to_cow().is_ok_and(|field| field == name)
-        });
+        };
+
+        let dict = PyDict::new(py);
         match self {
             Self::Named(values) => {
                 for (name, value) in values {
@@ -269,22 +286,27 @@ impl InputRow {
 
     /// Converts the rows of a request. If there are several, the error names the invalid row.
     pub(crate) fn all_from_python(rows: &Bound<'_, PyAny>) -> PyResult<Vec<Self>> {
-        let (mut rows, mut done) = (rows.try_iter()?, Vec::new());
+        let mut rows = rows.try_iter()?;
+        let mut input_rows = Vec::new();
         while let Some(row) = rows.next() {
             let row = row?;
             match Self::from_python(&row) {
-                Ok(row) => done.push(row),
-                Err(e) if done.is_empty() && rows.next().is_none() => return Err(e),
+                Ok(row) => input_rows.push(row),
+                Err(e) if input_rows.is_empty() && rows.next().is_none() => return Err(e),
                 Err(e) => {
-                    return Err(with_context(row.py(), &format!("row {}", done.len() + 1), &e));
+                    return Err(with_context(
+                        row.py(),
+                        &format!("row {}", input_rows.len() + 1),
+                        &e,
+                    ));
                 }
             }
         }
-        Ok(done)
+        Ok(input_rows)
     }
 }
 
-fn named((name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)) -> PyResult<(String, Value)> {
+fn named_field((name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)) -> PyResult<(String, Value)> {
     let name: String = name.extract()?;
     match Value::from_field(&value) {
         Ok(value) => Ok((name, value)),
@@ -322,42 +344,46 @@ pub(crate) fn bind(filter: &str, values: Vec<Bound<'_, PyAny>>) -> PyResult<Stri
             PyValueError::new_err("cannot compare with None: write 'COLUMN is null'")
         }),
     };
+
     let literals = values.into_iter().map(literal).collect::<PyResult<Vec<String>>>()?;
     let literals: Vec<&dyn fmt::Display> = literals.iter().map(|text| text as _).collect();
     stela_client::bind(filter, &literals).map_err(|error| PyValueError::new_err(error.text))
 }
 
 impl Serialize for Value {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Null => to.serialize_none(),
-            Self::Bool(yes) => to.serialize_bool(*yes),
-            Self::Int(number) => to.serialize_i64(*number),
-            Self::Instant(time) => to.serialize_i64(time.millis),
-            Self::Float(number) => to.serialize_f64(*number),
-            Self::Text(text) => to.serialize_str(text),
-            Self::Bytes(bytes) => to.serialize_bytes(bytes),
+            Self::Null => serializer.serialize_none(),
+            Self::Bool(boolean) => serializer.serialize_bool(*boolean),
+            Self::Int(number) => serializer.serialize_i64(*number),
+            Self::Instant(time) => serializer.serialize_i64(time.millis),
+            Self::Float(number) => serializer.serialize_f64(*number),
+            Self::Text(text) => serializer.serialize_str(text),
+            Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
         }
     }
 }
 
 impl Serialize for InputRow {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Named(fields) => to.collect_map(fields.iter().map(|(name, value)| (name, value))),
-            Self::Listed(values) => to.collect_seq(values),
+            Self::Named(fields) => {
+                serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
+            }
+            Self::Listed(values) => serializer.collect_seq(values),
         }
     }
 }
 
 impl<'de> Deserialize<'de> for Value {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Any;
         macro_rules! visits {
             ($($method:ident($of:ty) => $value:expr),*) => {
                 $(fn $method<E>(self, value: $of) -> Result<Value, E> { Ok($value(value)) })*
             };
         }
+
         impl Visitor<'_> for Any {
             type Value = Value;
 
@@ -379,12 +405,13 @@ impl<'de> Deserialize<'de> for Value {
                 Ok(Value::Null)
             }
         }
-        from.deserialize_any(Any)
+
+        deserializer.deserialize_any(Any)
     }
 }
 
 impl<'de> Deserialize<'de> for ReadRow {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Vec::deserialize(from).map(Self)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(Self)
     }
 }
