@@ -112,14 +112,18 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
         let Some(path) = path(get, &file) else { return Ok(get(name)) };
         read_secret_file(&file, &path)
     };
-    let (user, password, token) = (get("user"), secret("password")?, secret("token")?);
-    // A password without a user is ignored, because the first release ignored passwords and scripts may still pass one.
+    let user = get("user");
+    let password = secret("password")?;
+    let token = secret("token")?;
+
     let tls_ca = path(get, "tls_ca");
     let mut tls_cert = certificate(get)?;
     if tls_ca.is_none() {
         // A server may have a certificate without verifying its peers. Only servers have `--db_root_path`.
         tls_cert = tls_cert.filter(|_| path(get, "db_root_path").is_none());
     }
+
+    // A password without a user is ignored, because the first release ignored passwords and scripts may still pass one.
     Ok(Credentials {
         tls_ca,
         tls_cert,
@@ -149,85 +153,102 @@ pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
 /// # Errors
 /// Fails in the same cases as [`apply`], or if a flag has no value.
 pub fn extract_and_apply(args: &mut Vec<OsString>) -> Result<()> {
-    let mut given: Vec<(&str, String)> = Vec::new();
-    let mut at = 0;
-    while at < args.len() {
-        let Some(word) = args[at].to_str() else {
-            at += 1;
+    let flags = extract_flags(args)?;
+    apply(|name| {
+        // The last occurrence of a flag wins.
+        if let Some((_, value)) = flags.iter().rev().find(|(flag, _)| *flag == name) {
+            return value.clone();
+        }
+
+        // Environment variables that are meant for a server do not apply to commands.
+        if !CREDENTIAL_FLAGS.contains(&name) || name == PEER_SECRETS_FLAG {
+            return String::new();
+        }
+        std::env::var(format!("STELA_{}", name.to_ascii_uppercase())).unwrap_or_default()
+    })
+}
+
+/// Removes the credential flags that precede `--` from the arguments, and returns their names and values.
+fn extract_flags(args: &mut Vec<OsString>) -> Result<Vec<(&'static str, String)>> {
+    let mut flags = Vec::new();
+    let mut i = 0;
+    while i < args.len() {
+        let Some(word) = args[i].to_str() else {
+            i += 1;
             continue;
         };
         if word == "--" {
             break;
         }
+
         let (name, value) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (word, None),
         };
         let name = name.strip_prefix("--").map(|name| name.replace('-', "_"));
         let Some(name) =
-            name.and_then(|name| CREDENTIAL_FLAGS.into_iter().find(|known| **known == name))
+            name.and_then(|name| CREDENTIAL_FLAGS.into_iter().find(|flag| **flag == name))
         else {
-            at += 1;
+            i += 1;
             continue;
         };
-        args.remove(at);
+
+        // Without `=`, the value is the next argument.
+        args.remove(i);
         let value = match value {
             Some(value) => value,
-            None if at < args.len() => args.remove(at).to_string_lossy().into_owned(),
+            None if i < args.len() => args.remove(i).to_string_lossy().into_owned(),
             None => bail!("--{name} needs a value"),
         };
-        given.push((name, value));
+        flags.push((name, value));
     }
-    apply(|name| {
-        let found = given.iter().rev().find(|(given, _)| *given == name);
-        let variable = || std::env::var(format!("STELA_{}", name.to_ascii_uppercase()));
-        // Environment variables that are meant for a server do not apply to commands.
-        let known = CREDENTIAL_FLAGS.contains(&name) && name != PEER_SECRETS_FLAG;
-        found.map_or_else(
-            || variable().ok().filter(|_| known).unwrap_or_default(),
-            |(_, v)| v.clone(),
-        )
-    })
+    Ok(flags)
 }
 
 /// Overwrites passwords and tokens in the process's arguments, which every user on this machine can read.
 pub fn redact_arguments() {
     let Ok(line) = fs::read("/proc/self/cmdline") else { return };
-    let mut at = 0;
+    let mut word_offset = 0;
     let mut secret_follows = false;
     for word in line.split(|byte| *byte == 0) {
         let name = word.split(|byte| *byte == b'=').next().unwrap_or_default();
         let text = String::from_utf8_lossy(name).trim_start_matches('-').replace('-', "_");
         let is_flag = name.starts_with(b"-") && SENSITIVE_FLAGS.contains(&text.as_str());
-        let from = match (secret_follows, is_flag && word.len() > name.len()) {
+
+        let secret_start = match (secret_follows, is_flag && word.len() > name.len()) {
             (true, _) => Some(0),
             (_, true) => Some(name.len() + 1),
             _ => None,
         };
-        if let Some(from) = from {
-            overwrite(at + from, word.len() - from);
+        if let Some(secret_start) = secret_start {
+            overwrite(word_offset + secret_start, word.len() - secret_start);
         }
+
         secret_follows = is_flag && word.len() == name.len();
-        at += word.len() + 1;
+        word_offset += word.len() + 1;
     }
 }
 
 /// Overwrites bytes in the memory from which the kernel reads the process's arguments.
 #[allow(unsafe_code)]
-fn overwrite(from: usize, len: usize) {
+fn overwrite(offset: usize, len: usize) {
     let Ok(stat) = fs::read_to_string("/proc/self/stat") else { return };
     // The process name may contain spaces. The fields after it start at number 3.
     let fields: Vec<&str> =
         stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split_whitespace().collect();
     let number = |field: usize| fields.get(field - 3).and_then(|text| text.parse::<usize>().ok());
-    let (Some(begin), Some(end)) = (number(48), number(49)) else { return };
-    if begin == 0 || begin + from + len > end {
+
+    // Fields 48 and 49 are `arg_start` and `arg_end`.
+    let Some(begin) = number(48) else { return };
+    let Some(end) = number(49) else { return };
+    if begin == 0 || begin + offset + len > end {
         return;
     }
+
     // SAFETY: the kernel reports that this range holds the arguments of this process. The memory is writable and
     // belongs to the process for its entire lifetime. No other thread is running yet, and the arguments were copied
     // earlier.
-    unsafe { std::ptr::write_bytes((begin + from) as *mut u8, b'x', len) };
+    unsafe { std::ptr::write_bytes((begin + offset) as *mut u8, b'x', len) };
 }
 
 #[cfg(test)]

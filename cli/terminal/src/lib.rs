@@ -27,7 +27,7 @@ pub fn print_stdout(text: &str) {
 
 /// Joins the lines of a text, so that a service log has the cause and the remedy on one line.
 pub fn one_line(text: &str) -> String {
-    text.lines().map(str::trim).filter(|l| !l.is_empty()).collect::<Vec<_>>().join(" ")
+    text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns whether the error is a broken pipe. The reader of the output is gone, so there is nothing to report, and the

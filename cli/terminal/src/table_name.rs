@@ -60,7 +60,7 @@ impl<'a> TableName<'a> {
         let mut candidates = vec![self.literal()];
         if !self.text.contains('/') {
             let dots = self.text.match_indices('.');
-            let splits = dots.map(|(at, _)| (&self.text[..at], &self.text[at + 1..]));
+            let splits = dots.map(|(dot, _)| (&self.text[..dot], &self.text[dot + 1..]));
             candidates.extend(splits.filter(|(db, table)| {
                 db.len() <= limits::NAME && (1..=limits::NAME).contains(&table.len())
             }));
@@ -110,9 +110,9 @@ impl<'a> TableName<'a> {
     /// Fails in the same cases as [`select`](Self::select).
     pub fn select_new(self, databases: &[String]) -> Result<QualifiedName<'a>> {
         self.select(|(db, table)| {
-            let is_known =
-                self.scope == Scope::Required(db) || databases.iter().any(|known| known == db);
-            is_known && table != self.text
+            let is_database =
+                self.scope == Scope::Required(db) || databases.iter().any(|name| name == db);
+            is_database && table != self.text
         })
     }
 

@@ -64,8 +64,8 @@ impl Cell {
     }
 
     /// `true` or `false`.
-    pub fn true_false(yes: bool) -> Self {
-        Self { text: yes.to_string(), json: yes.into() }
+    pub fn true_false(value: bool) -> Self {
+        Self { text: value.to_string(), json: value.into() }
     }
 
     /// A duration in milliseconds, as `3h`.
@@ -100,7 +100,7 @@ impl Table {
     /// Creates an empty table.
     pub fn new(columns: &[&str]) -> Self {
         Self {
-            columns: columns.iter().map(|c| (*c).to_owned()).collect(),
+            columns: columns.iter().map(|name| (*name).to_owned()).collect(),
             rows: Vec::new(),
             details: 0,
         }
@@ -108,13 +108,13 @@ impl Table {
 
     /// Returns the names of the columns that appear in the text output.
     pub fn text_columns(&self) -> Vec<&str> {
-        let shown = self.columns.len() - self.details;
-        self.columns[..shown].iter().map(String::as_str).collect()
+        let count = self.columns.len() - self.details;
+        self.columns[..count].iter().map(String::as_str).collect()
     }
 
     /// Adds columns that appear only in JSON.
     pub fn with_details(mut self, columns: &[&str]) -> Self {
-        self.columns.extend(columns.iter().map(|c| (*c).to_owned()));
+        self.columns.extend(columns.iter().map(|name| (*name).to_owned()));
         self.details += columns.len();
         self
     }

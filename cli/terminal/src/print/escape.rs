@@ -17,21 +17,22 @@ pub fn escaped(text: &str) -> Cow<'_, str> {
     if !text.contains(needs_escaping) {
         return text.into();
     }
-    let mut shown = String::with_capacity(text.len() + 8);
+
+    let mut output = String::with_capacity(text.len() + 8);
     for c in text.chars() {
         // Writing to a string cannot fail.
         let _ = match c {
-            '\n' => shown.write_str(r"\n"),
-            '\r' => shown.write_str(r"\r"),
-            '\t' => shown.write_str(r"\t"),
+            '\n' => output.write_str(r"\n"),
+            '\r' => output.write_str(r"\r"),
+            '\t' => output.write_str(r"\t"),
             c if needs_escaping(c) && u32::from(c) < 0x80 => {
-                write!(shown, r"\x{:02x}", u32::from(c))
+                write!(output, r"\x{:02x}", u32::from(c))
             }
-            c if needs_escaping(c) => write!(shown, r"\u{{{:x}}}", u32::from(c)),
-            c => shown.write_char(c),
+            c if needs_escaping(c) => write!(output, r"\u{{{:x}}}", u32::from(c)),
+            c => output.write_char(c),
         };
     }
-    shown.into()
+    output.into()
 }
 
 /// Prepares text for a message: truncates it to `max_chars` characters and escapes it.

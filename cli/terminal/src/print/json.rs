@@ -16,10 +16,11 @@ pub(super) fn answer(answer: &Answer) -> String {
             AnswerPart::Line(_) | AnswerPart::Value(..) => None,
         })
         .collect();
+
     if tables.is_empty() || answer.failed {
         return message(answer);
     }
-    tables.into_iter().map(|t| format!("{}\n", array(t))).collect()
+    tables.into_iter().map(|table| format!("{}\n", array(table))).collect()
 }
 
 fn message(answer: &Answer) -> String {
@@ -32,6 +33,7 @@ fn message(answer: &Answer) -> String {
             AnswerPart::Plain(_) | AnswerPart::Ruled(_) => None,
         })
         .collect();
+
     if lines.is_empty() && !answer.failed {
         return String::new();
     }

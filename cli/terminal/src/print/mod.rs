@@ -73,6 +73,7 @@ pub fn write(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<(
 fn text(answer: &Answer, style: Style) -> String {
     let mut text = String::new();
     let width = style.screen.and_then(|screen| screen.width);
+
     for part in &answer.parts {
         match part {
             AnswerPart::Line(line) => {

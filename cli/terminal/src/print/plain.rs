@@ -12,31 +12,34 @@ pub(super) struct Cells<'a> {
 }
 
 impl<'a> Cells<'a> {
-    /// Prepares the cells. An empty cell becomes `-`, and a cell longer than `longest` bytes is truncated.
-    pub(super) fn new(table: &'a Table, longest: usize) -> Self {
+    /// Prepares the cells. An empty cell becomes `-`, and a cell longer than `max_cell_bytes` bytes is truncated.
+    pub(super) fn new(table: &'a Table, max_cell_bytes: usize) -> Self {
         let header = table.text_columns();
         let row = |row: &'a Vec<super::Cell>| {
-            row.iter().take(header.len()).map(|cell| format_cell(&cell.text, longest)).collect()
+            row.iter()
+                .take(header.len())
+                .map(|cell| format_cell(&cell.text, max_cell_bytes))
+                .collect()
         };
         let rows = table.rows.iter().map(row).collect();
         Self { header, rows }
     }
 
     fn widths(&self, measure: fn(&str) -> usize) -> Vec<usize> {
-        let column = |at: usize| self.rows.iter().filter_map(move |row| row.get(at));
-        let longest = |at| column(at).map(|cell| measure(cell)).max().unwrap_or(0);
-        (0..).zip(&self.header).map(|(at, name)| measure(name).max(longest(at))).collect()
+        let column = |i: usize| self.rows.iter().filter_map(move |row| row.get(i));
+        let longest = |i| column(i).map(|cell| measure(cell)).max().unwrap_or(0);
+        (0..).zip(&self.header).map(|(i, name)| measure(name).max(longest(i))).collect()
     }
 }
 
 /// Formats a table. Widths are measured in bytes, as in OpenMLDB.
-pub(super) fn table(table: &Table, longest: usize) -> String {
-    text(&Cells::new(table, longest), str::len)
+pub(super) fn table(table: &Table, max_cell_bytes: usize) -> String {
+    text(&Cells::new(table, max_cell_bytes), str::len)
 }
 
 /// Returns the length of the longest line, which is the line of dashes.
 pub(super) fn width(cells: &Cells<'_>, measure: fn(&str) -> usize) -> usize {
-    cells.widths(measure).iter().map(|w| w + 2).sum::<usize>() + 2
+    cells.widths(measure).iter().map(|width| width + 2).sum::<usize>() + 2
 }
 
 /// Formats a table, using `measure` for the width of a cell.
@@ -51,6 +54,7 @@ pub(super) fn text(cells: &Cells<'_>, measure: fn(&str) -> usize) -> String {
         }
         line + "\n"
     };
+
     let mut text = line(&mut cells.header.iter().copied());
     text.extend(std::iter::repeat_n('-', width(cells, measure)));
     text.push('\n');
@@ -58,11 +62,12 @@ pub(super) fn text(cells: &Cells<'_>, measure: fn(&str) -> usize) -> String {
     text
 }
 
-fn format_cell(text: &str, longest: usize) -> Cow<'_, str> {
+fn format_cell(text: &str, max_cell_bytes: usize) -> Cow<'_, str> {
     if text.is_empty() {
         return "-".into();
     }
-    let end = (0..=longest.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
+    let end =
+        (0..=max_cell_bytes.min(text.len())).rev().find(|offset| text.is_char_boundary(*offset));
     escaped(&text[..end.unwrap_or(0)])
 }
 

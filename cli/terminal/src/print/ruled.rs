@@ -10,10 +10,13 @@ pub(super) fn table(table: &Table) -> String {
     };
     let header: Vec<String> = header.into_iter().map(Into::into).collect();
     let rows: Vec<Vec<String>> = table.rows.iter().map(text).collect();
-    let all = || std::iter::once(&header).chain(&rows);
-    let longest = |at| all().filter_map(|row| row.get(at)).map(String::len).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..header.len()).map(|at| longest(at) + 2).collect();
-    let ruler: String = widths.iter().map(|w| format!("{} ", "-".repeat(*w))).collect();
+
+    // Each column is as wide as its longest cell, plus a space on either side.
+    let lines = || std::iter::once(&header).chain(&rows);
+    let longest = |i| lines().filter_map(|row| row.get(i)).map(String::len).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..header.len()).map(|i| longest(i) + 2).collect();
+    let ruler: String = widths.iter().map(|width| format!("{} ", "-".repeat(*width))).collect();
+
     let mut text = format!(" {ruler}\n");
     line(&mut text, &header, &widths);
     text.push_str(&format!(" {ruler}\n"));
@@ -26,8 +29,8 @@ pub(super) fn table(table: &Table) -> String {
 
 fn line(text: &mut String, cells: &[String], widths: &[usize]) {
     text.push(' ');
-    for (at, width) in widths.iter().enumerate() {
-        let cell = cells.get(at).map_or("", String::as_str);
+    for (i, width) in widths.iter().enumerate() {
+        let cell = cells.get(i).map_or("", String::as_str);
         text.push(' ');
         text.push_str(cell);
         text.extend(std::iter::repeat_n(' ', width - cell.len()));

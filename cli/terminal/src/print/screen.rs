@@ -9,15 +9,17 @@ use super::plain::{self, Cells};
 use super::{Table, escaped};
 
 /// Formats a table for a terminal that is `width` columns wide.
-pub(super) fn table(table: &Table, longest: usize, width: usize) -> String {
-    let cells = Cells::new(table, longest);
+pub(super) fn table(table: &Table, max_cell_bytes: usize, width: usize) -> String {
+    let cells = Cells::new(table, max_cell_bytes);
     if cells.rows.is_empty() || plain::width(&cells, screen_width) <= width {
         return plain::text(&cells, screen_width);
     }
+
     // Rows with the same first cell form a group, such as the rows of one table in `showtable`.
     let groups: Vec<&[Vec<_>]> = cells.rows.chunk_by(|a, b| a[0] == b[0]).collect();
     let groups =
         if groups.iter().all(|rows| rows.len() == 1) { vec![&cells.rows[..]] } else { groups };
+
     let texts: Option<String> =
         groups.into_iter().map(|rows| group(&cells.header, rows, width)).collect();
     texts.unwrap_or_else(|| blocks(table))
@@ -26,30 +28,35 @@ pub(super) fn table(table: &Table, longest: usize, width: usize) -> String {
 /// Formats a group of rows, with the columns that are equal in all of them moved to a heading. Returns `None` if the
 /// rest is still too wide.
 fn group<'a>(header: &[&'a str], rows: &[Vec<Cow<'a, str>>], width: usize) -> Option<String> {
-    let same = |at: &usize| rows.len() > 1 && rows.iter().all(|row| row[*at] == rows[0][*at]);
-    let (same, other): (Vec<usize>, Vec<usize>) = (0..header.len()).partition(same);
+    let is_constant = |i: &usize| rows.len() > 1 && rows.iter().all(|row| row[*i] == rows[0][*i]);
+    let (constant_columns, varying_columns): (Vec<usize>, Vec<usize>) =
+        (0..header.len()).partition(is_constant);
+
     let pick = |row: &Vec<Cow<'a, str>>| -> Vec<Cow<'a, str>> {
-        other.iter().map(|at| row[*at].clone()).collect()
+        varying_columns.iter().map(|i| row[*i].clone()).collect()
     };
     let cells = Cells {
-        header: other.iter().map(|at| header[*at]).collect(),
+        header: varying_columns.iter().map(|i| header[*i]).collect(),
         rows: rows.iter().map(pick).collect(),
     };
     if plain::width(&cells, screen_width) > width {
         return None;
     }
+
+    // The heading wraps between columns, so that a name stays on the line of its value.
     let mut text = String::new();
-    for at in same {
-        let word = format!("{} {}", header[at], rows[0][at]);
-        let line = text.rsplit('\n').next().map_or(0, UnicodeWidthStr::width);
-        if line > 0 {
-            text.push_str(if line + word.width() + 2 > width { ",\n" } else { ", " });
+    for i in constant_columns {
+        let word = format!("{} {}", header[i], rows[0][i]);
+        let line_width = text.rsplit('\n').next().map_or(0, UnicodeWidthStr::width);
+        if line_width > 0 {
+            text.push_str(if line_width + word.width() + 2 > width { ",\n" } else { ", " });
         }
         text.push_str(&word);
     }
     if !text.is_empty() {
         text.push('\n');
     }
+
     Some(text + &plain::text(&cells, screen_width))
 }
 
@@ -60,16 +67,17 @@ fn screen_width(text: &str) -> usize {
 /// Formats each row as a block with one line per cell, and a separator between blocks.
 fn blocks(table: &Table) -> String {
     let header = table.text_columns();
-    let longest = header.iter().map(|name| name.width()).max().unwrap_or(0);
+    let name_width = header.iter().map(|name| name.width()).max().unwrap_or(0);
+
     let mut text = String::new();
-    for (at, row) in table.rows.iter().enumerate() {
-        if at > 0 {
-            text.push_str(&"-".repeat(longest + 4));
+    for (i, row) in table.rows.iter().enumerate() {
+        if i > 0 {
+            text.push_str(&"-".repeat(name_width + 4));
             text.push('\n');
         }
         for (name, cell) in header.iter().zip(row) {
             let value = if cell.text.is_empty() { "-".into() } else { escaped(&cell.text) };
-            let padding = " ".repeat(longest - name.width());
+            let padding = " ".repeat(name_width - name.width());
             text.push_str(&format!("  {name}{padding}  {value}\n"));
         }
     }

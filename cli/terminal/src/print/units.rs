@@ -5,7 +5,10 @@ use stela_query::zones::local_time;
 /// Formats a byte count with three decimals and a binary unit: `498.000`, `8.646 K`.
 pub(super) fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["", " K", " M", " G", " T", " P", " E"];
-    let (mut value, mut rest, mut unit) = (bytes as f64, bytes >> 10, 0);
+
+    let mut value = bytes as f64;
+    let mut rest = bytes >> 10;
+    let mut unit = 0;
     while rest > 0 && unit < UNITS.len() - 1 {
         value /= 1024.0;
         rest >>= 10;
@@ -21,7 +24,8 @@ pub(super) fn size(count: u64) -> String {
 
 /// Formats a duration in the largest unit that fits, rounded down: `600ms`, `6s`, `1m`, `6h`, `5d`.
 pub fn age(ms: u64) -> String {
-    let (mut value, mut unit) = (ms, "ms");
+    let mut value = ms;
+    let mut unit = "ms";
     for (size, larger) in [(1000, "s"), (60, "m"), (60, "h"), (24, "d")] {
         if value / size == 0 {
             break;
@@ -36,7 +40,7 @@ pub fn age(ms: u64) -> String {
 pub(super) fn local_timestamp(seconds: u64) -> String {
     let time =
         i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds.checked_mul(1000)?));
-    time.map(|m| m.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
+    time.map(|time| time.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
 }
 
 #[cfg(test)]
