@@ -40,12 +40,12 @@ impl<W: Write> Csv<W> {
         }
         let out = BufWriter::with_capacity(1 << 16, out);
         let mut csv = Self { out, keys, for_spreadsheet, null: None };
-        csv.write_line(
-            columns
-                .iter()
-                .map(|c| Some(csv.escape(c.name.as_bytes().to_vec())))
-                .collect::<Vec<_>>(),
-        )?;
+
+        let header = columns
+            .iter()
+            .map(|column| Some(csv.escape(column.name.as_bytes().to_vec())))
+            .collect();
+        csv.write_line(header)?;
         Ok(csv)
     }
 
@@ -59,43 +59,54 @@ impl<W: Write> Csv<W> {
 
     /// Writes one line, with `None` for null fields.
     fn write_line(&mut self, fields: Vec<Option<Vec<u8>>>) -> io::Result<()> {
-        for (at, field) in fields.into_iter().enumerate() {
-            if at > 0 {
+        for (i, field) in fields.into_iter().enumerate() {
+            if i > 0 {
                 self.out.write_all(b",")?;
             }
-            let Some(field) = &field else {
-                if let Some(null) = &self.null {
-                    self.out.write_all(null)?;
-                } else if self.keys.get(at) == Some(&true) {
-                    self.out.write_all(NULL_KEY)?;
-                }
-                continue;
-            };
-            let special = |b: &u8| matches!(b, b',' | b'"' | b'\n' | b'\r');
-            let blank = |b: Option<&u8>| b.is_none_or(u8::is_ascii_whitespace);
-            // An unquoted `#` in the first line would start a comment.
-            let is_ambiguous =
-                field == NULL_KEY || self.null.as_ref() == Some(field) || field.starts_with(b"#");
-            let may_split = self.for_spreadsheet && spreadsheet::needs_quotes(field);
-            if !is_ambiguous
-                && !may_split
-                && !field.iter().any(special)
-                && !blank(field.first())
-                && !blank(field.last())
-            {
-                self.out.write_all(field)?;
-                continue;
+            match &field {
+                None => self.write_null(i)?,
+                Some(field) if self.needs_quotes(field) => self.write_quoted(field)?,
+                Some(field) => self.out.write_all(field)?,
             }
-            self.out.write_all(b"\"")?;
-            for (at, part) in field.split(|b| *b == b'"').enumerate() {
-                if at > 0 {
-                    self.out.write_all(b"\"\"")?;
-                }
-                self.out.write_all(part)?;
-            }
-            self.out.write_all(b"\"")?;
         }
         self.out.write_all(b"\n")
+    }
+
+    /// Writes the null marker of a column, if it has one.
+    fn write_null(&mut self, column: usize) -> io::Result<()> {
+        match &self.null {
+            Some(null) => self.out.write_all(null),
+            None if self.keys.get(column) == Some(&true) => self.out.write_all(NULL_KEY),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether a reader could split, trim or misinterpret the field if it had no quotes.
+    fn needs_quotes(&self, field: &[u8]) -> bool {
+        let is_special = |byte: &u8| matches!(byte, b',' | b'"' | b'\n' | b'\r');
+        let is_blank = |byte: Option<&u8>| byte.is_none_or(u8::is_ascii_whitespace);
+
+        // An unquoted `#` in the first line would start a comment.
+        let is_ambiguous =
+            field == NULL_KEY || self.null.as_deref() == Some(field) || field.starts_with(b"#");
+        let may_split = self.for_spreadsheet && spreadsheet::needs_quotes(field);
+        is_ambiguous
+            || may_split
+            || field.iter().any(is_special)
+            || is_blank(field.first())
+            || is_blank(field.last())
+    }
+
+    /// Writes a field in quotes, doubling the quotes within it.
+    fn write_quoted(&mut self, field: &[u8]) -> io::Result<()> {
+        self.out.write_all(b"\"")?;
+        for (i, part) in field.split(|byte| *byte == b'"').enumerate() {
+            if i > 0 {
+                self.out.write_all(b"\"\"")?;
+            }
+            self.out.write_all(part)?;
+        }
+        self.out.write_all(b"\"")
     }
 }
 

@@ -120,15 +120,17 @@ fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
             column("value", ColumnKind::Bytes),
         ];
     }
-    let own = table.columns.iter().map(|c| column(&c.name, ColumnKind::Value(c.kind)));
-    own.chain(row_time.map(time)).collect()
+
+    let table_columns =
+        table.columns.iter().map(|source| column(&source.name, ColumnKind::Value(source.kind)));
+    table_columns.chain(row_time.map(time)).collect()
 }
 
 /// Returns the name of the extra timestamp column, or `None` if the table's own columns are expected to hold the
 /// timestamps.
 fn extra_time_column(table: &Table) -> Option<String> {
-    let timed = table.first_index().is_some_and(|at| table.indexes[at].ts.is_some());
-    (table.has_schema() && !timed).then(|| column_name(table, false))
+    let has_time_column = table.first_index().is_some_and(|i| table.indexes[i].ts.is_some());
+    (table.has_schema() && !has_time_column).then(|| column_name(table, false))
 }
 
 /// Decodes a row into fields. Returns `None` if its timestamp would be lost because its time column is null.
@@ -141,14 +143,18 @@ fn decode_fields(
     if !table.has_schema() {
         return Ok(Some(vec![Field::Bytes(key), time(), Field::Bytes(value)]));
     }
+
+    // A row that is older than a column has no value for it.
     let mut values = row::decode(&table.columns, &value)?;
     values.resize(table.columns.len(), Value::Null);
-    let index = table.first_index().map(|at| &table.indexes[at]);
+
+    let index = table.first_index().map(|i| &table.indexes[i]);
     if times == TimeColumn::Own && index.is_some_and(|index| table.time(index, &values).is_none()) {
         return Ok(None);
     }
-    let added = (times == TimeColumn::Added).then(time);
-    Ok(Some(values.into_iter().map(Field::Value).chain(added).collect()))
+
+    let row_time = (times == TimeColumn::Added).then(time);
+    Ok(Some(values.into_iter().map(Field::Value).chain(row_time).collect()))
 }
 
 /// Runs the command.
@@ -163,6 +169,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
 async fn export(args: &Args) -> Result<ExitCode> {
     let options = args.of.options();
     let client = Client::connect(options).await?;
+
     let target = args.of.resolve(&client).await?;
     let handle = client.table(&target.db, &target.table).await;
     let handle = handle.map_err(|error| match error.code {
@@ -172,6 +179,7 @@ async fn export(args: &Args) -> Result<ExitCode> {
         }
         _ => anyhow!("table {}: {}", args.of.table, error.text),
     })?;
+
     let listing = client.admin().show_table(&target.db, &target.table, false).await;
     let listing = listing.map_err(|e| anyhow!("table {}: {}", args.of.table, e.text))?.tables;
     let table =
@@ -265,7 +273,7 @@ impl RowSink<'_> {
 fn find_ambiguous_time(table: &Table, row: &[Field]) -> Option<String> {
     let undeclared = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
     let mut times = undeclared.filter_map(|(_, index)| index.ts.as_ref());
-    let is_ambiguous = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
+    let is_ambiguous = |name: &&String| match table.column(name).and_then(|i| row.get(i)) {
         Some(Field::Value(Value::BigInt(ms))) => format_exact(*ms) != ms.to_string(),
         _ => false,
     };
@@ -283,12 +291,17 @@ async fn write_all(client: &Client, handle: &TableHandle, sink: &mut RowSink<'_>
         loop {
             let page = client.traverse(handle, pid, handle.first_index(), PAGE_ROWS, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
+
+            // Duplicates are written oldest first, so that an import restores their order. They may span pages.
             for row in page.rows {
                 if duplicates.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    duplicates.drain(..).rev().try_for_each(|row| sink.write(row))?;
+                    for duplicate in duplicates.drain(..).rev() {
+                        sink.write(duplicate)?;
+                    }
                 }
                 duplicates.push(row);
             }
+
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 last_progress = Instant::now();
                 stela_terminal::eprint_status(&format!(
@@ -301,7 +314,10 @@ async fn write_all(client: &Client, handle: &TableHandle, sink: &mut RowSink<'_>
                 None => break,
             }
         }
-        duplicates.into_iter().rev().try_for_each(|row| sink.write(row))?;
+
+        for duplicate in duplicates.into_iter().rev() {
+            sink.write(duplicate)?;
+        }
     }
     Ok(())
 }
@@ -321,6 +337,7 @@ impl Target {
         if fs::exists(path) {
             bail!("{} already exists: choose another file name", path.display());
         }
+
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(".part");
         Ok(Self { path: path.to_owned(), temp_path: Some(temp_path.into()) })
@@ -333,24 +350,28 @@ impl Target {
         for_spreadsheet: bool,
         null: Option<&str>,
     ) -> Result<Box<dyn RowWriter>> {
-        let is_key = |c: &Column| table.live_indexes().any(|(_, i)| i.columns.contains(&c.name));
+        let is_key = |column: &Column| {
+            table.live_indexes().any(|(_, index)| index.columns.contains(&column.name))
+        };
         let keys = columns.iter().map(is_key).collect();
         let Some(temp_path) = &self.temp_path else {
             return Ok(Box::new(
                 Csv::new(io::stdout(), columns, keys, for_spreadsheet)?.with_null(null),
             ));
         };
+
         let name = self.path.to_string_lossy().to_ascii_lowercase();
-        let known = [".csv", ".csv.gz", ".parquet"];
-        if !known.iter().any(|ending| name.ends_with(ending)) {
+        let extensions = [".csv", ".csv.gz", ".parquet"];
+        if !extensions.iter().any(|extension| name.ends_with(extension)) {
             bail!(
                 "{} has no supported file extension: use one of {}",
                 self.path.display(),
-                known.join(", ")
+                extensions.join(", ")
             );
         }
-        let created = || format!("{} cannot be written", temp_path.display());
-        let file = fs::create(temp_path).with_context(created)?;
+
+        let error_context = || format!("{} cannot be written", temp_path.display());
+        let file = fs::create(temp_path).with_context(error_context)?;
         if name.ends_with(".parquet") {
             ensure!(
                 !for_spreadsheet,
@@ -359,6 +380,7 @@ impl Target {
             ensure!(null.is_none(), "--null is for CSV: Parquet has null values of its own");
             return Ok(Box::new(Parquet::new(file, columns)?));
         }
+
         let out: Box<dyn Write> = match name.ends_with(".gz") {
             true => Box::new(GzEncoder::new(file, flate2::Compression::fast())),
             false => Box::new(file),

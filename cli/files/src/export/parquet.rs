@@ -48,19 +48,22 @@ impl Parquet {
     pub(super) fn new(file: File, columns: &[Column]) -> io::Result<Self> {
         let column = |column: &Column| {
             let (physical, converted) = parquet_type(column.kind);
-            let built = Type::primitive_type_builder(&column.name, physical);
-            let built = built.with_repetition(Repetition::OPTIONAL).with_converted_type(converted);
-            built.build().map(Arc::new)
+            let builder = Type::primitive_type_builder(&column.name, physical);
+            let builder =
+                builder.with_repetition(Repetition::OPTIONAL).with_converted_type(converted);
+            builder.build().map(Arc::new)
         };
         let fields =
             columns.iter().map(column).collect::<Result<_, _>>().map_err(io::Error::other)?;
         let schema = Type::group_type_builder("rows").with_fields(fields).build();
         let schema = Arc::new(schema.map_err(io::Error::other)?);
+
         let compression = Compression::ZSTD(ZstdLevel::default());
         let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
-        let to = SerializedFileWriter::new(file, schema, properties).map_err(io::Error::other)?;
-        let kinds = columns.iter().map(|c| c.kind).collect();
-        Ok(Self { writer: to, kinds, rows: Vec::new(), bytes: 0 })
+        let writer =
+            SerializedFileWriter::new(file, schema, properties).map_err(io::Error::other)?;
+        let kinds = columns.iter().map(|column| column.kind).collect();
+        Ok(Self { writer, kinds, rows: Vec::new(), bytes: 0 })
     }
 
     fn flush_row_group(&mut self) -> io::Result<()> {
@@ -69,9 +72,10 @@ impl Parquet {
         if rows.is_empty() {
             return Ok(());
         }
+
         let mut group = self.writer.next_row_group().map_err(io::Error::other)?;
-        for (at, kind) in self.kinds.iter().enumerate() {
-            let fields = rows.iter().map(|row| row.get(at));
+        for (i, kind) in self.kinds.iter().enumerate() {
+            let fields = rows.iter().map(|row| row.get(i));
             write_column(&mut group, *kind, fields).map_err(io::Error::other)?;
         }
         group.close().map(drop).map_err(io::Error::other)
@@ -89,6 +93,7 @@ impl RowWriter for Parquet {
             })
             .sum::<usize>();
         self.rows.push(row);
+
         if self.rows.len() >= MAX_GROUP_ROWS || self.bytes >= MAX_GROUP_BYTES {
             self.flush_row_group()
         } else {
@@ -118,21 +123,24 @@ fn write_column<'a>(
             }))
         };
     }
+
     use Field::Value as V;
     match parquet_type(kind).0 {
-        Physical::BOOLEAN => typed!(BoolType, V(Value::Bool(v)) => *v),
+        Physical::BOOLEAN => typed!(BoolType, V(Value::Bool(value)) => *value),
         Physical::INT32 => typed!(
             Int32Type,
-            V(Value::SmallInt(v)) => i32::from(*v),
-            V(Value::Int(v) | Value::Date(v)) => *v
+            V(Value::SmallInt(value)) => i32::from(*value),
+            V(Value::Int(value) | Value::Date(value)) => *value
         ),
-        Physical::INT64 => typed!(Int64Type, V(Value::BigInt(v) | Value::Timestamp(v)) => *v),
-        Physical::FLOAT => typed!(FloatType, V(Value::Float(v)) => *v),
-        Physical::DOUBLE => typed!(DoubleType, V(Value::Double(v)) => *v),
+        Physical::INT64 => {
+            typed!(Int64Type, V(Value::BigInt(value) | Value::Timestamp(value)) => *value)
+        }
+        Physical::FLOAT => typed!(FloatType, V(Value::Float(value)) => *value),
+        Physical::DOUBLE => typed!(DoubleType, V(Value::Double(value)) => *value),
         _ => typed!(
             ByteArrayType,
-            V(Value::Varchar(v)) => ByteArray::from(v.as_str()),
-            Field::Bytes(v) => ByteArray::from(v.clone())
+            V(Value::Varchar(value)) => ByteArray::from(value.as_str()),
+            Field::Bytes(value) => ByteArray::from(value.clone())
         ),
     }
 }
@@ -141,10 +149,12 @@ fn write<T: DataType>(
     group: &mut SerializedRowGroupWriter<'_, File>,
     fields: impl Iterator<Item = Option<T::T>>,
 ) -> WriteResult {
+    // Parquet stores only the values that are present. The definition levels mark the nulls.
     let fields: Vec<Option<T::T>> = fields.collect();
     let definition_levels: Vec<i16> =
         fields.iter().map(|field| i16::from(field.is_some())).collect();
     let values: Vec<T::T> = fields.into_iter().flatten().collect();
+
     if let Some(mut column) = group.next_column()? {
         column.typed::<T>().write_batch(&values, Some(&definition_levels), None)?;
         column.close()?;
