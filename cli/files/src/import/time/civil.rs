@@ -8,6 +8,8 @@ use super::number::DAY_MS;
 
 const HOUR_MS: i64 = 3_600_000;
 const MINUTE_MS: i64 = 60_000;
+/// The number of 1970-01-01 among the days of the common era.
+const UNIX_EPOCH_DAY: i32 = 719_163;
 const DATE_SEPARATORS: &[char] = &[' ', '-', '/', '.', ',', '_'];
 const MONTHS: [&str; 12] = [
     "january",
@@ -96,39 +98,52 @@ pub(super) fn parse_single(text: &str, style: TimeStyle) -> Result<CivilTime<'_>
         let (ms, zone) = parse_time_of_day(clock, style)?;
         return Ok(CivilTime { local: day + ms, has_time_of_day: true, zone });
     }
-    let at = |day: i64, ms| {
+
+    // Two forms have a time of day without a colon: `2024-02-29 1315` and `2024-02-29 13.25`.
+    let without_zone = |day: i64, ms| {
         Ok(CivilTime { local: day + ms, has_time_of_day: true, zone: Zone::Unspecified })
     };
-    if let Some((date, digits)) = split_clock_digits(text).filter(|_| style.compact_minutes) {
+    if style.compact_minutes
+        && let Some((date, digits)) = split_clock_digits(text)
+    {
         let (day, _) = parse_date(date, style.order)?;
         let number: u32 = digits.parse().map_err(|_| CivilError::Invalid)?;
-        return at(day, clock_ms(number / 100, number % 100, 0)?);
+        return without_zone(day, clock_ms(number / 100, number % 100, 0)?);
     }
     if let Some((date, hour, decimals)) = split_decimal_hour(text)
         && (style.decimal_hours || decimals.len() == 1)
         && let Ok((day, _)) = parse_date(date, style.order)
     {
-        let number = |text: &str| text.parse().map_err(|_| CivilError::Invalid);
-        if !style.decimal_hours {
-            // A spreadsheet has dropped the trailing zero of the minutes.
-            return at(day, clock_ms(number(hour)?, number(decimals)? * 10, 0)?);
-        }
-        let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| CivilError::Invalid)?;
-        let ms = (hour * HOUR_MS as f64).round() as i64;
-        return at(day, Some(ms).filter(|ms| *ms <= DAY_MS).ok_or(CivilError::Invalid)?);
+        return without_zone(day, parse_decimal_hour(hour, decimals, style)?);
     }
+
+    // A text that is not a calendar date may still be a quarter, a week or an ordinal date.
     let (date, clock) = split(text)?;
     let (day, has_clock) = match parse_date(date, style.order) {
         Err(CivilError::Invalid) if clock.is_empty() => {
             (parse_period(date).ok_or(CivilError::Invalid)?, false)
         }
-        read => read?,
+        result => result?,
     };
     if clock.is_empty() {
         return Ok(CivilTime { local: day, has_time_of_day: has_clock, zone: Zone::Unspecified });
     }
+
     let (ms, zone) = parse_time_of_day(clock, style)?;
     Ok(CivilTime { local: day + ms, has_time_of_day: true, zone })
+}
+
+/// Converts an hour and the digits after its point to milliseconds since midnight.
+fn parse_decimal_hour(hour: &str, decimals: &str, style: TimeStyle) -> Result<i64, CivilError> {
+    if !style.decimal_hours {
+        // A spreadsheet has dropped the trailing zero of the minutes.
+        let number = |text: &str| text.parse::<u32>().map_err(|_| CivilError::Invalid);
+        return clock_ms(number(hour)?, number(decimals)? * 10, 0);
+    }
+
+    let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| CivilError::Invalid)?;
+    let ms = (hour * HOUR_MS as f64).round() as i64;
+    if ms <= DAY_MS { Ok(ms) } else { Err(CivilError::Invalid) }
 }
 
 /// Splits a text such as `2024-02-29 13.25` into the date, the hour, and the digits after the point, which are a
@@ -137,6 +152,7 @@ pub(super) fn split_decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
     let (date, hour) = text.rsplit_once(' ').filter(|_| !text.contains(':'))?;
     let date = date.trim_end();
     let (hour, decimals) = hour.split_once(['.', ',']).unwrap_or((hour, ""));
+
     let is_date = date.contains(|c: char| !c.is_ascii_digit()) || date.len() == 8;
     let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
     let fits = is_date && matches!(hour.len(), 1 | 2) && digits(hour) && digits(decimals);
@@ -148,6 +164,7 @@ pub(super) fn split_clock_digits(text: &str) -> Option<(&str, &str)> {
     let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
     let (date, clock) = text.rsplit_once([' ', 'T'])?;
     let date = date.trim_end();
+
     let words = || date.split(DATE_SEPARATORS).filter(|word| !word.is_empty());
     let has_year = || words().any(|word| word.len() == 4 && digits(word));
     let is_date = date.len() == 8 && digits(date) || words().count() == 3 && has_year();
@@ -157,21 +174,26 @@ pub(super) fn split_clock_digits(text: &str) -> Option<(&str, &str)> {
 /// Parses a quarter, ISO week or ordinal date to its first day: `2024-Q1`, `Q1 2024`, `2024-W09`, `2024-W09-4`,
 /// `2024-060`.
 fn parse_period(text: &str) -> Option<i64> {
-    let bare = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
+    let compact = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
     let number = |text: Option<&str>| text?.parse::<u32>().ok();
-    let year = |text: Option<&str>| text.filter(|y| y.len() == 4)?.parse::<i32>().ok();
+    let year = |text: Option<&str>| text.filter(|digits| digits.len() == 4)?.parse::<i32>().ok();
     let quarter = |year: i32, quarter: u32| {
         NaiveDate::from_ymd_opt(year, (1..=4).contains(&quarter).then(|| quarter * 3 - 2)?, 1)
     };
-    let date = if let Some(rest) = bare.strip_prefix('Q') {
+
+    let date = if let Some(rest) = compact.strip_prefix('Q') {
         quarter(year(rest.get(1..))?, number(rest.get(..1))?)
     } else {
-        let (year, rest) = (year(bare.get(..4))?, bare.get(4..)?);
+        let year = year(compact.get(..4))?;
+        let rest = compact.get(4..)?;
         if let Some(rest) = rest.strip_prefix('Q') {
             quarter(year, number(Some(rest))?)
-        } else if let Some(week) = rest.strip_prefix('W').filter(|w| matches!(w.len(), 2 | 3)) {
-            let day =
-                week.get(2..).filter(|day| !day.is_empty()).map_or(Some(1), |d| number(Some(d)))?;
+        } else if let Some(week) = rest.strip_prefix('W').filter(|week| matches!(week.len(), 2 | 3))
+        {
+            let day = week
+                .get(2..)
+                .filter(|day| !day.is_empty())
+                .map_or(Some(1), |day| number(Some(day)))?;
             let day = Weekday::try_from(u8::try_from(day.checked_sub(1)?).ok()?).ok()?;
             NaiveDate::from_isoywd_opt(year, number(week.get(..2))?, day)
         } else if rest.len() == 3 && text.len() == 8 {
@@ -180,7 +202,12 @@ fn parse_period(text: &str) -> Option<i64> {
             None
         }
     }?;
-    Some(i64::from(date.num_days_from_ce() - 719_163) * DAY_MS)
+    Some(midnight_ms(date))
+}
+
+/// Returns the start of a day in milliseconds since 1970.
+fn midnight_ms(date: NaiveDate) -> i64 {
+    i64::from(date.num_days_from_ce() - UNIX_EPOCH_DAY) * DAY_MS
 }
 
 /// Splits a text into date and time of day.
@@ -194,10 +221,12 @@ fn split(text: &str) -> Result<(&str, &str), CivilError> {
         };
         return Ok((date, rest.trim_start_matches([' ', 'T', 't', '_', '-'])));
     };
-    let hour = text[..colon].bytes().rev().take_while(u8::is_ascii_digit).count();
-    let (date, clock) = match hour {
+
+    // The time of day begins with the digits before the first colon.
+    let hour_digits = text[..colon].bytes().rev().take_while(u8::is_ascii_digit).count();
+    let (date, clock) = match hour_digits {
         0 => return Err(CivilError::Invalid),
-        1 | 2 => text.split_at(colon - hour),
+        1 | 2 => text.split_at(colon - hour_digits),
         // The format of web server logs: `29/Feb/2024:13:14:15`.
         _ => (&text[..colon], &text[colon + 1..]),
     };
@@ -208,26 +237,31 @@ fn split(text: &str) -> Result<(&str, &str), CivilError> {
 /// Returns the 0-based index of the English month or weekday name that `word` spells or abbreviates.
 fn find_name(names: &[&str], word: &str) -> Option<u32> {
     let word = word.to_ascii_lowercase();
-    let at = names.iter().position(|name| word.len() >= 3 && name.starts_with(&word))?;
-    u32::try_from(at).ok()
+    let index = names.iter().position(|name| word.len() >= 3 && name.starts_with(&word))?;
+    u32::try_from(index).ok()
 }
 
 /// Parses a date to milliseconds since 1970. Numbers after the date are the hour, minute and second; the second result
 /// is whether there were any.
 fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), CivilError> {
+    // Each number is kept with its count of digits, and a named month with the count of numbers before it.
     let mut numbers: Vec<(u32, usize)> = Vec::with_capacity(6);
     let mut month = None;
     for word in text.split(DATE_SEPARATORS).filter(|word| !word.is_empty()) {
         if word.bytes().all(|c| c.is_ascii_digit()) {
             numbers.push((word.parse().map_err(|_| CivilError::Invalid)?, word.len()));
-        } else if let (None, Some(found)) = (month, find_name(&MONTHS, word)) {
-            month = Some((found + 1, numbers.len()));
+        } else if month.is_none()
+            && let Some(index) = find_name(&MONTHS, word)
+        {
+            month = Some((index + 1, numbers.len()));
         } else if !(is_utc(word) || numbers.is_empty() && find_name(&WEEKDAYS, word).is_some()) {
             return Err(CivilError::Invalid);
         }
     }
+
+    // The lengths of the numbers tell which of them is the year.
     let (year, month, day, rest) = match (month, &numbers[..]) {
-        (None, &[(all, 8)]) => (all / 10_000, all / 100 % 100, all % 100, &[][..]),
+        (None, &[(digits, 8)]) => (digits / 10_000, digits / 100 % 100, digits % 100, &[][..]),
         (None, &[(year, 4), (month, 1..=2), (day, 1..=2), ref rest @ ..]) => {
             (year, month, day, rest)
         }
@@ -248,6 +282,7 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), Civil
         }
         _ => return Err(CivilError::Invalid),
     };
+
     let clock = match *rest {
         [] => 0,
         [(hour, 1..=2)] => clock_ms(hour, 0, 0)?,
@@ -255,11 +290,12 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), Civil
         [(hour, 1..=2), (minute, 1..=2), (second, 1..=2)] => clock_ms(hour, minute, second)?,
         _ => return Err(CivilError::Invalid),
     };
-    let date = i32::try_from(year).ok().filter(|year| *year > 0);
-    let date = date
+
+    let year = i32::try_from(year).ok().filter(|year| *year > 0);
+    let date = year
         .and_then(|year| NaiveDate::from_ymd_opt(year, month, day))
         .ok_or(CivilError::Invalid)?;
-    Ok((i64::from(date.num_days_from_ce() - 719_163) * DAY_MS + clock, !rest.is_empty()))
+    Ok((midnight_ms(date) + clock, !rest.is_empty()))
 }
 
 /// Returns the day and month of a date that has two small numbers before the year.
@@ -306,17 +342,18 @@ fn clock_ms(hour: u32, minute: u32, second: u32) -> Result<i64, CivilError> {
 fn parse_time_of_day(text: &str, style: TimeStyle) -> Result<(i64, Zone<'_>), CivilError> {
     let end = text.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.' | ',')));
     let (numbers, rest) = text.split_at(end.unwrap_or(text.len()));
-    let (whole, fraction) = numbers.split_once(['.', ',']).unwrap_or((numbers, "0"));
+    let (clock, fraction) = numbers.split_once(['.', ',']).unwrap_or((numbers, "0"));
+
     let number = |text: &str| -> Result<u32, CivilError> {
         match text.len() {
             1 | 2 => text.parse().map_err(|_| CivilError::Invalid),
             _ => Err(CivilError::Invalid),
         }
     };
-    let parts: Vec<&str> = if whole.contains(':') {
-        whole.split(':').collect()
+    let parts: Vec<&str> = if clock.contains(':') {
+        clock.split(':').collect()
     } else {
-        whole.as_bytes().chunks(2).filter_map(|two| std::str::from_utf8(two).ok()).collect()
+        clock.as_bytes().chunks(2).filter_map(|pair| std::str::from_utf8(pair).ok()).collect()
     };
     let (mut hour, minute, second) = match parts[..] {
         [hour] if fraction == "0" => (number(hour)?, 0, 0),
@@ -328,22 +365,28 @@ fn parse_time_of_day(text: &str, style: TimeStyle) -> Result<(i64, Zone<'_>), Ci
         }
         _ => return Err(CivilError::Invalid),
     };
+
+    // The fraction of a second is padded or truncated to three digits.
     if fraction.is_empty() || !fraction.bytes().all(|c| c.is_ascii_digit()) {
         return Err(CivilError::Invalid);
     }
     let ms = fraction.bytes().chain(*b"00").take(3).fold(0, |ms, c| ms * 10 + i64::from(c - b'0'));
+
+    // On a 12-hour clock, 12 AM is midnight and 12 PM is noon.
     let mut rest = rest.trim();
     for (name, noon) in [("am", 0), ("pm", 12), ("a.m.", 0), ("p.m.", 12)] {
         if rest.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)) {
             if !(1..=12).contains(&hour) {
                 return Err(CivilError::Invalid);
             }
-            (hour, rest) = (hour % 12 + noon, rest[name.len()..].trim());
+            hour = hour % 12 + noon;
+            rest = rest[name.len()..].trim();
             break;
         }
     }
-    let is_end = style.intervals && rest.starts_with('-') && rest.contains(':');
-    let zone = if is_end { Zone::Unspecified } else { parse_zone(rest)? };
+
+    let is_interval_end = style.intervals && rest.starts_with('-') && rest.contains(':');
+    let zone = if is_interval_end { Zone::Unspecified } else { parse_zone(rest)? };
     Ok((clock_ms(hour, minute, second)? + ms, zone))
 }
 
@@ -359,6 +402,7 @@ fn parse_zone(text: &str) -> Result<Zone<'_>, CivilError> {
     if is_utc(text) {
         return Ok(Zone::Offset(0));
     }
+
     let is_name = |c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_' | '-');
     if text.len() > 1
         && text.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -366,6 +410,7 @@ fn parse_zone(text: &str) -> Result<Zone<'_>, CivilError> {
     {
         return Ok(Zone::Named(text));
     }
+
     let unknown = || CivilError::InvalidZone(text.into());
     // Java adds the name of the zone: `+01:00[Europe/Berlin]`.
     let number = text.split_once('[').map_or(text, |(number, _)| number);
@@ -375,6 +420,7 @@ fn parse_zone(text: &str) -> Result<Zone<'_>, CivilError> {
         Some(digits) => (-1, digits),
         None => (1, number.strip_prefix('+').ok_or_else(unknown)?),
     };
+
     let digits = digits.replace(':', "");
     if !digits.bytes().all(|c| c.is_ascii_digit()) {
         return Err(unknown());
@@ -481,7 +527,8 @@ mod tests {
 
     #[test]
     fn day_or_month_first_is_not_guessed() {
-        let (first_of_may, fifth_of_january) = (1_714_521_600_000, 1_704_412_800_000);
+        let first_of_may = 1_714_521_600_000;
+        let fifth_of_january = 1_704_412_800_000;
         for text in ["01/05/2024", "1-5-2024", "01/05/2024 00:00"] {
             assert_eq!(parse(text, None), Err(CivilError::AmbiguousOrder(1, 5)), "{text}");
             assert_eq!(parse(text, Some(DateOrder::DayFirst)), Ok(first_of_may));

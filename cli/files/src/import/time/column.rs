@@ -55,6 +55,7 @@ impl NumberStats {
         let has_decimals = !number.fraction.is_empty();
         let is_date = !has_decimals && number.date().is_some();
         let has_day = is_date && number.integer.len() >= 8;
+
         if self.count == 0 {
             self.months = Some(BTreeSet::new());
         }
@@ -63,6 +64,7 @@ impl NumberStats {
         self.days += u64::from(has_day);
         self.serials += u64::from(number.is_serial());
         self.years += u64::from(number.is_year());
+
         if has_decimals {
             self.decimals += 1;
             self.quarters += u64::from(matches!(&*number.fraction, "1" | "2" | "3" | "4"));
@@ -71,18 +73,23 @@ impl NumberStats {
                 _ => self.months = None,
             }
         }
+
+        // Numbers that ascend from 0 suggest a counter whose epoch is not 1970.
         let value: f64 = text.parse().unwrap_or(-1.0);
         let ascends = match self.ascending {
             None => self.count == 1 && value == 0.0,
             Some(last) => value > last,
         };
         self.ascending = ascends.then_some(value);
+
+        // The example for messages is the first number with decimals, or else the first number.
         if has_decimals && self.decimals == 1 || self.example.is_empty() {
             text.clone_into(&mut self.example);
         }
+
         let unit = number.integer.parse().map_or(Some(Unit::Nanos), Unit::from_magnitude);
-        match UNITS.iter().position(|known| Some(*known) == unit) {
-            Some(at) => self.units[at] += 1,
+        match UNITS.iter().position(|candidate| Some(*candidate) == unit) {
+            Some(i) => self.units[i] += 1,
             None => self.small += u64::from(!has_day),
         }
     }
@@ -97,12 +104,14 @@ impl NumberStats {
 
     /// Infers the unit, and whether all numbers must have its magnitude.
     fn infer_unit(&self) -> Result<(Unit, bool), AmbiguousFormat> {
-        let all = |count: u64| self.count > 0 && count == self.count;
-        if all(self.years) && self.decimals > 0 {
-            if all(self.quarters) && self.count > 2 {
+        let covers_all = |count: u64| self.count > 0 && count == self.count;
+
+        // The decimals of a year may be a fraction, a quarter or a month.
+        if covers_all(self.years) && self.decimals > 0 {
+            if covers_all(self.quarters) && self.count > 2 {
                 return Err(AmbiguousFormat::FractionOrQuarter { example: excerpt(&self.example) });
             }
-            let months = self.months.as_ref().filter(|_| all(self.decimals));
+            let months = self.months.as_ref().filter(|_| covers_all(self.decimals));
             return match months.map(BTreeSet::len) {
                 None | Some(0) => Ok((Unit::Years, false)),
                 Some(3..) => Ok((Unit::Date, false)),
@@ -111,21 +120,23 @@ impl NumberStats {
                 }
             };
         }
+
         // A single invalid date must not change how the others are interpreted.
-        if all(self.dates) || self.days * 2 > self.count {
+        if covers_all(self.dates) || self.days * 2 > self.count {
             return Ok((Unit::Date, false));
         }
-        if all(self.serials) {
+        if covers_all(self.serials) {
             return Ok((Unit::Days, false));
         }
         let from_zero = self.ascending.is_some() && self.count > 2;
         if self.are_small() && (self.decimals > 0 || from_zero) {
             return Err(AmbiguousFormat::UnknownEpoch { example: excerpt(&self.example) });
         }
-        let dominant = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
-        let dominant = dominant.filter(|at| self.units[*at] > 0);
+
+        let dominant = (0..UNITS.len()).rev().max_by_key(|i| self.units[*i]);
+        let dominant = dominant.filter(|i| self.units[*i] > 0);
         // A column that starts in 1970 legitimately has numbers of all magnitudes.
-        Ok((dominant.map_or(Unit::Millis, |at| UNITS[at]), self.small == 0 && dominant.is_some()))
+        Ok((dominant.map_or(Unit::Millis, |i| UNITS[i]), self.small == 0 && dominant.is_some()))
     }
 }
 
@@ -146,6 +157,7 @@ impl HourStats {
             2 => decimals.parse().ok(),
             _ => None,
         };
+
         match minutes.filter(|minute| *minute < 60) {
             _ if decimals.is_empty() => {}
             None => self.decimals = true,
@@ -174,6 +186,7 @@ impl TimeColumnStats {
         if let Some(number) = Number::parse(text) {
             return self.numbers.add(text, &number);
         }
+
         if !text.contains(':') {
             self.hours.add(text);
             self.minutes |=
@@ -181,8 +194,9 @@ impl TimeColumnStats {
         } else if text.contains('-') {
             self.intervals.add(text);
         }
+
         // Fast path: most dates start with the year, and so have no ambiguous order.
-        if text.as_bytes().get(..4).is_some_and(|four| four.iter().all(u8::is_ascii_digit)) {
+        if text.as_bytes().get(..4).is_some_and(|prefix| prefix.iter().all(u8::is_ascii_digit)) {
             return;
         }
         match civil::implied_order(text) {
@@ -190,8 +204,8 @@ impl TimeColumnStats {
             Some(DateOrder::MonthFirst) => self.month_first += 1,
             None if self.ambiguous_date.is_some() => {}
             None => {
-                let read = civil::parse(text, civil::TimeStyle::default());
-                if matches!(read, Err(civil::CivilError::AmbiguousOrder(..))) {
+                let result = civil::parse(text, civil::TimeStyle::default());
+                if matches!(result, Err(civil::CivilError::AmbiguousOrder(..))) {
                     self.ambiguous_date = Some(text.to_owned());
                 }
             }
@@ -220,19 +234,17 @@ impl TimeColumnStats {
                 return Err(AmbiguousFormat::MixedDateOrder { example: excerpt(text) });
             }
         };
+
         let intervals = self
             .intervals
             .are_intervals()
             .map_err(|text| AmbiguousFormat::IntervalOrOffset { example: excerpt(text) })?;
-        let hours = self.hours.has_decimal_hours()?;
-        let style = civil::TimeStyle {
-            order,
-            intervals,
-            decimal_hours: hours,
-            compact_minutes: self.minutes,
-        };
-        let (unit, alike) = self.numbers.infer_unit()?;
-        Ok(TimeParser { unit, check_magnitude: alike, style, ..TimeParser::default() })
+        let decimal_hours = self.hours.has_decimal_hours()?;
+        let style =
+            civil::TimeStyle { order, intervals, decimal_hours, compact_minutes: self.minutes };
+
+        let (unit, check_magnitude) = self.numbers.infer_unit()?;
+        Ok(TimeParser { unit, check_magnitude, style, ..TimeParser::default() })
     }
 }
 

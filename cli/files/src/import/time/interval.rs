@@ -40,10 +40,13 @@ pub(super) fn interval_start(text: &str, style: TimeStyle) -> Option<&str> {
     INTERVAL_SEPARATORS.iter().find_map(|separator| {
         let (first, last) = text.split_once(separator)?;
         if last.contains(separator) {
-            return None; // a date
+            // A separator that occurs twice is part of a date.
+            return None;
         }
-        let (first, last) = (first.trim(), last.trim());
-        let fits = match classify_endpoint(first, style) {
+
+        let first = first.trim();
+        let last = last.trim();
+        let is_interval = match classify_endpoint(first, style) {
             Endpoint::DateTime => matches!(
                 classify_endpoint(last, style),
                 Endpoint::DateTime | Endpoint::Clock | Endpoint::Length
@@ -53,7 +56,7 @@ pub(super) fn interval_start(text: &str, style: TimeStyle) -> Option<&str> {
             }
             _ => false,
         };
-        fits.then_some(first)
+        is_interval.then_some(first)
     })
 }
 
@@ -67,13 +70,21 @@ fn parse_clock(text: &str) -> Option<Minutes> {
         _ => None,
     };
     let hour = number(hour).filter(|hour| *hour <= 24)?;
-    Some(hour * 60 + number(minute).filter(|m| minute.len() == 2 && *m < 60)?)
+    Some(hour * 60 + number(minute).filter(|value| minute.len() == 2 && *value < 60)?)
+}
+
+/// A value that may be an interval between two times of day.
+#[derive(Clone, Debug)]
+struct Candidate {
+    begin: Minutes,
+    end: Minutes,
+    text: String,
 }
 
 /// Evidence about values such as `2024-02-29 01:00-02:00`, which may be intervals or times with an offset.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IntervalStats {
-    first: Option<(Minutes, Minutes, String)>,
+    first: Option<Candidate>,
     interval: bool,
     offset: bool,
 }
@@ -81,20 +92,22 @@ pub(super) struct IntervalStats {
 impl IntervalStats {
     pub(super) fn add(&mut self, text: &str) {
         let Some((rest, last)) = text.rsplit_once('-') else { return };
-        let (Some(end), Some((date, first))) = (parse_clock(last), rest.rsplit_once([' ', 'T']))
-        else {
-            return;
-        };
+        let Some(end) = parse_clock(last) else { return };
+        let Some((date, first)) = rest.rsplit_once([' ', 'T']) else { return };
         let Some(begin) = parse_clock(first) else { return };
+
         // A `T` indicates ISO 8601 and hence an offset. No zone is more than 12 hours behind UTC, and all offsets are
         // multiples of 15 minutes.
         self.offset |= rest.as_bytes().get(date.len()) == Some(&b'T');
         self.interval |= end > 12 * 60 || !end.is_multiple_of(15);
+
+        // An offset stays the same from row to row, whereas the end of an interval moves with its start.
         match &self.first {
-            None => self.first = Some((begin, end, text.to_owned())),
-            Some((other, same, _)) => {
-                self.offset |= *other != begin && *same == end;
-                self.interval |= *same != end && end.abs_diff(*same) == begin.abs_diff(*other);
+            None => self.first = Some(Candidate { begin, end, text: text.to_owned() }),
+            Some(first) => {
+                self.offset |= first.begin != begin && first.end == end;
+                self.interval |=
+                    first.end != end && end.abs_diff(first.end) == begin.abs_diff(first.begin);
             }
         }
     }
@@ -105,7 +118,7 @@ impl IntervalStats {
     /// Returns an example value if both interpretations are possible.
     pub(super) fn are_intervals(&self) -> Result<bool, &str> {
         match &self.first {
-            Some((begin, end, text)) if !self.interval && !self.offset => {
+            Some(Candidate { begin, end, text }) if !self.interval && !self.offset => {
                 // Without other evidence, only a span of up to an hour could be an interval.
                 let length = (end + 48 * 60 - begin) % (24 * 60);
                 if (1..=60).contains(&length) { Err(text) } else { Ok(false) }

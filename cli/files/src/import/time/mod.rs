@@ -52,17 +52,18 @@ impl TimeParser {
         unit: Option<Unit>,
         format: Option<&str>,
     ) -> Result<Option<Self>, InvalidPattern> {
-        let mut reading = Self { unit: unit.unwrap_or_default(), ..Self::default() };
-        reading.style.decimal_hours = unit == Some(Unit::Hours);
+        let mut parser = Self { unit: unit.unwrap_or_default(), ..Self::default() };
+        parser.style.decimal_hours = unit == Some(Unit::Hours);
+
         match format {
             None if unit.is_none() => return Ok(None),
             None | Some("offset") => {}
-            Some("day-first") => reading.style.order = Some(DateOrder::DayFirst),
-            Some("month-first") => reading.style.order = Some(DateOrder::MonthFirst),
-            Some("interval") => reading.style.intervals = true,
-            Some(pattern) => reading.pattern = Some(Pattern::new(pattern)?),
+            Some("day-first") => parser.style.order = Some(DateOrder::DayFirst),
+            Some("month-first") => parser.style.order = Some(DateOrder::MonthFirst),
+            Some("interval") => parser.style.intervals = true,
+            Some(pattern) => parser.pattern = Some(Pattern::new(pattern)?),
         }
-        Ok(Some(reading))
+        Ok(Some(parser))
     }
 
     /// Returns a parser that reads numbers as milliseconds in every time column.
@@ -100,7 +101,7 @@ impl TimeParser {
     pub(super) fn parse(&self, text: &str) -> Result<i64, TimeError> {
         match self.parse_local(text)? {
             ResolvedTime::Unique(ms) => Ok(ms),
-            wall => Err(self.dst_error(text, wall)),
+            time => Err(self.dst_error(text, time)),
         }
     }
 
@@ -113,6 +114,7 @@ impl TimeParser {
         if text.is_empty() {
             return Err(TimeError::Empty);
         }
+
         let (local, zone) = if let Some(pattern) = &self.pattern {
             pattern.parse(text).ok_or_else(|| TimeError::PatternMismatch {
                 text: excerpt(text),
@@ -127,13 +129,14 @@ impl TimeParser {
                 civil::parse(text, self.style).map_err(|error| to_time_error(text, error))?;
             (civil.local, civil.zone)
         };
-        let wall = match zone {
-            Zone::Unspecified => return Ok(self.resolve_local(local)),
-            Zone::Offset(offset) => return Ok(ResolvedTime::Unique(local - offset)),
+
+        // A zone that the text states takes precedence over the parser's.
+        match zone {
+            Zone::Unspecified => Ok(self.resolve_local(local)),
+            Zone::Offset(offset) => Ok(ResolvedTime::Unique(local - offset)),
             Zone::Named(name) => zones::resolve_named(name, local, self.zone)
-                .ok_or_else(|| to_time_error(text, civil::CivilError::InvalidZone(name.into())))?,
-        };
-        Ok(wall)
+                .ok_or_else(|| to_time_error(text, civil::CivilError::InvalidZone(name.into()))),
+        }
     }
 
     /// Resolves a local time, given as milliseconds since 1970 as if it were UTC, in the parser's zone.
@@ -142,9 +145,10 @@ impl TimeParser {
     }
 
     /// Returns the error for a local time that does not exist or occurs twice.
-    pub(super) fn dst_error(&self, text: &str, wall: ResolvedTime) -> TimeError {
-        let (text, zone) = (excerpt(text.trim()), self.zone.map_or("its zone", Tz::name));
-        if wall == ResolvedTime::Skipped {
+    pub(super) fn dst_error(&self, text: &str, time: ResolvedTime) -> TimeError {
+        let text = excerpt(text.trim());
+        let zone = self.zone.map_or("its zone", Tz::name);
+        if time == ResolvedTime::Skipped {
             TimeError::SkippedLocalTime { text, zone }
         } else {
             TimeError::RepeatedLocalTime { text, zone }
@@ -159,6 +163,7 @@ impl TimeParser {
         if self.check_magnitude && value.and_then(Unit::from_magnitude) != Some(self.unit) {
             return Err(TimeError::UnitMismatch { text: excerpt(text), expected: self.unit });
         }
+
         number.to_millis(self.unit, self.start).ok_or_else(|| match self.unit {
             Unit::Date => TimeError::InvalidCompactDate { text: excerpt(text) },
             Unit::Years => TimeError::InvalidYear { text: excerpt(text) },
@@ -172,26 +177,27 @@ impl TimeParser {
     }
 }
 
-/// Whether `text` is a time, or could be one with the right flag. `given` is the parser that the flags specify.
-pub(super) fn could_be_time(text: &str, given: Option<&TimeParser>) -> bool {
+/// Whether `text` is a time, or could be one with the right flag. `flag_parser` is the parser that the flags specify.
+pub(super) fn could_be_time(text: &str, flag_parser: Option<&TimeParser>) -> bool {
     use civil::CivilError::{AmbiguousOrder, ShortYear};
-    let is_read = |reading: &TimeParser| reading.parse_local(text).is_ok();
+    let parses = |parser: &TimeParser| parser.parse_local(text).is_ok();
     let is_ambiguous = || {
         matches!(
             civil::parse(text.trim(), TimeStyle::default()),
             Err(AmbiguousOrder(..) | ShortYear)
         )
     };
-    given.is_some_and(is_read) || is_read(&TimeParser::default()) || is_ambiguous()
+    flag_parser.is_some_and(parses) || parses(&TimeParser::default()) || is_ambiguous()
 }
 
 /// Returns the name that `stela export` gives to the extra timestamp column. `timed` means that the table has its own
 /// time columns, which are null in some rows.
 pub fn column_name(table: &Table, timed: bool) -> String {
-    let is_free = |name: &String| !table.columns.iter().any(|c| c.name.eq_ignore_ascii_case(name));
+    let is_free =
+        |name: &String| !table.columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
     let first = (!timed).then(|| "time".to_owned());
-    let more = (2..).map(|number| format!("row_time_{number}"));
-    let mut names = first.into_iter().chain(["row_time".to_owned()]).chain(more);
+    let numbered_names = (2..).map(|number| format!("row_time_{number}"));
+    let mut names = first.into_iter().chain(["row_time".to_owned()]).chain(numbered_names);
     names.find(is_free).unwrap_or_default()
 }
 
@@ -200,10 +206,14 @@ fn parse_exact(text: &str) -> Option<i64> {
     if let Some(ms) = text.strip_suffix("ms") {
         return ms.parse().ok();
     }
+
     // RFC 3339 times with a signed year or year 0.
     let is_far = text.starts_with(['+', '-']) || text.starts_with("0000-");
-    let time = is_far.then(|| DateTime::parse_from_rfc3339(text).ok().map(|time| time.to_utc()));
-    let time = time?.or_else(|| text.parse::<DateTime<chrono::Utc>>().ok());
+    if !is_far {
+        return None;
+    }
+    let time = DateTime::parse_from_rfc3339(text).ok().map(|time| time.to_utc());
+    let time = time.or_else(|| text.parse::<DateTime<chrono::Utc>>().ok());
     time.map(|time| time.timestamp_millis())
 }
 

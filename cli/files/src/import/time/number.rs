@@ -82,27 +82,39 @@ impl<'a> Number<'a> {
         if !value.starts_with(|c: char| c.is_ascii_digit()) {
             return None;
         }
+
         let (digits, exponent) = value.split_once(['e', 'E']).unwrap_or((value, ""));
-        let (whole, fraction) = match digits.split_once('.') {
+        let (integer, fraction) = match digits.split_once('.') {
             Some(parts) => parts,
             // After three digits or fewer, a comma is not taken as a decimal separator.
-            None => digits.split_once(',').filter(|(w, _)| w.len() > 3).unwrap_or((digits, "")),
+            None => digits
+                .split_once(',')
+                .filter(|(integer, _)| integer.len() > 3)
+                .unwrap_or((digits, "")),
         };
         let all_digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
-        if !all_digits(whole) || !all_digits(fraction) {
+        if !all_digits(integer) || !all_digits(fraction) {
             return None;
         }
         if digits.len() == value.len() {
-            let (whole, fraction) = (whole.into(), fraction.into());
-            return Some(Self { negative, integer: whole, fraction, rounded: false });
+            return Some(Self {
+                negative,
+                integer: integer.into(),
+                fraction: fraction.into(),
+                rounded: false,
+            });
         }
+
+        // The exponent is applied by moving the point within the text, because a float would lose digits.
         let shift: usize = exponent.parse().ok().filter(|shift| *shift < 30)?;
-        let mut all = format!("{whole}{fraction}");
-        let (known, point) = (all.trim_end_matches('0').len(), whole.len() + shift);
-        let rounded = exponent.starts_with('+') && known <= 6 && point > all.len();
-        all.extend(std::iter::repeat_n('0', point.saturating_sub(all.len())));
-        let fraction = all.split_off(point);
-        Some(Self { negative, integer: all.into(), fraction: fraction.into(), rounded })
+        let mut mantissa = format!("{integer}{fraction}");
+        let significant_digits = mantissa.trim_end_matches('0').len();
+        let point = integer.len() + shift;
+        let rounded =
+            exponent.starts_with('+') && significant_digits <= 6 && point > mantissa.len();
+        mantissa.extend(std::iter::repeat_n('0', point.saturating_sub(mantissa.len())));
+        let fraction = mantissa.split_off(point);
+        Some(Self { negative, integer: mantissa.into(), fraction: fraction.into(), rounded })
     }
 
     /// Whether the number could be a spreadsheet serial date from 1970 to 2100.
@@ -120,7 +132,9 @@ impl<'a> Number<'a> {
     pub(super) fn month(&self) -> Option<u32> {
         match &*self.fraction {
             "1" => Some(10),
-            two if two.len() == 2 => two.parse().ok().filter(|month| (1..=12).contains(month)),
+            digits if digits.len() == 2 => {
+                digits.parse().ok().filter(|month| (1..=12).contains(month))
+            }
             _ => None,
         }
     }
@@ -131,6 +145,7 @@ impl<'a> Number<'a> {
         if unit == Unit::Date {
             return self.date().filter(|_| !self.negative);
         }
+
         let value: i64 = self.integer.parse().ok()?;
         let fraction = || format!("0.{}", self.fraction).parse::<f64>().unwrap_or(0.0);
         let from_seconds = |scale: i64| {
@@ -138,6 +153,7 @@ impl<'a> Number<'a> {
             let ms = ms.fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'));
             value.checked_mul(scale)?.checked_add(ms * scale / 1000)
         };
+
         let ms = match unit {
             Unit::Seconds => from_seconds(1000),
             Unit::Hours => {
@@ -145,21 +161,23 @@ impl<'a> Number<'a> {
             }
             // Spreadsheets round to about a millisecond.
             Unit::Days => {
-                let first = if start.is_some() { 0 } else { SERIAL_1970 };
+                let epoch_day = if start.is_some() { 0 } else { SERIAL_1970 };
                 let ms = (fraction() * DAY_MS as f64).round() as i64;
-                value.checked_sub(first)?.checked_mul(DAY_MS)?.checked_add(ms)
+                value.checked_sub(epoch_day)?.checked_mul(DAY_MS)?.checked_add(ms)
             }
             Unit::Years => {
                 let first = |year| Some(NaiveDate::from_yo_opt(year, 1)?.and_time(NaiveTime::MIN));
                 let year = i32::try_from(value).ok().filter(|_| self.is_year())?;
                 let ms = |year| first(year).map(|first| first.and_utc().timestamp_millis());
-                let (begin, end) = (ms(year)?, ms(year + 1)?);
+                let begin = ms(year)?;
+                let end = ms(year + 1)?;
                 return Some(begin + (fraction() * (end - begin) as f64).round() as i64);
             }
             Unit::Millis | Unit::Date => Some(value),
             Unit::Micros => Some(value / 1000),
             Unit::Nanos => Some(value / 1_000_000),
         }?;
+
         start.unwrap_or(0).checked_add(if self.negative { -ms } else { ms })
     }
 
@@ -167,15 +185,17 @@ impl<'a> Number<'a> {
     /// `2024.02`.
     pub(super) fn date(&self) -> Option<i64> {
         let text = &*self.integer;
-        let part = |at: usize, default: u32| match text.get(at..at + 2) {
+        let part = |offset: usize, default: u32| match text.get(offset..offset + 2) {
             None => Some(default),
-            Some(two) => two.parse().ok(),
+            Some(digits) => digits.parse().ok(),
         };
+
         let month = match (self.fraction.is_empty(), text.len()) {
             (true, 4 | 6 | 8 | 10 | 12 | 14 | 17) => part(4, 1)?,
             (false, 4) => self.month()?,
             _ => return None,
         };
+
         let year: i32 = text.get(..4)?.parse().ok()?;
         let date = NaiveDate::from_ymd_opt(year, month, part(6, 1)?);
         let ms = text.get(14..17).map_or(Some(0), |ms| ms.parse().ok())?;
@@ -195,6 +215,7 @@ pub(crate) fn format_exact(ms: i64) -> String {
         }),
         Some(_) => false,
     };
+
     match DateTime::from_timestamp_millis(ms) {
         _ if is_clear => text,
         Some(time) => time.to_rfc3339_opts(SecondsFormat::Millis, true),

@@ -30,24 +30,31 @@ impl Pattern {
     /// Returns the time as milliseconds since 1970, as if it were UTC, together with its zone. Returns `None` if `text`
     /// does not match.
     pub(super) fn parse<'a>(&self, text: &'a str) -> Option<(i64, Zone<'a>)> {
-        let (mut parts, mut rest, mut name) = (Parsed::new(), text, None);
+        let mut parts = Parsed::new();
+        let mut rest = text;
+        let mut name = None;
+
         // `chrono` discards zone names, so they are extracted here.
         let is_name = |item: &Item<'_>| matches!(item, Item::Fixed(Fixed::TimezoneName));
-        for (at, items) in self.items.split(is_name).enumerate() {
-            if at > 0 {
+        for (i, items) in self.items.split(is_name).enumerate() {
+            if i > 0 {
                 let end = rest.find(|c: char| !(c.is_alphabetic() || "/_".contains(c)));
                 let (zone, after) = rest.split_at(end.unwrap_or(rest.len()));
-                (name, rest) = (Some(zone), after);
+                name = Some(zone);
+                rest = after;
             }
             rest = format::parse_and_remainder(&mut parts, rest, items.iter()).ok()?;
         }
         if !rest.is_empty() {
             return None;
         }
+
+        // A Unix timestamp (`%s`) needs neither a date nor a zone.
         if let Some(seconds) = parts.timestamp() {
             let ms = i64::from(parts.nanosecond().unwrap_or(0) / 1_000_000);
             return Some((seconds.checked_mul(1000)?.checked_add(ms)?, Zone::Offset(0)));
         }
+
         // Omitted fields default to their first value: day 1 of the month, minute 0 of the hour.
         if parts.day().is_none() && parts.month().is_some() {
             parts.set_day(1).ok()?;
@@ -61,6 +68,7 @@ impl Pattern {
             NaiveTime::MIN
         };
         let local = parts.to_naive_date().ok()?.and_time(time).and_utc().timestamp_millis();
+
         let zone = match (parts.offset(), name) {
             (Some(offset), _) => Zone::Offset(i64::from(offset) * 1000),
             (None, Some(utc)) if ["UTC", "GMT", "Z"].contains(&utc) => Zone::Offset(0),

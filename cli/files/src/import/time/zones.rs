@@ -26,44 +26,55 @@ pub struct UnknownZone;
 
 /// Parses the name of a time zone, or a fixed offset.
 pub fn parse(name: &str) -> Result<Tz, UnknownZone> {
-    static KNOWN: Mutex<BTreeMap<String, Tz>> = Mutex::new(BTreeMap::new());
-    let (mut known, key) =
-        (KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name.to_ascii_lowercase());
-    if let Some(zone) = known.get(&key) {
+    static CACHE: Mutex<BTreeMap<String, Tz>> = Mutex::new(BTreeMap::new());
+    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = name.to_ascii_lowercase();
+    if let Some(zone) = cache.get(&key) {
         return Ok(*zone);
     }
+
     let zone = zones::find(name).ok_or(UnknownZone)?;
     let name = zone.iana_name().unwrap_or(name).to_owned();
-    Ok(*known.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
+    Ok(*cache.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
 }
 
 /// Returns the offset or IANA zone mentioned in a column name, as in `Date Time, GMT-04:00` or `time (Europe/Oslo)`.
 pub fn in_header(name: &str) -> Option<Tz> {
     let name = name.replace('\u{2212}', "-");
-    let offset = name.match_indices(['+', '-']).find_map(|(at, sign)| {
-        let before = name[..at].trim_end().to_ascii_uppercase();
-        let digits = name[at + 1..]
-            .trim_start()
-            .split(|c: char| !c.is_ascii_digit() && !":.".contains(c))
-            .next()?;
-        let digits = [(".5", ":30"), (".75", ":45"), (".0", ":00")]
-            .iter()
-            .fold(digits.to_owned(), |digits, (from, to)| digits.replace(from, to));
-        let is_named = before.ends_with("GMT") || before.ends_with("UTC");
-        let (hours, minutes) = match digits.split_once(':') {
-            Some(parts) if is_named || !before.ends_with(|c: char| c.is_ascii_digit()) => parts,
-            None if (is_named && digits.len() > 2)
-                || (digits.len() == 4 && before.ends_with(['(', '['])) =>
-            {
-                digits.split_at(digits.len() - 2)
-            }
-            None if is_named && !digits.is_empty() => (&digits[..], "00"),
-            _ => return None,
-        };
-        parse(&format!("{sign}{hours:0>2}:{minutes}")).ok()
-    });
+    let offset = name
+        .match_indices(['+', '-'])
+        .find_map(|(position, sign)| offset_in_header(&name, position, sign));
+
     let words = name.split([' ', ',', '(', ')', '[', ']']);
     words.filter(|word| word.contains('/')).find_map(|word| parse(word).ok()).or(offset)
+}
+
+/// Parses the offset whose sign is at `position` in a column name.
+fn offset_in_header(name: &str, position: usize, sign: &str) -> Option<Tz> {
+    let prefix = name[..position].trim_end().to_ascii_uppercase();
+    let digits = name[position + 1..]
+        .trim_start()
+        .split(|c: char| !c.is_ascii_digit() && !":.".contains(c))
+        .next()?;
+
+    // An offset may be written in decimal hours, as in `UTC+5.5`.
+    let digits = [(".5", ":30"), (".75", ":45"), (".0", ":00")]
+        .iter()
+        .fold(digits.to_owned(), |digits, (from, to)| digits.replace(from, to));
+
+    // Not every signed number is an offset: it needs `UTC` or `GMT`, a colon, or an opening bracket.
+    let follows_utc = prefix.ends_with("GMT") || prefix.ends_with("UTC");
+    let (hours, minutes) = match digits.split_once(':') {
+        Some(parts) if follows_utc || !prefix.ends_with(|c: char| c.is_ascii_digit()) => parts,
+        None if (follows_utc && digits.len() > 2)
+            || (digits.len() == 4 && prefix.ends_with(['(', '['])) =>
+        {
+            digits.split_at(digits.len() - 2)
+        }
+        None if follows_utc && !digits.is_empty() => (&digits[..], "00"),
+        _ => return None,
+    };
+    parse(&format!("{sign}{hours:0>2}:{minutes}")).ok()
 }
 
 /// Returns the abbreviation of a non-UTC zone mentioned in a column name, as in `Time (EST)`.
@@ -98,14 +109,19 @@ type AbbreviationCache = BTreeMap<(i32, Option<&'static str>), AbbreviationOffse
 
 /// Returns the offsets in milliseconds that an abbreviation such as `CEST` had in `year`, in `zone` or in all zones.
 fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
-    static KNOWN: OnceLock<Mutex<AbbreviationCache>> = OnceLock::new();
-    let known = KNOWN.get_or_init(Mutex::default);
-    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
-    let names = known.entry((year, zone.map(Tz::name))).or_insert_with(|| {
+    static CACHE: OnceLock<Mutex<AbbreviationCache>> = OnceLock::new();
+    let cache = CACHE.get_or_init(Mutex::default);
+    let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+
+    let names = cache.entry((year, zone.map(Tz::name))).or_insert_with(|| {
         let mut names = AbbreviationOffsets::new();
-        let all: Vec<Zone> =
+        let candidates: Vec<Zone> =
             zone.map_or_else(|| zones::all().collect(), |zone| vec![zone.0.1.clone()]);
-        for (zone, month) in all.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month))) {
+
+        // Sampling each month finds the abbreviations of both standard and daylight saving time.
+        for (zone, month) in
+            candidates.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month)))
+        {
             let Some(day) = NaiveDate::from_ymd_opt(year, month, 15) else { continue };
             let time = day.and_time(NaiveTime::MIN).and_utc().timestamp();
             if let Some((abbreviation, offset)) = zone.abbreviation_at(time) {
@@ -114,6 +130,7 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
         }
         names
     });
+
     names.get(&name.to_ascii_uppercase()).cloned().unwrap_or_default()
 }
 
@@ -127,16 +144,20 @@ pub(super) fn resolve_named(name: &str, local: i64, zone: Option<Tz>) -> Option<
     if name.contains('/') {
         return parse(name).ok().map(|zone| resolve_in_zone(zone, local));
     }
+
     let year = civil(local)?.year();
-    let only = |offsets: BTreeSet<i64>| match offsets.len() {
+    let unique_offset = |offsets: BTreeSet<i64>| match offsets.len() {
         1 => offsets.first().copied(),
         _ => None,
     };
-    let in_file_zone = zone.and_then(|zone| only(offsets(name, year, Some(zone))));
-    let in_rfc = || RFC_5322_ZONES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+
+    // An abbreviation can have several meanings, so the most specific source is tried first.
+    let in_file_zone = zone.and_then(|zone| unique_offset(offsets(name, year, Some(zone))));
+    let in_rfc =
+        || RFC_5322_ZONES.iter().find(|(abbreviation, _)| abbreviation.eq_ignore_ascii_case(name));
     let offset = in_file_zone
         .or_else(|| in_rfc().map(|(_, hours)| hours * 3_600_000))
-        .or_else(|| only(offsets(name, year, None)))?;
+        .or_else(|| unique_offset(offsets(name, year, None)))?;
     Some(ResolvedTime::Unique(local - offset))
 }
 
