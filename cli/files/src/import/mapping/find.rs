@@ -20,16 +20,17 @@ pub(super) struct Located {
 impl Located {
     /// Returns the names of the columns for which the current time stands in.
     pub(super) fn stamped_columns(&self, table: &Table) -> Vec<String> {
-        let is_stamped = |at: usize| self.time_sources[at].is_current_time();
+        let is_stamped = |i: usize| self.time_sources[i].is_current_time();
         let (columns, row_time) = match &self.layout {
             RowLayout::Plain { .. } => (&[][..], Some(0)),
             RowLayout::Schema { columns, time } => (columns.as_slice(), *time),
         };
         let row_time_name =
             row_time.is_some_and(is_stamped).then(|| time::column_name(table, false));
+
         columns
             .iter()
-            .filter(|(_, source)| matches!(source, ColumnSource::Time(at) if is_stamped(*at)))
+            .filter(|(_, source)| matches!(source, ColumnSource::Time(i) if is_stamped(*i)))
             .map(|(column, _)| column.name.clone())
             .chain(row_time_name)
             .collect()
@@ -44,12 +45,12 @@ fn time_source(fields: Vec<usize>, is_day: bool) -> TimeSource {
 pub(super) fn locate_plain(
     table: &Table,
     columns: &Columns,
-    wanted: &MappingOptions,
+    options: &MappingOptions,
 ) -> Result<Located> {
-    let time_now = wanted.time_now;
-    let find = |flag: &str, wanted: Option<&str>| match (wanted, columns.by_name(flag)) {
-        (Some(wanted), _) => columns.find_all(flag, wanted),
-        (None, Some(at)) => Ok(vec![at]),
+    let time_now = options.time_now;
+    let find = |flag: &str, names: Option<&str>| match (names, columns.by_name(flag)) {
+        (Some(names), _) => columns.find_all(flag, names),
+        (None, Some(field)) => Ok(vec![field]),
         (None, None) if flag == "time" && time_now => Ok(Vec::new()),
         (None, None) => bail!(
             "table {} has no schema: name the file's column of the {flag} with --{flag} (it has {}){}",
@@ -62,15 +63,17 @@ pub(super) fn locate_plain(
             }
         ),
     };
-    let key = match &wanted.key_value {
+
+    let key = match &options.key_value {
         Some(key) => Key::Constant(key.clone().into()),
-        None => Key::Fields(find("key", wanted.key.as_deref())?),
+        None => Key::Fields(find("key", options.key.as_deref())?),
     };
-    let time = time_source(find("time", wanted.time.as_deref())?, false);
-    let value = match find("value", wanted.value.as_deref())?[..] {
+    let time = time_source(find("time", options.time.as_deref())?, false);
+    let value = match find("value", options.value.as_deref())?[..] {
         [value] => value,
         _ => bail!("--value: a table without a schema takes one column as the value"),
     };
+
     Ok(Located {
         layout: RowLayout::Plain { key, value },
         time_sources: vec![time],
@@ -84,143 +87,224 @@ pub(super) fn locate_schema(
     columns: &Columns,
     options: &MappingOptions,
 ) -> Result<Located> {
-    let live = || table.live_indexes().map(|(_, index)| index);
-    let Some(first) = live().next() else { bail!("table {} has no index", table.name) };
-    let is_key = |name: &String| live().any(|index| index.columns.contains(name));
-    let is_time = |name: &String| live().any(|index| index.ts.as_ref() == Some(name));
-    let mut sources: Vec<Option<Vec<usize>>> =
-        table.columns.iter().map(|c| columns.by_name(&c.name).map(|at| vec![at])).collect();
-    let mut put = |column: &str, fields: Vec<usize>| {
-        if let Some(source) = table.column(column).and_then(|c| sources.get_mut(c)) {
+    let Some((_, first_index)) = table.live_indexes().next() else {
+        bail!("table {} has no index", table.name)
+    };
+
+    // Columns are matched by name, unless a flag names another source.
+    let by_name = |column: &Column| columns.by_name(&column.name).map(|field| vec![field]);
+    let sources = table.columns.iter().map(by_name).collect();
+    let mut matcher = SchemaMatcher { table, first_index, columns, options, sources };
+    matcher.match_key()?;
+    let row_time_fields = matcher.match_time()?;
+    matcher.match_value()?;
+
+    let constant_column = constant_key_column(table, first_index, options)?;
+    matcher.check_complete(constant_column)?;
+    Ok(matcher.into_located(constant_column, row_time_fields))
+}
+
+/// Matches the columns of a file to those of a table with a schema.
+struct SchemaMatcher<'a> {
+    table: &'a Table,
+    first_index: &'a Index,
+    columns: &'a Columns,
+    options: &'a MappingOptions,
+    /// The fields of the file that supply each column of the table.
+    sources: Vec<Option<Vec<usize>>>,
+}
+
+impl SchemaMatcher<'_> {
+    fn set_source(&mut self, column: &str, fields: Vec<usize>) {
+        if let Some(source) = self.table.column(column).and_then(|i| self.sources.get_mut(i)) {
             *source = Some(fields);
         }
-    };
-    if let Some(key) = &options.key {
+    }
+
+    /// Applies `--key` to the key columns of the first index.
+    fn match_key(&mut self) -> Result<()> {
+        let Self { table, first_index, columns, options, .. } = *self;
+        let Some(key) = &options.key else { return Ok(()) };
+
         let fields = columns.find_all("key", key)?;
         ensure!(
-            fields.len() == first.columns.len(),
+            fields.len() == first_index.columns.len(),
             "--key {key}: the key of table {} is {}: give as many columns",
             table.name,
-            first.columns.join(",")
+            first_index.columns.join(",")
         );
-        first.columns.iter().zip(fields).for_each(|(column, field)| put(column, vec![field]));
+
+        for (column, field) in first_index.columns.iter().zip(fields) {
+            self.set_source(column, vec![field]);
+        }
+        Ok(())
     }
-    let row_time_fields = match (&options.time, &first.ts) {
-        (Some(options), Some(ts)) => {
-            let fields = columns.find_all("time", options)?;
-            put(ts, fields.clone());
-            (!live().all(|i| i.ts.is_some())).then_some(fields)
+
+    /// Applies `--time`. Returns the fields of the row's timestamp if it needs a source besides the table's columns.
+    /// An empty list stands for the current time.
+    fn match_time(&mut self) -> Result<Option<Vec<usize>>> {
+        let Self { table, first_index, columns, options, .. } = *self;
+        let has_time_columns = table.live_indexes().all(|(_, index)| index.ts.is_some());
+
+        if let Some(names) = &options.time {
+            let fields = columns.find_all("time", names)?;
+            let Some(time_column) = &first_index.ts else { return Ok(Some(fields)) };
+            self.set_source(time_column, fields.clone());
+            return Ok((!has_time_columns).then_some(fields));
         }
-        (Some(options), None) => Some(columns.find_all("time", options)?),
-        (None, _) => {
-            let timed = live().all(|i| i.ts.is_some());
-            let found = columns.by_name(&time::column_name(table, timed));
-            ensure!(
-                timed || found.is_some() || options.time_now,
-                "table {} has an index without a time column: name the file's column for the time with --time \
-                 (it has {}){TIME_NOW_HINT}",
-                table.name,
-                columns.list()
-            );
-            found.map(|at| vec![at]).or_else(|| (!timed).then(Vec::new))
+
+        // The file may have the extra column that `stela export` writes.
+        if let Some(field) = columns.by_name(&time::column_name(table, has_time_columns)) {
+            return Ok(Some(vec![field]));
         }
-    };
-    if let Some(value) = &options.value {
-        let mut others =
-            table.columns.iter().map(|c| &c.name).filter(|n| !is_key(n) && !is_time(n));
-        let (Some(column), None) = (others.next(), others.next()) else {
+        if has_time_columns {
+            return Ok(None);
+        }
+
+        ensure!(
+            options.time_now,
+            "table {} has an index without a time column: name the file's column for the time with --time \
+             (it has {}){TIME_NOW_HINT}",
+            table.name,
+            columns.list()
+        );
+        Ok(Some(Vec::new()))
+    }
+
+    /// Applies `--value` to the only column that is neither a key nor a time.
+    fn match_value(&mut self) -> Result<()> {
+        let Self { table, columns, options, .. } = *self;
+        let Some(value) = &options.value else { return Ok(()) };
+
+        let names = table.columns.iter().map(|column| &column.name);
+        let value_columns: Vec<_> =
+            names.filter(|name| !is_key(table, name) && !is_time(table, name)).collect();
+        let [column] = value_columns[..] else {
             bail!(
                 "--value {value}: table {} does not have exactly one column besides key and time: name the file's with --columns",
                 table.name
             );
         };
-        put(column, vec![columns.find("value", value)?]);
+
+        self.set_source(column, vec![columns.find("value", value)?]);
+        Ok(())
     }
-    let constant = constant_key_column(table, first, options)?;
-    let missing: Vec<&str> = (0..)
-        .zip(table.columns.iter().zip(&sources))
-        .filter(|(at, (_, source))| source.is_none() && Some(*at) != constant)
-        .filter(|(_, (column, _))| !(options.time_now && is_time(&column.name)))
-        .map(|(_, (column, _))| &*column.name)
-        .collect();
-    let lacks_time =
-        live().filter_map(|index| index.ts.as_deref()).any(|name| missing.contains(&name));
-    let hint = if lacks_time { TIME_NOW_HINT } else { "" };
-    ensure!(
-        columns.has_names() || missing.is_empty(),
-        "without a header, name the {} columns of the file with --columns (table {} has {}){hint}",
-        columns.width(),
-        table.name,
-        column_list(table)
-    );
-    ensure!(
-        missing.is_empty(),
-        "the file has no column, or two, for {} of table {}: it has {}; correct --delimiter, or name its columns \
-         with --columns{hint}",
-        missing.join(", "),
-        table.name,
-        columns.list()
-    );
-    let mut moments = Vec::new();
-    let mut source = |at: usize, fields: Vec<usize>| {
-        let column = &table.columns[at];
-        let holds_time = matches!(column.kind, ColumnType::Timestamp | ColumnType::Date)
-            || is_time(&column.name);
-        match (fields[..].first(), holds_time) {
-            (Some(field), false) => {
-                ColumnSource::Field { at: *field, is_key: is_key(&column.name) }
-            }
-            _ => {
-                let is_number = column.kind == ColumnType::BigInt;
-                let moment = time_source(fields, column.kind == ColumnType::Date);
-                let unit = live()
-                    .filter(|index| index.ts.as_ref() == Some(&column.name))
-                    .find_map(|index| index.time_unit);
-                moments.push(TimeSource { is_number, unit: unit.unwrap_or_default(), ..moment });
-                ColumnSource::Time(moments.len() - 1)
-            }
+
+    /// Checks that every column is supplied by the file, a constant or the current time.
+    fn check_complete(&self, constant_column: Option<usize>) -> Result<()> {
+        let Self { table, columns, options, .. } = *self;
+        let missing: Vec<&str> = (0..)
+            .zip(table.columns.iter().zip(&self.sources))
+            .filter(|(i, (_, source))| source.is_none() && Some(*i) != constant_column)
+            .filter(|(_, (column, _))| !(options.time_now && is_time(table, &column.name)))
+            .map(|(_, (column, _))| &*column.name)
+            .collect();
+
+        let lacks_time = missing.iter().any(|name| is_time(table, name));
+        let hint = if lacks_time { TIME_NOW_HINT } else { "" };
+        ensure!(
+            columns.has_names() || missing.is_empty(),
+            "without a header, name the {} columns of the file with --columns (table {} has {}){hint}",
+            columns.width(),
+            table.name,
+            column_list(table)
+        );
+        ensure!(
+            missing.is_empty(),
+            "the file has no column, or two, for {} of table {}: it has {}; correct --delimiter, or name its columns \
+             with --columns{hint}",
+            missing.join(", "),
+            table.name,
+            columns.list()
+        );
+        Ok(())
+    }
+
+    /// Builds the row layout from the matched fields.
+    fn into_located(
+        self,
+        constant_column: Option<usize>,
+        row_time_fields: Option<Vec<usize>>,
+    ) -> Located {
+        let Self { table, first_index, options, sources, .. } = self;
+
+        let mut time_sources = Vec::new();
+        let mut columns = Vec::new();
+        for (i, (column, fields)) in table.columns.iter().zip(sources).enumerate() {
+            let source = match &options.key_value {
+                Some(key) if constant_column == Some(i) => ColumnSource::Constant(key.clone()),
+                _ => column_source(table, column, fields.unwrap_or_default(), &mut time_sources),
+            };
+            columns.push((column.clone(), source));
         }
-    };
-    let found = (0..).zip(table.columns.iter().cloned().zip(sources));
-    let found = found.map(|(at, (column, fields))| match &options.key_value {
-        Some(key) if constant == Some(at) => (column, ColumnSource::Constant(key.clone())),
-        _ => (column, source(at, fields.unwrap_or_default())),
+
+        let mut time = None;
+        if let Some(fields) = row_time_fields {
+            time = Some(time_sources.len());
+            time_sources.push(time_source(fields, false));
+        }
+
+        // The time column of the first index takes precedence as the row's timestamp.
+        let first_index_time =
+            first_index.ts.as_ref().and_then(|name| match columns.get(table.column(name)?)?.1 {
+                ColumnSource::Time(source_index) => Some(source_index),
+                _ => None,
+            });
+        let row_time_index = first_index_time.or(time).unwrap_or(time_sources.len());
+        Located { layout: RowLayout::Schema { columns, time }, time_sources, row_time_index }
+    }
+}
+
+/// Returns the source of a column. If the column holds times, their source is added to `time_sources`.
+fn column_source(
+    table: &Table,
+    column: &Column,
+    fields: Vec<usize>,
+    time_sources: &mut Vec<TimeSource>,
+) -> ColumnSource {
+    let holds_time = matches!(column.kind, ColumnType::Timestamp | ColumnType::Date)
+        || is_time(table, &column.name);
+    if !holds_time && let Some(&position) = fields.first() {
+        return ColumnSource::Field { position, is_key: is_key(table, &column.name) };
+    }
+
+    let unit = table
+        .live_indexes()
+        .filter(|(_, index)| index.ts.as_ref() == Some(&column.name))
+        .find_map(|(_, index)| index.time_unit);
+    time_sources.push(TimeSource {
+        is_number: column.kind == ColumnType::BigInt,
+        unit: unit.unwrap_or_default(),
+        ..time_source(fields, column.kind == ColumnType::Date)
     });
-    let columns: Vec<(Column, ColumnSource)> = found.collect();
-    let time = row_time_fields.map(|fields| {
-        moments.push(time_source(fields, false));
-        moments.len() - 1
-    });
-    let first_index_time =
-        first.ts.as_ref().and_then(|ts| match columns.get(table.column(ts)?)?.1 {
-            ColumnSource::Time(moment) => Some(moment),
-            _ => None,
-        });
-    let own = first_index_time.or(time).unwrap_or(moments.len());
-    Ok(Located {
-        layout: RowLayout::Schema { columns, time },
-        time_sources: moments,
-        row_time_index: own,
-    })
+    ColumnSource::Time(time_sources.len() - 1)
+}
+
+fn is_key(table: &Table, column: &str) -> bool {
+    table.live_indexes().any(|(_, index)| index.columns.iter().any(|name| name == column))
+}
+
+fn is_time(table: &Table, column: &str) -> bool {
+    table.live_indexes().any(|(_, index)| index.ts.as_deref() == Some(column))
 }
 
 /// Returns the table column that `--key-value` fills.
 fn constant_key_column(
     table: &Table,
-    first: &Index,
-    wanted: &MappingOptions,
+    first_index: &Index,
+    options: &MappingOptions,
 ) -> Result<Option<usize>> {
-    let Some(key) = &wanted.key_value else { return Ok(None) };
-    let [column] = first.columns.as_slice() else {
+    let Some(key) = &options.key_value else { return Ok(None) };
+    let [column] = first_index.columns.as_slice() else {
         bail!(
             "cannot use the constant key '{key}': the key of table {} is several columns: {}",
             table.name,
-            first.columns.join(", ")
+            first_index.columns.join(", ")
         );
     };
     Ok(table.column(column))
 }
 
 fn column_list(table: &Table) -> String {
-    table.columns.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", ")
+    table.columns.iter().map(|column| column.name.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -91,7 +91,7 @@ enum Key {
 #[derive(Clone, Debug)]
 enum ColumnSource {
     Field {
-        at: usize,
+        position: usize,
         is_key: bool,
     },
     Time(usize),
@@ -132,15 +132,18 @@ impl TimeSource {
     fn in_unit(&self, ms: i64, text: &str) -> i64 {
         /// The unit of smaller integers cannot be inferred.
         const MIN_INFERABLE: i64 = 1_000_000_000;
+
         let (converted, tolerance) = match self.unit {
             TimeUnit::Milliseconds => return ms,
             TimeUnit::Seconds => (ms.div_euclid(1000), 1_u64),
             TimeUnit::Microseconds => (ms.saturating_mul(1000), 1000),
             TimeUnit::Nanoseconds => (ms.saturating_mul(1_000_000), 1_000_000),
         };
-        let is_in_unit = |n: &i64| {
-            n.abs_diff(converted) < tolerance || (!self.is_given && *n == ms && *n < MIN_INFERABLE)
+        let is_in_unit = |number: &i64| {
+            number.abs_diff(converted) < tolerance
+                || (!self.is_given && *number == ms && *number < MIN_INFERABLE)
         };
+
         // The sub-millisecond digits of the time of day.
         let fraction = text
             .split_once(':')
@@ -148,38 +151,37 @@ impl TimeSource {
             .map_or("", |(_, digits)| digits);
         let digits =
             fraction.bytes().take_while(u8::is_ascii_digit).skip(3).chain(std::iter::repeat(b'0'));
-        let finer = digits
+        let sub_millis = digits
             .take(tolerance.ilog10() as usize)
-            .fold(0, |all, digit| all * 10 + i64::from(digit - b'0'));
-        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(finer))
+            .fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
+
+        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(sub_millis))
     }
 
     fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, InvalidRow> {
-        match self.fields[..] {
-            [at] => Ok(match text(record.field(at), at)? {
+        if let [position] = self.fields[..] {
+            return Ok(match text(record.field(position), position)? {
                 Cow::Borrowed(text) => value::to_halfwidth(text),
                 owned => owned,
-            }),
-            _ => {
-                let texts: Result<Vec<String>, InvalidRow> = self
-                    .fields
-                    .iter()
-                    .map(|at| Ok(text(record.field(*at), *at)?.trim().to_owned()))
-                    .collect();
-                let texts = texts?;
-                let empty = texts.iter().filter(|text| text.is_empty()).count();
-                if empty > 0 && empty < texts.len() {
-                    return Err(InvalidRow::IncompleteTime { text: texts.join(" ").trim().into() });
-                }
-                Ok(texts.join(" ").trim().to_owned().into())
-            }
+            });
         }
+
+        // A time in several fields must have all of its parts, or none if it is null.
+        let part =
+            |position: &usize| Ok(text(record.field(*position), *position)?.trim().to_owned());
+        let parts = self.fields.iter().map(part).collect::<Result<Vec<String>, InvalidRow>>()?;
+        let empty_parts = parts.iter().filter(|part| part.is_empty()).count();
+        let text = parts.join(" ").trim().to_owned();
+        if empty_parts > 0 && empty_parts < parts.len() {
+            return Err(InvalidRow::IncompleteTime { text });
+        }
+        Ok(text.into())
     }
 
     /// Returns the time if the field is a typed date or timestamp rather than text.
     fn typed(&self, record: &Record) -> Option<ResolvedTime> {
-        let [at] = self.fields[..] else { return None };
-        let field = record.field(at);
+        let [position] = self.fields[..] else { return None };
+        let field = record.field(position);
         match field.kind {
             FieldKind::Timestamp => field.number().map(ResolvedTime::Unique),
             FieldKind::LocalTimestamp => field.number().map(|ms| self.parser.resolve_local(ms)),
@@ -198,22 +200,61 @@ impl TimeSource {
         record: &Record,
         numbers: &NumberFormat,
     ) -> Result<Option<ResolvedTime>, InvalidRow> {
-        if let Some(wall) = self.typed(record) {
-            return Ok(Some(wall));
+        if let Some(time) = self.typed(record) {
+            return Ok(Some(time));
         }
+
         let text = self.text(record)?;
         let field = record.field(self.fields.first().copied().unwrap_or(usize::MAX));
         if numbers.is_null(field, text.trim()) {
             return Ok(None);
         }
-        let read = self.parser.parse_local(&text);
+
+        let result = self.parser.parse_local(&text);
         let try_fallback = |error| {
-            self.fallback
-                .as_ref()
-                .and_then(|try_fallback| try_fallback.parse_local(&text).ok())
-                .ok_or(error)
+            self.fallback.as_ref().and_then(|parser| parser.parse_local(&text).ok()).ok_or(error)
         };
-        Ok(Some(read.or_else(try_fallback)?))
+        Ok(Some(result.or_else(try_fallback)?))
+    }
+
+    /// Learns from a record how the column formats its times.
+    fn observe(&mut self, record: &Record) {
+        if self.typed(record).is_some() {
+            self.is_truncated |=
+                matches!(self.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds);
+        } else if let Ok(text) = self.text(record)
+            && !text.trim().is_empty()
+        {
+            self.stats.observe(&text);
+        }
+    }
+
+    /// Returns the zone of times without an offset: that of `--time-zone`, or else one that the column's name states.
+    fn choose_zone(
+        &self,
+        name: &str,
+        flag_zone: Option<time::Tz>,
+        notes: &mut Vec<String>,
+    ) -> Option<time::Tz> {
+        if self.is_day {
+            return None;
+        }
+        if flag_zone.is_some() {
+            return flag_zone;
+        }
+
+        let header_zone = time::zones::in_header(name);
+        if let Some(zone) = header_zone {
+            notes.push(format!(
+                "times of column {name} without an offset are in {}, as its header says; --time-zone overrides that",
+                zone.name()
+            ));
+        } else if let Some(mention) = time::zones::abbreviation_in_header(name) {
+            notes.push(format!(
+                "column {name} mentions {mention}, but times without an offset are read as UTC: give --time-zone"
+            ));
+        }
+        header_zone
     }
 }
 
@@ -262,49 +303,44 @@ impl Mapping {
             );
         }
 
-        let find::Located { layout: parts, time_sources: moments, row_time_index: own } = located;
-        let (numbers, binary) = (options.numbers.clone(), options.binary);
-        let (other, separators, spaces, twice) = (
-            None,
-            SeparatorCheck::default(),
-            SeparatorPadding::default(),
-            RepeatedTimes::default(),
-        );
-        let width = columns.width();
-        let is_current_time = moments.get(own).is_some_and(TimeSource::is_current_time);
-        let own = if is_current_time { moments.len() } else { own };
+        // The current time does not count as a timestamp that the file supplies.
+        let find::Located { layout, time_sources, mut row_time_index } = located;
+        if time_sources.get(row_time_index).is_some_and(TimeSource::is_current_time) {
+            row_time_index = time_sources.len();
+        }
+
         Ok(Self {
-            width,
-            layout: parts,
-            time_sources: moments,
-            row_time_index: own,
+            width: columns.width(),
+            layout,
+            time_sources,
+            row_time_index,
             stamped_columns,
-            numbers,
-            non_numeric_value: other,
-            binary,
-            separators,
-            padding: spaces,
-            repeated_times: twice,
+            numbers: options.numbers.clone(),
+            non_numeric_value: None,
+            binary: options.binary,
+            separators: SeparatorCheck::default(),
+            padding: SeparatorPadding::default(),
+            repeated_times: RepeatedTimes::default(),
         })
     }
 
     /// Returns what a file column maps to: `key`, `time`, `value` or a table column. Returns `None` if it is unused.
-    pub(super) fn role(&self, at: usize) -> Option<String> {
-        let in_time_source = |moment: usize| self.time_sources[moment].fields.contains(&at);
+    pub(super) fn role(&self, position: usize) -> Option<String> {
+        let in_time_source = |i: usize| self.time_sources[i].fields.contains(&position);
         match &self.layout {
-            RowLayout::Plain { key: Key::Fields(fields), .. } if fields.contains(&at) => {
+            RowLayout::Plain { key: Key::Fields(fields), .. } if fields.contains(&position) => {
                 Some("key".into())
             }
-            RowLayout::Plain { value, .. } if *value == at => Some("value".into()),
+            RowLayout::Plain { value, .. } if *value == position => Some("value".into()),
             RowLayout::Plain { .. } => in_time_source(0).then(|| "time".into()),
             RowLayout::Schema { columns, time } => {
-                let from = |from: &ColumnSource| match from {
-                    ColumnSource::Field { at: field, .. } => *field == at,
-                    ColumnSource::Time(moment) => in_time_source(*moment),
+                let uses_field = |source: &ColumnSource| match source {
+                    ColumnSource::Field { position: field, .. } => *field == position,
+                    ColumnSource::Time(i) => in_time_source(*i),
                     ColumnSource::Constant(_) => false,
                 };
-                let column = columns.iter().find(|(_, source)| from(source));
-                let time = || time.filter(|moment| in_time_source(*moment)).map(|_| "time".into());
+                let column = columns.iter().find(|(_, source)| uses_field(source));
+                let time = || time.filter(|i| in_time_source(*i)).map(|_| "time".into());
                 column.map(|(column, _)| column.name.clone()).or_else(time)
             }
         }
@@ -336,8 +372,8 @@ impl Mapping {
             RowLayout::Plain { key: Key::Fields(fields), .. } => fields.clone(),
             RowLayout::Plain { .. } => Vec::new(),
             RowLayout::Schema { columns, .. } => {
-                let key = columns.iter().filter_map(|(_, from)| match from {
-                    ColumnSource::Field { at, is_key: true } => Some(*at),
+                let key = columns.iter().filter_map(|(_, source)| match source {
+                    ColumnSource::Field { position, is_key: true } => Some(*position),
                     ColumnSource::Field { .. }
                     | ColumnSource::Time(_)
                     | ColumnSource::Constant(_) => None,
@@ -349,48 +385,57 @@ impl Mapping {
 
     /// Whether all key fields of the record are empty. This is always true with a constant key.
     pub(super) fn lacks_key(&self, record: &Record) -> bool {
-        self.key_fields().iter().all(|at| record.get(*at).trim_ascii().is_empty())
+        self.key_fields().iter().all(|position| record.get(*position).trim_ascii().is_empty())
     }
 
     /// Learns from a record how the file formats times, numbers and separators.
     pub(super) fn observe(&mut self, record: &Record) {
-        if self.padding != SeparatorPadding::NotEverywhere {
-            let plain =
-                |field: &Field<'_>| field.kind == FieldKind::Plain && !field.bytes.is_empty();
-            for field in record.fields().skip(1).filter(plain) {
-                self.padding = match field.bytes.first() {
-                    Some(b' ') if self.padding != SeparatorPadding::NotEverywhere => {
-                        SeparatorPadding::Everywhere
-                    }
-                    _ => SeparatorPadding::NotEverywhere,
-                };
-            }
-        }
+        self.observe_padding(record);
         for source in &mut self.time_sources {
-            source.is_truncated |=
-                matches!(source.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds)
-                    && source.typed(record).is_some();
-            if source.typed(record).is_none()
-                && let Ok(text) = source.text(record)
-                && !text.trim().is_empty()
-            {
-                source.stats.observe(&text);
-            }
+            source.observe(record);
         }
+        self.observe_numbers(record);
+    }
+
+    /// Tracks whether every separator is followed by a space. Quoted and empty fields give no evidence.
+    fn observe_padding(&mut self, record: &Record) {
+        if self.padding == SeparatorPadding::NotEverywhere {
+            return;
+        }
+
+        let is_plain =
+            |field: &Field<'_>| field.kind == FieldKind::Plain && !field.bytes.is_empty();
+        for field in record.fields().skip(1).filter(is_plain) {
+            if !field.bytes.starts_with(b" ") {
+                self.padding = SeparatorPadding::NotEverywhere;
+                return;
+            }
+            self.padding = SeparatorPadding::Everywhere;
+        }
+    }
+
+    /// Looks for ambiguous separators in numbers or, without a schema, for a value that only resembles a number.
+    fn observe_numbers(&mut self, record: &Record) {
         match &self.layout {
             RowLayout::Schema { columns, .. } => {
-                for (column, from) in columns {
-                    if let ColumnSource::Field { at, .. } = from {
-                        self.separators.observe(&self.numbers, column, *at, record.field(*at));
+                for (column, source) in columns {
+                    if let ColumnSource::Field { position, .. } = source {
+                        self.separators.observe(
+                            &self.numbers,
+                            column,
+                            *position,
+                            record.field(*position),
+                        );
                     }
                 }
             }
             RowLayout::Plain { value, .. } if self.non_numeric_value.is_none() => {
                 let field = record.field(*value);
                 let text = text(field, *value).ok();
-                let decides = self.numbers.decimal.is_some() && field.kind != FieldKind::Number;
-                let other = text.filter(|text| decides && self.numbers.is_number_lookalike(text));
-                self.non_numeric_value = other.map(Cow::into_owned);
+                let may_convert = self.numbers.decimal.is_some() && field.kind != FieldKind::Number;
+                let lookalike =
+                    text.filter(|text| may_convert && self.numbers.is_number_lookalike(text));
+                self.non_numeric_value = lookalike.map(Cow::into_owned);
             }
             RowLayout::Plain { .. } => {}
         }
@@ -405,59 +450,52 @@ impl Mapping {
     /// other columns may use a different format.
     pub(super) fn resolve_time_formats(
         &mut self,
-        given: Option<&TimeParser>,
+        flag_parser: Option<&TimeParser>,
         zone: Option<super::time::Tz>,
         columns: &Columns,
     ) -> anyhow::Result<Vec<String>> {
-        let (mut notes, own) = (Vec::new(), self.row_time_index);
-        let has_no_row_time = own >= self.time_sources.len();
-        for (at, source) in self.time_sources.iter_mut().enumerate() {
+        let mut notes = Vec::new();
+        let has_no_row_time = self.row_time_index >= self.time_sources.len();
+        for (i, source) in self.time_sources.iter_mut().enumerate() {
             if source.is_current_time() {
                 continue;
             }
-            let name =
-                source.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
-            let header_zone =
-                super::time::zones::in_header(&name).filter(|_| zone.is_none() && !source.is_day);
-            notes.extend(header_zone.map(|zone| {
-                format!(
-                    "times of column {name} without an offset are in {}, as its header says; --time-zone overrides that",
-                    zone.name()
-                )
-            }));
-            if zone.or(header_zone).is_none()
-                && !source.is_day
-                && let Some(short) = super::time::zones::abbreviation_in_header(&name)
-            {
-                notes.push(format!(
-                    "column {name} mentions {short}, but times without an offset are read as UTC: give --time-zone"
-                ));
-            }
+
+            let names: Vec<_> = source.fields.iter().map(|field| columns.name(*field)).collect();
+            let name = names.join(", ");
+            let zone = source.choose_zone(&name, zone, &mut notes);
             if source.is_truncated {
                 notes.push(format!(
                     "the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"
                 ));
             }
-            let zone = zone.or(header_zone).filter(|_| !source.is_day);
-            let (learned, doubtful) =
-                (source.stats.infer_parser(), source.stats.small_number_warning());
-            let given = given.map(|given| given.clone().in_zone(zone));
-            let flags_apply = at == own || has_no_row_time || source.is_number;
-            if let Some(given) = &given
+
+            // The flags also decide for any other column whose values leave its format in doubt.
+            let inferred_parser = source.stats.infer_parser();
+            let warning = source.stats.small_number_warning();
+            let flag_parser = flag_parser.map(|flag_parser| flag_parser.clone().in_zone(zone));
+            let flags_apply = i == self.row_time_index || has_no_row_time || source.is_number;
+            if let Some(flag_parser) = &flag_parser
                 && (flags_apply
-                    || given.is_for_all_columns
-                    || learned.is_err()
-                    || doubtful.is_some())
+                    || flag_parser.is_for_all_columns
+                    || inferred_parser.is_err()
+                    || warning.is_some())
             {
-                (source.parser, source.is_given) = (given.clone(), true);
+                source.parser = flag_parser.clone();
+                source.is_given = true;
                 continue;
             }
-            let learned = learned.map_err(|e| anyhow::anyhow!("column {name}: {e}"))?;
-            (source.parser, source.fallback) = (learned.in_zone(zone), given);
-            let notable = source.parser.describe().or(doubtful);
-            notes.extend(notable.map(|how| format!("the times of column {name} are {how}")));
+
+            let inferred_parser =
+                inferred_parser.map_err(|e| anyhow::anyhow!("column {name}: {e}"))?;
+            source.parser = inferred_parser.in_zone(zone);
+            source.fallback = flag_parser;
+            if let Some(description) = source.parser.describe().or(warning) {
+                notes.push(format!("the times of column {name} are {description}"));
+            }
         }
         notes.dedup();
+
         if self.padding == SeparatorPadding::Everywhere {
             notes.push("the space after each separator belongs to no field".into());
         }
@@ -470,15 +508,17 @@ impl Mapping {
     /// Returns a hash of the record's key.
     pub(super) fn key_hash(&self, record: &Record) -> u64 {
         let mut hash = DefaultHasher::new();
-        self.key_fields().iter().for_each(|at| record.get(*at).trim_ascii().hash(&mut hash));
+        for position in self.key_fields() {
+            record.get(position).trim_ascii().hash(&mut hash);
+        }
         hash.finish()
     }
 
     /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the
     /// formats are [resolved](Self::resolve_time_formats).
     pub(super) fn track_repeated_time(&mut self, record: &Record) {
-        let Some(own) = self.time_sources.get(self.row_time_index) else { return };
-        match own.read(record, &self.numbers) {
+        let Some(source) = self.time_sources.get(self.row_time_index) else { return };
+        match source.read(record, &self.numbers) {
             Ok(Some(ResolvedTime::Unique(ms))) => {
                 self.repeated_times.observe(self.key_hash(record), ms)
             }
@@ -494,34 +534,44 @@ impl Mapping {
         self.time_sources.get(self.row_time_index)?.text(record).ok()
     }
 
-    /// Returns the value of time source `at` in milliseconds since 1970, or `None` if it is null.
-    fn time_ms(&self, at: usize, record: &Record, now: u64) -> Result<Option<i64>, InvalidRow> {
-        let source = &self.time_sources[at];
+    /// Returns the value of time source `source_index` in milliseconds since 1970, or `None` if it is null.
+    fn time_ms(
+        &self,
+        source_index: usize,
+        record: &Record,
+        now: u64,
+    ) -> Result<Option<i64>, InvalidRow> {
+        let source = &self.time_sources[source_index];
         if source.is_current_time() {
             return Ok(Some(now.cast_signed()));
         }
+
         match source.read(record, &self.numbers)? {
             None => Ok(None),
             Some(ResolvedTime::Unique(ms)) => Ok(Some(ms)),
-            Some(wall) => {
-                let chosen = match wall {
-                    ResolvedTime::Repeated(one, other) if at == self.row_time_index => {
-                        self.repeated_times.choose(self.key_hash(record), (one, other))
+            Some(local_time) => {
+                // The order of the rows can resolve a repeated local time, but only for the row's timestamp.
+                let instant = match local_time {
+                    ResolvedTime::Repeated(first, second)
+                        if source_index == self.row_time_index =>
+                    {
+                        self.repeated_times.choose(self.key_hash(record), (first, second))
                     }
                     _ => None,
                 };
-                let ambiguous =
-                    || source.parser.dst_error(&source.text(record).unwrap_or_default(), wall);
-                Ok(Some(chosen.ok_or_else(ambiguous)?))
+                let dst_error = || {
+                    source.parser.dst_error(&source.text(record).unwrap_or_default(), local_time)
+                };
+                Ok(Some(instant.ok_or_else(dst_error)?))
             }
         }
     }
 
     /// Returns the timestamp of a row, which must be present and not before 1970.
-    fn row_time(&self, at: usize, record: &Record, now: u64) -> Result<u64, InvalidRow> {
-        let ms = self.time_ms(at, record, now)?.ok_or(TimeError::Empty)?;
+    fn row_time(&self, source_index: usize, record: &Record, now: u64) -> Result<u64, InvalidRow> {
+        let ms = self.time_ms(source_index, record, now)?.ok_or(TimeError::Empty)?;
         u64::try_from(ms).map_err(|_| {
-            let text = self.time_sources[at].text(record).unwrap_or_default();
+            let text = self.time_sources[source_index].text(record).unwrap_or_default();
             InvalidRow::NegativeTime { text: text.trim().into() }
         })
     }
@@ -538,6 +588,7 @@ impl Mapping {
     ) -> Result<MappedRow, InvalidRow> {
         let schema = table.schema();
         let short = record.is_short() || record.len() < self.width;
+
         let mapped = match self.content(record, now)? {
             Content::Plain { key, value, time } => MappedRow {
                 row: table.plain(key, value, time),
@@ -546,28 +597,35 @@ impl Mapping {
                 short,
             },
             Content::Values { values, time } => {
-                let lacks = |index: &Index| schema.time(index, &values).is_none();
-                let empty = schema.live_indexes().find(|(_, index)| lacks(index));
-                if let (None, Some((_, index))) = (time, empty) {
+                // Without a timestamp of the row to fall back on, each index needs a time in its column.
+                let lacks_time = |index: &Index| schema.time(index, &values).is_none();
+                if time.is_none()
+                    && let Some((_, index)) =
+                        schema.live_indexes().find(|(_, index)| lacks_time(index))
+                {
                     let column = index.ts.as_deref().unwrap_or("time");
                     return Err(InvalidRow::MissingIndexTime { column: column.into() });
                 }
+
                 schema.check_time_units(&values).map_err(|e| InvalidRow::TimeUnit(e.into()))?;
                 let time = time.unwrap_or(0);
-                let first = schema.indexes.get(table.first_index() as usize);
-                let first_index_time = first.and_then(|index| schema.time(index, &values));
+                let first_index = schema.indexes.get(table.first_index() as usize);
+                let first_index_time = first_index.and_then(|index| schema.time(index, &values));
                 let expired = schema.expired(&values, time, now);
                 let row = table.row(&values, time)?;
                 MappedRow { row, time: first_index_time.unwrap_or(time), expired, short }
             }
         };
-        check_limits(schema, &mapped.row).map(|()| mapped)
+
+        check_limits(schema, &mapped.row)?;
+        Ok(mapped)
     }
 
     fn content(&self, record: &Record, now: u64) -> Result<Content, InvalidRow> {
         if self.is_untimed_remark(record) {
             return Err(InvalidRow::Remark);
         }
+
         match &self.layout {
             RowLayout::Plain { key, value } => Ok(Content::Plain {
                 key: match key {
@@ -578,26 +636,29 @@ impl Mapping {
                 time: self.row_time(0, record, now)?,
             }),
             RowLayout::Schema { columns, time } => {
-                let value = |(column, from): &(Column, ColumnSource)| {
-                    self.column(column, from, record, now)
+                let value = |(column, source): &(Column, ColumnSource)| {
+                    self.column(column, source, record, now)
                 };
                 let values = columns.iter().map(value).collect::<Result<_, _>>()?;
-                let time = time.map(|at| self.row_time(at, record, now)).transpose()?;
+                let time = time
+                    .map(|source_index| self.row_time(source_index, record, now))
+                    .transpose()?;
                 Ok(Content::Values { values, time })
             }
         }
     }
 
     fn key(&self, record: &Record, fields: &[usize]) -> Result<Bytes, InvalidRow> {
-        if let [at] = fields {
-            let field = record.field(*at);
+        if let [position] = fields {
+            let field = record.field(*position);
             if self.binary || field.kind == FieldKind::Bytes {
                 return Ok(Bytes::copy_from_slice(field.bytes));
             }
         }
-        let part = |at: &usize| {
-            let field = record.field(*at);
-            let text = text(field, *at)?;
+
+        let part = |position: &usize| {
+            let field = record.field(*position);
+            let text = text(field, *position)?;
             let exact = field.kind == FieldKind::Exact && fields.len() == 1;
             Ok(if exact { text.into_owned() } else { text.trim().to_owned() })
         };
@@ -606,66 +667,59 @@ impl Mapping {
     }
 
     /// Returns the value of a row of a table without a schema.
-    fn value(&self, field: Field<'_>, at: usize) -> Result<Bytes, InvalidRow> {
+    fn value(&self, field: Field<'_>, position: usize) -> Result<Bytes, InvalidRow> {
         if self.binary || field.kind == FieldKind::Bytes {
             return Ok(Bytes::copy_from_slice(field.bytes));
         }
+
         let is_text = field.kind != FieldKind::Number;
         let convert = is_text && self.numbers.decimal.is_some() && self.non_numeric_value.is_none();
-        let text = text(field, at)?;
-        let text = self.strip_padding(field, at, &text);
+        let text = text(field, position)?;
+        let text = self.strip_padding(field, position, &text);
         let text = self.numbers.untyped_value(text, field.kind == FieldKind::Exact, convert);
         Ok(Bytes::copy_from_slice(text.as_bytes()))
     }
 
     /// Strips the leading space from `text` if the file pads its separators.
-    fn strip_padding<'a>(&self, field: Field<'_>, at: usize, text: &'a str) -> &'a str {
+    fn strip_padding<'a>(&self, field: Field<'_>, position: usize, text: &'a str) -> &'a str {
         let is_spaced = self.padding == SeparatorPadding::Everywhere
             && field.kind == FieldKind::Plain
-            && at > 0;
+            && position > 0;
         if is_spaced { text.trim_start() } else { text }
     }
 
     fn column(
         &self,
         column: &Column,
-        from: &ColumnSource,
+        source: &ColumnSource,
         record: &Record,
         now: u64,
     ) -> Result<Value, InvalidRow> {
-        match from {
+        match source {
             ColumnSource::Constant(text) => {
                 let field = Field { bytes: text.as_bytes(), kind: FieldKind::Exact };
                 Ok(value::parse(column, field, text, true, &self.numbers)?)
             }
-            ColumnSource::Field { at, is_key } => {
-                let field = record.field(*at);
-                let text = text(field, *at)?;
-                Ok(value::parse(
-                    column,
-                    field,
-                    self.strip_padding(field, *at, &text),
-                    *is_key,
-                    &self.numbers,
-                )?)
+            ColumnSource::Field { position, is_key } => {
+                let field = record.field(*position);
+                let text = text(field, *position)?;
+                let text = self.strip_padding(field, *position, &text);
+                Ok(value::parse(column, field, text, *is_key, &self.numbers)?)
             }
-            ColumnSource::Time(at) => {
+            ColumnSource::Time(source_index) => {
                 let in_column = |error| InvalidRow::InColumn {
                     error: Box::new(error),
                     column: column.name.clone(),
                 };
-                match self.time_ms(*at, record, now).map_err(in_column)? {
+                match self.time_ms(*source_index, record, now).map_err(in_column)? {
                     None if column.not_null => {
                         Err(InvalidRow::NullTime { column: column.name.clone() })
                     }
                     None => Ok(Value::Null),
                     Some(ms) => {
-                        let text = self.time_sources[*at].text(record)?;
-                        Ok(value::time_value(
-                            column,
-                            self.time_sources[*at].in_unit(ms, &text),
-                            &text,
-                        )?)
+                        let source = &self.time_sources[*source_index];
+                        let text = source.text(record)?;
+                        Ok(value::time_value(column, source.in_unit(ms, &text), &text)?)
                     }
                 }
             }
@@ -673,8 +727,8 @@ impl Mapping {
     }
 }
 
-/// Returns the text of a field, formatting typed times. `at` is the field's position, for errors.
-fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
+/// Returns the text of a field, formatting typed times. `position` is the field's position, for errors.
+fn text(field: Field<'_>, position: usize) -> Result<Cow<'_, str>, InvalidRow> {
     let time = || DateTime::from_timestamp_millis(field.number()?);
     let formatted = match field.kind {
         FieldKind::Timestamp => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
@@ -692,12 +746,13 @@ fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
         | FieldKind::Null
         | FieldKind::Number => None,
     };
+
     if let Some(formatted) = formatted {
         return Ok(formatted.into());
     }
     std::str::from_utf8(field.bytes)
         .map(Cow::Borrowed)
-        .map_err(|_| InvalidRow::NotUtf8 { number: at + 1 })
+        .map_err(|_| InvalidRow::NotUtf8 { number: position + 1 })
 }
 
 /// Checks the size limits of a row on the client, so that a violation is reported with its line number.
@@ -705,6 +760,7 @@ fn check_limits(table: &Table, row: &Row) -> Result<(), InvalidRow> {
     if row.value.len() > limits::VALUE {
         return Err(InvalidRow::RowTooLarge { bytes: row.value.len() });
     }
+
     for (index, key) in &row.dimensions {
         let name = || table.indexes.get(*index as usize).map_or("key", |i| i.name.as_str());
         if key.is_empty() {

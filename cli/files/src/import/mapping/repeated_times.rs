@@ -27,33 +27,36 @@ pub(super) struct RepeatedTimes {
 impl RepeatedTimes {
     /// Records a row with an unambiguous time.
     pub(super) fn observe(&mut self, key: u64, ms: i64) {
-        if let Some(run) = self.orders.get_mut(&key) {
-            run.ascents += (ms - run.last).signum();
-            run.last = ms;
+        if let Some(order) = self.orders.get_mut(&key) {
+            order.ascents += (ms - order.last).signum();
+            order.last = ms;
         } else if self.orders.len() < MAX_TRACKED {
             self.orders.insert(key, KeyOrder { last: ms, ascents: 0 });
         }
     }
 
     /// Records a row with a repeated local time.
-    pub(super) fn observe_repeated(&mut self, key: u64, wall: i64) {
-        self.observe(key, wall);
+    pub(super) fn observe_repeated(&mut self, key: u64, ms: i64) {
+        self.observe(key, ms);
         if self.rows.len() < MAX_TRACKED {
-            *self.rows.entry((key, wall)).or_default() += 1;
+            *self.rows.entry((key, ms)).or_default() += 1;
         }
     }
 
     /// Chooses which of the two instants the next such row has. Returns `None` unless the key has exactly two rows with
     /// this local time.
-    pub(super) fn choose(&self, key: u64, (one, other): (i64, i64)) -> Option<i64> {
-        if self.rows.get(&(key, one)) != Some(&2) {
+    pub(super) fn choose(&self, key: u64, (first, second): (i64, i64)) -> Option<i64> {
+        if self.rows.get(&(key, first)) != Some(&2) {
             return None;
         }
-        let mut read = self.resolved.borrow_mut();
-        let count = read.entry((key, one)).or_default();
+
+        let mut resolved_counts = self.resolved.borrow_mut();
+        let count = resolved_counts.entry((key, first)).or_default();
         *count += 1;
-        let descends = self.orders.get(&key).is_some_and(|run| run.ascents < 0);
-        Some(if (*count == 1) == descends { one.max(other) } else { one.min(other) })
+
+        // The first of the two rows has the earlier instant, unless the key's rows are sorted newest first.
+        let descends = self.orders.get(&key).is_some_and(|order| order.ascents < 0);
+        Some(if (*count == 1) == descends { first.max(second) } else { first.min(second) })
     }
 }
 

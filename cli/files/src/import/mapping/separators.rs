@@ -18,33 +18,36 @@ pub(super) struct SeparatorCheck {
 }
 
 impl SeparatorCheck {
-    /// Examines the field at position `at`, which is imported into `column`.
+    /// Examines the field at position `position`, which is imported into `column`.
     pub(super) fn observe(
         &mut self,
         numbers: &NumberFormat,
         column: &Column,
-        at: usize,
+        position: usize,
         field: Field<'_>,
     ) {
         if self.ambiguity.is_some() || field.kind == FieldKind::Number {
             return;
         }
         let Ok(text) = std::str::from_utf8(field.bytes).map(str::trim) else { return };
+
         let name = &column.name;
         if numbers.has_ambiguous_comma(column, text) {
             self.ambiguity = Some(format!(
                 "'{text}' in column {name}: the comma is ambiguous; give --decimal comma or --decimal point"
             ));
-        } else if let Some(point) =
+        } else if let Some(evidence) =
             numbers.point_evidence(column, text).filter(|_| !numbers.is_null(field, text))
         {
-            let (known, first) = self.first.entry(at).or_insert_with(|| (point, text.into()));
+            let (first_evidence, first) =
+                self.first.entry(position).or_insert_with(|| (evidence, text.into()));
             let remedy = match numbers.decimal {
                 None => "the point is ambiguous; give --decimal comma or --decimal point",
                 Some(_) => "with --decimal comma, a point must separate thousands in all of them",
             };
-            self.ambiguity = (*known != point)
-                .then(|| format!("'{first}' and '{text}' in column {name}: {remedy}"));
+            if *first_evidence != evidence {
+                self.ambiguity = Some(format!("'{first}' and '{text}' in column {name}: {remedy}"));
+            }
         }
     }
 }
@@ -69,8 +72,8 @@ mod tests {
             (Varchar, Some(Comma), ["48.2", "48.137"], false),
         ] {
             let column = Column { name: "v".into(), kind, not_null: false };
-            let (numbers, mut seen) =
-                (NumberFormat { decimal, nulls: vec![] }, SeparatorCheck::default());
+            let numbers = NumberFormat { decimal, nulls: vec![] };
+            let mut seen = SeparatorCheck::default();
             for text in texts {
                 seen.observe(
                     &numbers,

@@ -31,7 +31,9 @@ fn metrics() -> Table {
 
 /// Returns the columns named by the first line of `csv`, and the remaining records.
 fn parse_csv(csv: &str, no_header: bool) -> (Columns, Vec<Record>) {
-    let (mut csv, mut record, mut rows) = (text(csv), Record::default(), Vec::new());
+    let mut csv = text(csv);
+    let mut record = Record::default();
+    let mut rows = Vec::new();
     while let Some((_, found)) = csv.next(&mut record).unwrap() {
         found.unwrap();
         rows.push(record.clone());

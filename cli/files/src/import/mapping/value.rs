@@ -57,15 +57,17 @@ impl NumberFormat {
         if self.is_null_marker(trimmed) {
             return "".into();
         }
-        let number = |text: &str| text.parse::<f64>().is_ok();
+
+        let is_number = |text: &str| text.parse::<f64>().is_ok();
         if convert && trimmed.contains([',', '.']) && !is_address(trimmed) {
-            let plain = self.normalize(trimmed, false);
-            if number(&plain) {
-                return plain;
+            let normalized = self.normalize(trimmed, false);
+            if is_number(&normalized) {
+                return normalized;
             }
         }
-        let bare = !is_exact && trimmed.len() < text.len() && number(trimmed);
-        if bare { trimmed.into() } else { text.into() }
+
+        let is_padded_number = !is_exact && trimmed.len() < text.len() && is_number(trimmed);
+        if is_padded_number { trimmed.into() } else { text.into() }
     }
 
     /// Whether `text` consists of digits and separators but is not a number in this format, such as an IP address, a
@@ -73,30 +75,33 @@ impl NumberFormat {
     pub(super) fn is_number_lookalike(&self, text: &str) -> bool {
         let text = text.trim();
         let digits = text.bytes().all(|c| c.is_ascii_digit() || matches!(c, b',' | b'.'));
-        let plain = || self.normalize(text, false).parse::<f64>().is_ok();
-        digits && !text.is_empty() && (is_address(text) || !plain())
+        let is_number = || self.normalize(text, false).parse::<f64>().is_ok();
+        digits && !text.is_empty() && (is_address(text) || !is_number())
     }
 
-    /// Removes thousands separators and converts the decimal separator to a point. The `integer` argument is true for
+    /// Removes thousands separators and converts the decimal separator to a point. `is_integer` is true for
     /// an integer column.
-    fn normalize<'a>(&self, text: &'a str, integer: bool) -> Cow<'a, str> {
+    fn normalize<'a>(&self, text: &'a str, is_integer: bool) -> Cow<'a, str> {
         let (point, thousands) = match self.decimal {
             Some(Decimal::Comma) => (',', '.'),
             Some(Decimal::Point) => ('.', ','),
             // The comma in `1,234` may be a decimal separator, but not in `1,234.5` or `1,234,567`.
             None if text.contains(',')
-                && (integer || text.contains('.') || text.matches(',').count() > 1) =>
+                && (is_integer || text.contains('.') || text.matches(',').count() > 1) =>
             {
                 ('.', ',')
             }
             None => return text.into(),
         };
+
         let separates = |c: char| {
             c == thousands || matches!(c, ' ' | '\u{a0}' | '\u{202f}' | '\'' | '\u{2019}')
         };
         let (integer, decimals) = text.split_once(point).unwrap_or((text, ""));
         let mut groups = integer.split(separates);
         let first = groups.next().unwrap_or_default();
+
+        // Separators are removed only if they form proper groups of thousands.
         let digits = |group: &str| group.bytes().all(|c| c.is_ascii_digit());
         let is_group = |group: &str| group.len() == 3 && digits(group);
         let first = first.strip_prefix(['-', '+']).unwrap_or(first);
@@ -104,6 +109,7 @@ impl NumberFormat {
         if !digits(first) || integer.contains(separates) && !may_lead || !groups.all(is_group) {
             return text.into();
         }
+
         let integer = integer.replace(separates, "");
         if decimals.is_empty() { integer.into() } else { format!("{integer}.{decimals}").into() }
     }
@@ -131,6 +137,8 @@ impl NumberFormat {
             _ => return None,
         };
         text.parse::<f64>().ok().filter(|number| number.is_finite())?;
+
+        // A point is ambiguous if it would also be valid as a thousands separator.
         let comma = Self { decimal: Some(Decimal::Comma), nulls: Vec::new() };
         if text.contains('.') && comma.normalize(text, is_integer) != text {
             return Some(PointEvidence::Ambiguous);
@@ -166,12 +174,14 @@ pub(super) fn parse(
     is_key: bool,
     numbers: &NumberFormat,
 ) -> Result<Value, InvalidValue> {
-    let narrow = to_halfwidth(text);
-    let trimmed = narrow.trim();
+    let halfwidth = to_halfwidth(text);
+    let trimmed = halfwidth.trim();
     let null = || match column.not_null {
         true => Err(RowError::Null(column.name.clone()).into()),
         false => Ok(Value::Null),
     };
+
+    // In a string column, quotes distinguish the empty string and a literal `\N` from null.
     if column.kind == ColumnType::Varchar {
         let is_plain = field.kind == FieldKind::Plain;
         let may_be_empty = is_key || column.not_null;
@@ -184,6 +194,7 @@ pub(super) fn parse(
         let text = if is_key && is_plain { text.trim() } else { text };
         return Ok(Value::Varchar(text.to_owned()));
     }
+
     if numbers.is_null(field, trimmed) {
         return null();
     }
@@ -193,16 +204,18 @@ pub(super) fn parse(
             column: column.name.clone(),
         });
     }
+
+    // The remaining types are numbers. `--decimal` does not apply to those of a typed format.
     let parse = |text: &str| Value::parse(text, column);
     let is_integer =
         matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
     let signed = normalize_sign(trimmed);
-    let plain = match field.kind {
+    let normalized = match field.kind {
         FieldKind::Number => signed,
         _ => numbers.normalize(&signed, is_integer),
     };
-    parse(&plain).or_else(|error| {
-        parse_zero_fraction(column, &plain).ok_or_else(|| explain(error, trimmed, numbers))
+    parse(&normalized).or_else(|error| {
+        parse_zero_fraction(column, &normalized).ok_or_else(|| explain(error, trimmed, numbers))
     })
 }
 
@@ -212,6 +225,7 @@ pub(in crate::import) fn to_halfwidth(text: &str) -> Cow<'_, str> {
     if text.is_ascii() || !text.contains(wide) {
         return text.into();
     }
+
     let narrow = |c: char| match c {
         '\u{3000}' => ' ',
         c if wide(c) => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
@@ -226,6 +240,7 @@ fn parse_bool(text: &str) -> Option<bool> {
         ["true", "t", "yes", "y", "on", "1", "1.0", "wahr", "vrai", "verdadero", "vero"];
     const NO: [&str; 11] =
         ["false", "f", "no", "n", "off", "0", "0.0", "falsch", "faux", "falso", "falso"];
+
     let among = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
     if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
 }
@@ -243,10 +258,11 @@ fn normalize_sign(text: &str) -> Cow<'_, str> {
 
 /// Parses an integer that was written with zero decimals, such as `5.0`.
 fn parse_zero_fraction(column: &Column, text: &str) -> Option<Value> {
-    let (whole, zeroes) = text.split_once('.')?;
-    zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(whole, column).ok()).flatten()
+    let (integer, zeroes) = text.split_once('.')?;
+    zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(integer, column).ok()).flatten()
 }
 
+/// Converts a parse error to one that names the likely remedy.
 fn explain(error: RowError, text: &str, numbers: &NumberFormat) -> InvalidValue {
     let RowError::Text { kind, column, .. } = error else { return error.into() };
     let decimal = matches!(kind, ColumnType::Float | ColumnType::Double);
@@ -295,10 +311,8 @@ mod tests {
 
     #[test]
     fn common_number_formats_are_parsed() {
-        let (plain, comma) = (
-            NumberFormat::default(),
-            NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() },
-        );
+        let plain = NumberFormat::default();
+        let comma = NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() };
         assert_eq!(read(ColumnType::Double, " 21.5 ", &plain), Ok(Value::Double(21.5)));
         assert_eq!(read(ColumnType::Int, "5.0", &plain), Ok(Value::Int(5)));
         assert_eq!(read(ColumnType::Int, "\u{ff0d}\u{ff15}", &plain), Ok(Value::Int(-5)));
