@@ -91,17 +91,19 @@ pub(super) struct RowReader {
 impl RowReader {
     /// Reads the next record. Returns `None` at the end of the rows.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
-        let Some((line, found)) = self.source.next(record)? else { return Ok(None) };
+        let Some((line, validity)) = self.source.next(record)? else { return Ok(None) };
         if self.end.is_some_and(|end| line >= end) {
             return Ok(None);
         }
+
         // The decoder substitutes U+FFFD for bytes that it cannot decode.
-        let replaced = || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
-        let found = found.and_then(|()| match self.encoding {
-            Some(encoding) if replaced() => Err(InvalidRecord::Undecodable { encoding }),
+        let has_replacement =
+            || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
+        let validity = validity.and_then(|()| match self.encoding {
+            Some(encoding) if has_replacement() => Err(InvalidRecord::Undecodable { encoding }),
             _ => Ok(()),
         });
-        Ok(Some((line, found)))
+        Ok(Some((line, validity)))
     }
 }
 
@@ -121,7 +123,7 @@ pub(super) fn spawn_reader(
     options: BatchOptions,
 ) -> Result<mpsc::Receiver<ReadEvent>> {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
-    let run = move || {
+    let read_input = move || {
         let mut rows = rows;
         let mapping = rows.mapping.clone();
         let uses_current_time = mapping.uses_current_time();
@@ -130,6 +132,7 @@ pub(super) fn spawn_reader(
             Some(clock) => clock.stamp(|now| mapping.row(&table, record, now)),
             None => mapping.row(&table, record, wall_ms()),
         };
+
         let send = |mut event: ReadEvent| {
             if let ReadEvent::Batch(batch) = &mut event {
                 batch.continues_previous |= uses_current_time;
@@ -140,9 +143,10 @@ pub(super) fn spawn_reader(
         // A send fails only if the receiver is gone, in which case the result is not needed.
         let _ = read_batches(next, row, options, send);
     };
+
     std::thread::Builder::new()
         .name("stela-import".into())
-        .spawn(run)
+        .spawn(read_input)
         .context("cannot start a thread")?;
     Ok(receiver)
 }
@@ -151,23 +155,28 @@ pub(super) fn spawn_reader(
 fn read_batches<E>(
     mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
     mut row: impl FnMut(&Record) -> Result<MappedRow, InvalidRow>,
-    BatchOptions { max_rows: limit, strict }: BatchOptions,
+    BatchOptions { max_rows, strict }: BatchOptions,
     mut send: impl FnMut(ReadEvent) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut batch, mut bytes, mut record) = (Batch::default(), 0, Record::default());
+    let mut batch = Batch::default();
+    let mut bytes = 0;
+    let mut record = Record::default();
     // The key and timestamp of the previous row.
-    let mut last: Option<(Bytes, u64)> = None;
-    let end = loop {
-        let (line, found) = match next(&mut record) {
-            Ok(Some(found)) => found,
+    let mut previous: Option<(Bytes, u64)> = None;
+
+    let final_event = loop {
+        let (line, validity) = match next(&mut record) {
+            Ok(Some(next_record)) => next_record,
             Ok(None) => break None,
             Err(error) => break Some(ReadEvent::Failed(error.to_string())),
         };
-        match found.map_err(InvalidRow::from).and_then(|()| row(&record)) {
+
+        match validity.map_err(InvalidRow::from).and_then(|()| row(&record)) {
             Ok(MappedRow { row, time, expired, short }) => {
                 let key_and_time = row.dimensions.first().map(|(_, key)| (key.clone(), time));
-                batch.continues_previous |= batch.rows.is_empty() && key_and_time == last;
-                last = key_and_time;
+                batch.continues_previous |= batch.rows.is_empty() && key_and_time == previous;
+                previous = key_and_time;
+
                 bytes += row.value.len()
                     + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
                 batch.expired += u64::from(expired);
@@ -182,15 +191,18 @@ fn read_batches<E>(
                 }
             }
         }
-        if batch.rows.len() >= limit || bytes >= MAX_BATCH_BYTES {
+
+        if batch.rows.len() >= max_rows || bytes >= MAX_BATCH_BYTES {
             send(ReadEvent::Batch(std::mem::take(&mut batch)))?;
             bytes = 0;
         }
     };
+
+    // The rows before a failure are still stored.
     if !batch.rows.is_empty() {
         send(ReadEvent::Batch(batch))?;
     }
-    end.map_or(Ok(()), send)
+    final_event.map_or(Ok(()), send)
 }
 
 #[cfg(test)]

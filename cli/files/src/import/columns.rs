@@ -62,43 +62,48 @@ impl Columns {
     }
 
     /// Returns the name of a column, or its 1-based number if it has none.
-    pub(super) fn name(&self, at: usize) -> String {
-        self.names.get(at).cloned().unwrap_or_else(|| format!("{}", at + 1))
+    pub(super) fn name(&self, position: usize) -> String {
+        self.names.get(position).cloned().unwrap_or_else(|| format!("{}", position + 1))
     }
 
     /// Returns whether at least one column has this name.
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.names.iter().any(|known| is_same_name(known, name))
+        self.names.iter().any(|candidate| is_same_name(candidate, name))
     }
 
     /// Finds a column by name: first an exact match, then ignoring case, then ignoring word separators. Returns `None`
     /// if there is no match or the match is ambiguous.
     pub(super) fn by_name(&self, name: &str) -> Option<usize> {
-        let one = |same: &dyn Fn(&str) -> bool| {
-            let mut found = (0..).zip(&self.names).filter(|(_, n)| same(n)).map(|(at, _)| at);
-            found.next().map(|at| found.next().is_none().then_some(at))
+        // The outer option tells whether any name matches, and the inner one whether only one does.
+        let find_unique = |is_match: &dyn Fn(&str) -> bool| {
+            let mut matches = (0..).zip(&self.names).filter(|(_, column)| is_match(column));
+            let (position, _) = matches.next()?;
+            Some(matches.next().is_none().then_some(position))
         };
+
         // A commented-out header starts with `#`, which is not part of the name.
-        let bare = name.trim_start_matches('#');
-        let similar = || one(&|n| words(bare).next().is_some() && words(n).eq(words(bare)));
-        one(&|n| n == name)
-            .or_else(|| one(&|n| n.eq_ignore_ascii_case(bare)))
-            .or_else(similar)
+        let bare_name = name.trim_start_matches('#');
+        let has_same_words =
+            |column: &str| words(bare_name).next().is_some() && is_same_name(column, bare_name);
+
+        find_unique(&|column| column == name)
+            .or_else(|| find_unique(&|column| column.eq_ignore_ascii_case(bare_name)))
+            .or_else(|| find_unique(&has_same_words))
             .flatten()
     }
 
     /// Resolves the value of a flag to a column, by name or by 1-based number.
     pub(super) fn find(&self, flag: &str, text: &str) -> Result<usize> {
-        if let Some(at) = self.by_name(text) {
-            return Ok(at);
+        if let Some(position) = self.by_name(text) {
+            return Ok(position);
         }
         ensure!(
             !self.names.iter().any(|name| name == text),
             "--{flag} {text}: the file has two columns of that name: give its number, or other names with --columns"
         );
-        let number =
-            text.parse::<usize>().ok().and_then(|n| n.checked_sub(1)).filter(|at| *at < self.width);
-        number.ok_or_else(|| {
+
+        let position = text.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
+        position.filter(|position| *position < self.width).ok_or_else(|| {
             anyhow!(
                 "--{flag} {text}: the file has no such column: it has {}; give a name, or a number from 1 to {}",
                 self.list(),

@@ -16,16 +16,16 @@ use stela_terminal::print;
 pub(super) struct Delimiter {
     pub(super) byte: u8,
     /// Whether consecutive separators count as one, as in space-aligned columns.
-    pub(super) merges_runs: bool,
+    pub(super) merges_repeats: bool,
 }
 
 impl Delimiter {
     pub(super) const fn byte(byte: u8) -> Self {
-        Self { byte, merges_runs: false }
+        Self { byte, merges_repeats: false }
     }
 
-    /// Any run of spaces.
-    pub(super) const BLANKS: Self = Self { byte: b' ', merges_runs: true };
+    /// One or more spaces.
+    pub(super) const BLANKS: Self = Self { byte: b' ', merges_repeats: true };
 
     /// Returns the name of the separator for messages.
     pub(super) fn name(self) -> String {
@@ -51,9 +51,9 @@ impl Csv {
         Self { lines, delimiter, unclosed_before_line: 0 }
     }
 
-    /// Whether fields are separated by runs of spaces, which makes empty fields undetectable.
+    /// Whether fields are separated by any number of spaces, which makes empty fields undetectable.
     pub(super) fn hides_empty_fields(&self) -> bool {
-        self.delimiter.merges_runs
+        self.delimiter.merges_repeats
     }
 
     /// Whether the last record was an unterminated line at the end of the input.
@@ -73,9 +73,11 @@ impl Csv {
                 }
                 return Ok(Some((number, Ok(()))));
             }
-            let count = self.find_record_end()?;
-            let text = self.lines.joined(count.unwrap_or(1));
-            let found = if count.is_some() {
+
+            // The line ends inside a quoted field. If that is never closed, only this line is consumed.
+            let line_count = self.find_record_end()?;
+            let text = self.lines.joined(line_count.unwrap_or(1));
+            let validity = if line_count.is_some() {
                 split(text, self.delimiter, record);
                 Ok(())
             } else {
@@ -83,8 +85,8 @@ impl Csv {
                     print::quoted(&String::from_utf8_lossy(text), print::MAX_QUOTED_CHARS);
                 Err(InvalidRecord::UnclosedQuote { excerpt })
             };
-            self.lines.skip_lines(count.unwrap_or(1) as u64)?;
-            return Ok(Some((number, found)));
+            self.lines.skip_lines(line_count.unwrap_or(1) as u64)?;
+            return Ok(Some((number, validity)));
         }
     }
 
@@ -95,6 +97,7 @@ impl Csv {
         if self.lines.number() < self.unclosed_before_line {
             return Ok(None);
         }
+
         while self.lines.lookahead_bytes() <= MAX_LINE_BYTES {
             let Some(line) = self.lines.peek_line(count)? else { break };
             count += 1;
@@ -104,6 +107,7 @@ impl Csv {
                 Quote::Misplaced => break,
             }
         }
+
         self.unclosed_before_line = self.lines.number() + count as u64 - 1;
         Ok(None)
     }
@@ -122,12 +126,14 @@ enum Quote {
 fn scan_continuation(line: &[u8], delimiter: Delimiter) -> Quote {
     let mut rest = line;
     loop {
-        let Some(at) = find(b'"', rest) else { return Quote::Open };
-        rest = &rest[at + 1..];
-        if let Some(more) = rest.strip_prefix(b"\"") {
-            rest = more;
+        let Some(offset) = find(b'"', rest) else { return Quote::Open };
+        rest = &rest[offset + 1..];
+        if let Some(remainder) = rest.strip_prefix(b"\"") {
+            rest = remainder;
             continue;
         }
+
+        // A quote that is not doubled closes the field, so a separator or the end of the line must follow.
         return match skip_spaces(rest, delimiter) {
             [] => Quote::Closed,
             [next, rest @ ..] if *next == delimiter.byte => {
@@ -142,36 +148,42 @@ fn scan_continuation(line: &[u8], delimiter: Delimiter) -> Quote {
 /// Splits `text` into fields. Returns `false` if it ends inside a quoted field.
 fn split(text: &[u8], delimiter: Delimiter, record: &mut Record) -> bool {
     record.clear();
-    let mut rest = if delimiter.merges_runs { text.trim_ascii() } else { text };
-    let mut open = false;
+    let mut rest = if delimiter.merges_repeats { text.trim_ascii() } else { text };
+    let mut seen_unclosed = false;
+
     loop {
-        let Some(end) = parse_field(rest, delimiter, record, &mut open) else { return false };
-        let Some((_, more)) = rest.split_at(end).1.split_first() else { return true };
-        rest = if delimiter.merges_runs { more.trim_ascii_start() } else { more };
+        let Some(end) = parse_field(rest, delimiter, record, &mut seen_unclosed) else {
+            return false;
+        };
+        let Some((_, remainder)) = rest.split_at(end).1.split_first() else { return true };
+        rest = if delimiter.merges_repeats { remainder.trim_ascii_start() } else { remainder };
     }
 }
 
 /// Appends the first field of `text` to the record and returns its end offset, or `None` if it has an unclosed quote.
-/// See [`find_closing_quote`] for `open`.
+/// See [`find_closing_quote`] for `seen_unclosed`.
 fn parse_field(
     text: &[u8],
     delimiter: Delimiter,
     record: &mut Record,
-    open: &mut bool,
+    seen_unclosed: &mut bool,
 ) -> Option<usize> {
     let end = find(delimiter.byte, text).unwrap_or(text.len());
     let inner = skip_spaces(text, delimiter);
     if let Some(quoted) = inner.strip_prefix(b"\"") {
-        if let Some(length) = find_closing_quote(quoted, delimiter, open) {
+        if let Some(length) = find_closing_quote(quoted, delimiter, seen_unclosed) {
             unquote(&quoted[..length], record);
             let rest = skip_spaces(&quoted[length + 1..], delimiter);
             return Some(text.len() - rest.len());
         }
+
+        // Quotes that are balanced, or that follow a space, are literal text.
         let quotes = text[..end].iter().filter(|c| **c == b'"').count();
         if quotes % 2 == 1 && inner.len() == text.len() {
             return None;
         }
     }
+
     record.push(&text[..end], FieldKind::Plain);
     Some(end)
 }
@@ -179,36 +191,42 @@ fn parse_field(
 /// Returns the position of the quote that closes a field, which is one followed by a separator or the end of the text.
 /// Other quotes are literal.
 ///
-/// `open` is set once an earlier field of the text was found to be unclosed. That search has already seen all later
-/// quotes, so only the quotes at the start of this field can close it. This keeps parsing linear, however many quotes
-/// the text has.
-fn find_closing_quote(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> {
-    let mut at = 0;
+/// `seen_unclosed` is set once an earlier field of the text was found to be unclosed. That search has already seen all
+/// later quotes, so only the quotes at the start of this field can close it. This keeps parsing linear, however many
+/// quotes the text has.
+fn find_closing_quote(
+    text: &[u8],
+    delimiter: Delimiter,
+    seen_unclosed: &mut bool,
+) -> Option<usize> {
+    let mut offset = 0;
     loop {
-        if *open && text.get(at) != Some(&b'"') {
+        if *seen_unclosed && text.get(offset) != Some(&b'"') {
             return None;
         }
-        let Some(next) = find(b'"', &text[at..]) else {
-            *open = true;
+        let Some(next) = find(b'"', &text[offset..]) else {
+            *seen_unclosed = true;
             return None;
         };
-        at += next;
-        let rest = &text[at + 1..];
+        offset += next;
+
+        // A doubled quote is an escape, and does not close the field.
+        let rest = &text[offset + 1..];
         if rest.first() == Some(&b'"') {
-            at += 2;
+            offset += 2;
         } else if skip_spaces(rest, delimiter).first().is_none_or(|c| *c == delimiter.byte) {
-            return Some(at);
+            return Some(offset);
         } else {
-            at += 1;
+            offset += 1;
         }
     }
 }
 
 /// Appends a field to the record, replacing each doubled quote with a single one.
 fn unquote(mut text: &[u8], record: &mut Record) {
-    while let Some(at) = find(b'"', text) {
-        record.append(&text[..=at]);
-        text = &text[at + 1..];
+    while let Some(offset) = find(b'"', text) {
+        record.append(&text[..=offset]);
+        text = &text[offset + 1..];
         text = text.strip_prefix(b"\"").unwrap_or(text);
     }
     record.push(text, FieldKind::Exact);
@@ -240,7 +258,8 @@ pub(super) mod tests {
 
     /// Returns the line number and fields of each record. A bad record has no fields.
     fn all(mut csv: Csv) -> Vec<(u64, Vec<String>)> {
-        let (mut rows, mut record) = (Vec::new(), Record::default());
+        let mut rows = Vec::new();
+        let mut record = Record::default();
         while let Some((line, found)) = csv.next(&mut record).unwrap() {
             let text = |field: Field<'_>| String::from_utf8_lossy(field.bytes).into_owned();
             rows.push((line, found.map_or(vec![], |()| record.fields().map(text).collect())));
@@ -286,7 +305,8 @@ pub(super) mod tests {
 
     #[test]
     fn unclosed_quote_invalidates_only_its_own_line() {
-        let (b, c) = (row(3, &["b", "2"]), row(4, &["c", "3"]));
+        let b = row(3, &["b", "2"]);
+        let c = row(4, &["c", "3"]);
         assert_eq!(
             all(text("k,v\na,\"5 inch\nb,2\nc,3\n")),
             [row(1, &["k", "v"]), row(2, &[]), b.clone(), c.clone()]
@@ -329,7 +349,8 @@ pub(super) mod tests {
     /// Checks exhaustively on short lines that state carried over from earlier fields does not change later ones.
     #[test]
     fn split_matches_parsing_each_field_independently() {
-        let (letters, comma) = (b"\", a", Delimiter::byte(b','));
+        let letters = b"\", a";
+        let comma = Delimiter::byte(b',');
         let alone = |mut rest: &[u8]| {
             let mut record = Record::default();
             loop {

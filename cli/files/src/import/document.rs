@@ -37,27 +37,28 @@ impl Document {
         location: RowLocation,
         columns: &[String],
     ) -> io::Result<Self> {
-        let (send, rows) = sync_channel(MAX_QUEUED_ROWS);
-        let run = move || {
+        let (sender, rows) = sync_channel(MAX_QUEUED_ROWS);
+        let parse = move || {
             let mut take = |path: &str, row: Box<RawValue>| match &location {
                 RowLocation::List(list) if path != list => true,
                 // If the receiver is gone, the remaining rows are not needed.
-                _ => send.send(Ok(row)).is_ok(),
+                _ => sender.send(Ok(row)).is_ok(),
             };
             if let Err(error) = self::rows(text, &location, &mut take) {
-                let _ = send.send(Err(error));
+                let _ = sender.send(Err(error));
             }
         };
-        std::thread::Builder::new().name("stela-document".into()).spawn(run)?;
+
+        std::thread::Builder::new().name("stela-document".into()).spawn(parse)?;
         Ok(Self { rows, fields: Fields::new(columns), number: 1 })
     }
 
     /// Reads the next record. Returns its number and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         let Ok(row) = self.rows.recv() else { return Ok(None) };
-        let found = self.fields.read(row?.get().as_bytes(), record);
+        let validity = self.fields.read(row?.get().as_bytes(), record);
         self.number += 1;
-        Ok(Some((self.number - 1, found)))
+        Ok(Some((self.number - 1, validity)))
     }
 }
 
@@ -76,10 +77,12 @@ pub(super) fn rows(
         }
         return Ok(());
     }
-    let mut from = serde_json::Deserializer::from_reader(text);
-    let mut seen = ElementCallbacks { take, other: None };
-    NodeVisitor { path: String::new(), callbacks: &mut seen }.deserialize(&mut from)?;
-    Ok(from.end()?)
+
+    let mut deserializer = serde_json::Deserializer::from_reader(text);
+    let mut callbacks = ElementCallbacks { take, other: None };
+    NodeVisitor { path: String::new(), callbacks: &mut callbacks }
+        .deserialize(&mut deserializer)?;
+    Ok(deserializer.end()?)
 }
 
 /// The arrays found in a document.
@@ -100,8 +103,8 @@ pub(super) fn scan_arrays(
     contents: &mut Contents,
     row: &mut dyn FnMut(&str, &RawValue),
 ) -> io::Result<()> {
-    let (lists, other) = (&mut contents.lists, &mut contents.other);
-    let mut from = serde_json::Deserializer::from_reader(BufReader::new(text));
+    let Contents { lists, other } = contents;
+    let mut deserializer = serde_json::Deserializer::from_reader(BufReader::new(text));
     let mut take = |path: &str, object: Box<RawValue>| {
         row(path, &object);
         match lists.last_mut().filter(|(last, _)| last == path) {
@@ -110,21 +113,23 @@ pub(super) fn scan_arrays(
         }
         true
     };
-    let mut seen = ElementCallbacks {
+    let mut callbacks = ElementCallbacks {
         take: &mut take,
         other: Some(&mut |path, is_list| {
             other.get_or_insert_with(|| (path.to_owned(), is_list));
         }),
     };
-    NodeVisitor { path: String::new(), callbacks: &mut seen }.deserialize(&mut from)?;
-    Ok(from.end()?)
+
+    NodeVisitor { path: String::new(), callbacks: &mut callbacks }
+        .deserialize(&mut deserializer)?;
+    Ok(deserializer.end()?)
 }
 
 /// Whether `head`, which may be a prefix of the input, contains several consecutive objects.
 pub(super) fn is_sequence(head: &[u8]) -> bool {
     let values = serde_json::Deserializer::from_slice(head).into_iter::<&RawValue>();
-    values.take(2).filter(|value| value.as_ref().is_ok_and(|v| v.get().starts_with('{'))).count()
-        == 2
+    let objects = values.take(2).flatten().filter(|value| value.get().starts_with('{'));
+    objects.count() == 2
 }
 
 /// A callback that receives the path of an array with a non-object element, and whether that element is an array.
@@ -145,8 +150,8 @@ struct NodeVisitor<'a, 'b> {
 
 impl<'de> DeserializeSeed<'de> for NodeVisitor<'_, '_> {
     type Value = ();
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
-        from.deserialize_any(self)
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -159,9 +164,10 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
 
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
         while let Some(name) = map.next_key::<String>()? {
-            let simple = name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+            // In a `jq` path, a name that is not an identifier needs brackets and quotes.
+            let is_identifier = name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
                 && !name.starts_with(|c: char| c.is_ascii_digit());
-            let path = match simple && !name.is_empty() {
+            let path = match is_identifier && !name.is_empty() {
                 true => format!("{}.{name}", self.path),
                 false => {
                     format!("{}[{name:?}]", if self.path.is_empty() { "." } else { &self.path })
@@ -188,18 +194,23 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
     fn visit_bool<E>(self, _: bool) -> Result<(), E> {
         Ok(())
     }
+
     fn visit_i64<E>(self, _: i64) -> Result<(), E> {
         Ok(())
     }
+
     fn visit_u64<E>(self, _: u64) -> Result<(), E> {
         Ok(())
     }
+
     fn visit_f64<E>(self, _: f64) -> Result<(), E> {
         Ok(())
     }
+
     fn visit_str<E>(self, _: &str) -> Result<(), E> {
         Ok(())
     }
+
     fn visit_unit<E>(self) -> Result<(), E> {
         Ok(())
     }
@@ -236,7 +247,8 @@ mod tests {
     fn rows(text: &str, location: RowLocation) -> Vec<String> {
         let mut document =
             Document::new(reader(text), location, &["t".into(), "v".into()]).unwrap();
-        let (mut record, mut rows) = (Record::default(), vec![]);
+        let mut record = Record::default();
+        let mut rows = vec![];
         loop {
             match document.next(&mut record) {
                 Ok(Some((number, Ok(())))) => {

@@ -44,10 +44,12 @@ impl Importer {
         ];
         typed.indexes = vec![Index { ts: Some("time".into()), ..Index::new("key", &["key"]) }];
         let plain = Table { tid: 1.into(), ..Table::new("plain", 1, 1) };
+
         let tablet = Tablet::start(|_| CallAction::Ignore);
         let row = |table: &Table| table_row(table.into(), &[&tablet.endpoint], &[&tablet.endpoint]);
         let tables = vec![row(&plain), row(&typed)];
         let nameserver = Nameserver::start(Metadata { tables, ..Metadata::default() });
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let (client, tables) = runtime.expect("a runtime").block_on(async {
             let timeout = Duration::from_secs(10);
@@ -57,6 +59,7 @@ impl Importer {
             let typed = client.table("", "typed").await.expect("it knows the table");
             (client, [plain, typed])
         });
+
         let _servers = (nameserver, tablet);
         Self { dir: dir.to_owned(), tables, _client: client, _servers }
     }
@@ -70,13 +73,33 @@ impl Importer {
         let path = self.dir.join("rows");
         fs::write(&path, bytes).expect("files can be written");
         let table = &self.tables[usize::from(table % 2)];
+
+        let flags = Self::flags(*shape, *text, *times);
+        let Ok(plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };
+        let _ = plan.unused_columns();
+        let Ok(mut rows) = plan.into_rows() else { return };
+
+        let mut record = Record::default();
+        let mut last_line = 0;
+        while let Ok(Some((line, validity))) = rows.next(&mut record) {
+            assert!(line > last_line, "each line is read once");
+            last_line = line;
+            if validity.is_ok() {
+                let _ = rows.mapping.row(table, &record, 1_700_000_000_000);
+            }
+        }
+    }
+
+    /// Derives the flags of an import from three arbitrary bytes.
+    fn flags(shape: u8, text: u8, times: u8) -> Flags {
         let column = |name: &str| Some(name.to_owned()).filter(|_| shape & 1 != 0);
         let decimal = [None, None, Some(Decimal::Comma), Some(Decimal::Point)];
         let unit =
             [None, Some(Unit::Seconds), Some(Unit::Days), Some(Unit::Date), Some(Unit::Nanos)];
         let format = [None, None, Some("day-first"), Some("month-first"), Some("%d.%m.%y %H:%M")];
         let encoding = encoding_rs::SHIFT_JIS;
-        let flags = Flags {
+
+        Flags {
             mapping_options: MappingOptions {
                 time_now: false,
                 key: column("1"),
@@ -87,7 +110,7 @@ impl Importer {
                     decimal: decimal[usize::from(shape >> 1 & 3)],
                     nulls: vec!["?".into()],
                 },
-                binary: *text == 1,
+                binary: text == 1,
             },
             key_from_name: shape & 8 != 0,
             columns: Vec::new(),
@@ -107,17 +130,6 @@ impl Importer {
             .expect("the pattern is valid"),
             zone: super::time::zones::parse("Europe/Vienna").ok().filter(|_| times & 128 != 0),
             strict: text & 128 != 0,
-        };
-        let Ok(plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };
-        let _ = plan.unused_columns();
-        let Ok(mut rows) = plan.into_rows() else { return };
-        let (mut record, mut last) = (Record::default(), 0);
-        while let Ok(Some((line, found))) = rows.next(&mut record) {
-            assert!(line > last, "each line is read once");
-            last = line;
-            if found.is_ok() {
-                let _ = rows.mapping.row(table, &record, 1_700_000_000_000);
-            }
         }
     }
 }
@@ -130,33 +142,38 @@ pub fn csv(input: &[u8]) {
     let read = |bytes: Vec<u8>| {
         let lines = Lines::new(Box::new(std::io::Cursor::new(bytes)), b'\n');
         let mut source = Csv::new(lines, Delimiter::byte(b','));
-        let (mut records, mut record) = (Vec::new(), Record::default());
-        while let Some((_, found)) = source.next(&mut record).expect("memory can be read") {
-            records.extend(found.is_ok().then(|| record.clone()));
+        let mut records = Vec::new();
+        let mut record = Record::default();
+        while let Some((_, validity)) = source.next(&mut record).expect("memory can be read") {
+            if validity.is_ok() {
+                records.push(record.clone());
+            }
         }
         records
     };
+
     let records = read(input.to_vec());
-    let mut again = Vec::new();
+    let mut quoted_csv = Vec::new();
     for record in &records {
-        for (at, field) in record.fields().enumerate() {
-            again.extend_from_slice(if at == 0 { b"\"" } else { b",\"" });
+        for (i, field) in record.fields().enumerate() {
+            quoted_csv.extend_from_slice(if i == 0 { b"\"" } else { b",\"" });
             for byte in field.bytes {
-                again.extend_from_slice(if *byte == b'"' {
+                quoted_csv.extend_from_slice(if *byte == b'"' {
                     b"\"\""
                 } else {
                     std::slice::from_ref(byte)
                 });
             }
-            again.push(b'"');
+            quoted_csv.push(b'"');
         }
-        again.push(b'\n');
+        quoted_csv.push(b'\n');
     }
+
     let bytes = |records: &[Record]| -> Vec<Vec<Vec<u8>>> {
         let fields = |record: &Record| record.fields().map(|field| field.bytes.to_vec()).collect();
         records.iter().map(fields).collect()
     };
-    assert_eq!(bytes(&read(again)), bytes(&records), "fields in quotes are what they were");
+    assert_eq!(bytes(&read(quoted_csv)), bytes(&records), "fields in quotes are what they were");
 }
 
 /// Parses a time with every combination of unit and format.
@@ -164,15 +181,16 @@ pub fn time(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, "%Y-%m-%d"));
     for unit in [None, Some(Unit::Seconds), Some(Unit::Days), Some(Unit::Date), Some(Unit::Nanos)] {
         for format in [None, Some("day-first"), Some(rest)] {
-            if let Ok(Some(reading)) = TimeParser::from_flags(unit, format) {
-                let _ = (reading.parse(first), reading.describe());
+            if let Ok(Some(parser)) = TimeParser::from_flags(unit, format) {
+                let _ = (parser.parse(first), parser.describe());
             }
         }
     }
+
     let mut column = super::time::TimeColumnStats::default();
     column.observe(first);
     column.observe(rest);
-    if let Ok(reading) = column.infer_parser() {
-        let _ = (reading.parse(first), column.small_number_warning());
+    if let Ok(parser) = column.infer_parser() {
+        let _ = (parser.parse(first), column.small_number_warning());
     }
 }

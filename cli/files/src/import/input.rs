@@ -60,19 +60,21 @@ impl Input {
             }
             Some(path) => {
                 let name = path.display();
-                let cannot = || format!("cannot read {name}: give a file, or - for standard input");
-                let file = fs::open_read(path).with_context(cannot)?;
-                if file.metadata().with_context(cannot)?.is_file() {
+                let error_context =
+                    || format!("cannot read {name}: give a file, or - for standard input");
+                let file = fs::open_read(path).with_context(error_context)?;
+                if file.metadata().with_context(error_context)?.is_file() {
                     return Ok(Self::File(path.to_owned()));
                 }
                 Box::new(file)
             }
         };
+
+        // A stream cannot be rewound, so the part from which its format is detected is kept.
         let name = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
-        let (head, rest) = pipe::read_head(decoded(raw, encoding, &name)?, |head| {
-            missing_head_bytes(head).is_none()
-        })
-        .with_context(|| format!("cannot read {name}"))?;
+        let reader = decoded(raw, encoding, &name)?;
+        let (head, rest) = pipe::read_head(reader, |head| missing_head_bytes(head).is_none())
+            .with_context(|| format!("cannot read {name}"))?;
         Ok(Self::Stream { head, rest: Some(Box::new(rest)) })
     }
 
@@ -88,9 +90,9 @@ impl Input {
             Self::File(path) => {
                 let mut head = Vec::new();
                 let name = path.display().to_string();
-                let mut from = decoded(Box::new(fs::open_read(path)?), encoding, &name)?;
-                while let Some(wanted) = missing_head_bytes(&head) {
-                    let read = (&mut from).take(wanted).read_to_end(&mut head);
+                let mut reader = decoded(Box::new(fs::open_read(path)?), encoding, &name)?;
+                while let Some(missing_bytes) = missing_head_bytes(&head) {
+                    let read = (&mut reader).take(missing_bytes).read_to_end(&mut head);
                     if read.with_context(|| format!("cannot read {name}"))? == 0 {
                         break;
                     }
@@ -98,6 +100,7 @@ impl Input {
                 head
             }
         };
+
         if missing_head_bytes(&head).is_none()
             && let Some(end) = head.iter().rposition(|c| matches!(c, b'\n' | b'\r'))
         {
@@ -121,10 +124,8 @@ impl Input {
     pub(super) fn full_reader(&mut self, encoding: TextEncoding) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::Stream { head, rest } => {
-                let (head, rest) = (
-                    std::mem::take(head),
-                    rest.take().context("the input stream was already consumed")?,
-                );
+                let head = std::mem::take(head);
+                let rest = rest.take().context("the input stream was already consumed")?;
                 Ok(Box::new(io::Cursor::new(head).chain(rest)))
             }
             Self::File(_) => self.reread(encoding),
@@ -148,9 +149,10 @@ fn missing_head_bytes(head: &[u8]) -> Option<u64> {
     if length < HEAD_BYTES {
         return Some(HEAD_BYTES - length);
     }
-    (head.len() < lines::MAX_LINE_BYTES
-        && memchr::memchr2(b'\n', b'\r', head.trim_ascii_start()).is_none())
-    .then_some(HEAD_BYTES)
+
+    let is_in_first_line = head.len() < lines::MAX_LINE_BYTES
+        && memchr::memchr2(b'\n', b'\r', head.trim_ascii_start()).is_none();
+    is_in_first_line.then_some(HEAD_BYTES)
 }
 
 /// Wraps `raw` in a reader that decompresses it and converts it to UTF-8.
@@ -175,6 +177,8 @@ fn decoded(
         }
         _ => raw,
     };
+
+    // The encoding can be recognized only after decompression.
     let (magic, plain) = peek_magic(plain).with_context(|| format!("cannot read {name}"))?;
     let encoding = match (text, &magic[..]) {
         (TextEncoding::Binary, _) => return Ok(plain),
@@ -188,6 +192,7 @@ fn decoded(
         }
         (TextEncoding::Unicode | TextEncoding::Utf8, _) => None,
     };
+
     let decoder = DecodeReaderBytesBuilder::new()
         .encoding(encoding)
         .bom_override(true)
@@ -198,34 +203,37 @@ fn decoded(
 }
 
 /// Returns the first four bytes and a reader that still yields them.
-fn peek_magic(mut from: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + Send>)> {
+fn peek_magic(mut reader: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + Send>)> {
     let mut magic = Vec::new();
-    (&mut from).take(4).read_to_end(&mut magic)?;
-    Ok((magic.clone(), Box::new(io::Cursor::new(magic).chain(from))))
+    (&mut reader).take(4).read_to_end(&mut magic)?;
+    Ok((magic.clone(), Box::new(io::Cursor::new(magic).chain(reader))))
 }
 
 /// Expands the arguments into the files to import and the directory entries to skip. A directory expands to its files,
 /// sorted by name. `None` stands for standard input.
-pub(super) fn expand_paths(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<PathBuf>)> {
-    if named.is_empty() {
+pub(super) fn expand_paths(paths: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<PathBuf>)> {
+    if paths.is_empty() {
         return Ok((vec![None], Vec::new()));
     }
-    let (mut found, mut skipped) = (Vec::new(), Vec::new());
-    for path in named {
+
+    let mut files = Vec::new();
+    let mut skipped = Vec::new();
+    for path in paths {
         if path == Path::new("-") {
-            found.push(None);
+            files.push(None);
         } else if path.is_dir() {
-            let cannot = || format!("cannot read the directory {}", path.display());
-            let inside = fs::read_dir(path).with_context(cannot)?;
-            let before = found.len();
-            for file in inside {
+            let error_context = || format!("cannot read the directory {}", path.display());
+            let entries = fs::read_dir(path).with_context(error_context)?;
+            let count_before = files.len();
+            for file in entries {
                 if file.is_file() && stem(&file).is_some() {
-                    found.push(Some(file));
+                    files.push(Some(file));
                 } else {
                     skipped.push(file);
                 }
             }
-            if found.len() == before {
+
+            if files.len() == count_before {
                 bail!(
                     "{} has no file whose name ends with one of {}",
                     path.display(),
@@ -233,25 +241,29 @@ pub(super) fn expand_paths(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, V
                 );
             }
         } else {
-            found.push(Some(path.clone()));
+            files.push(Some(path.clone()));
         }
     }
-    Ok((found, skipped))
+    Ok((files, skipped))
 }
 
 /// Returns the file name without its data and compression extensions, or `None` if it has no data extension or is
 /// hidden.
 pub(super) fn stem(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_string_lossy().into_owned();
-    let without = |name: &str, ends: &[&str]| {
-        let end = ends.iter().find(|end| {
-            let at = name.len().checked_sub(end.len());
-            at.and_then(|at| name.get(at..)).is_some_and(|last| last.eq_ignore_ascii_case(end))
+    let strip_extension = |name: &str, extensions: &[&str]| {
+        let extension = extensions.iter().find(|extension| {
+            let start = name.len().checked_sub(extension.len());
+            start
+                .and_then(|start| name.get(start..))
+                .is_some_and(|suffix| suffix.eq_ignore_ascii_case(extension))
         });
-        end.map(|end| name[..name.len() - end.len()].to_owned())
+        extension.map(|extension| name[..name.len() - extension.len()].to_owned())
     };
-    let unpacked = without(&name, &COMPRESSED_EXTENSIONS).unwrap_or(name);
-    without(&unpacked, &DATA_EXTENSIONS).filter(|stem| !stem.is_empty() && !stem.starts_with('.'))
+
+    let unpacked = strip_extension(&name, &COMPRESSED_EXTENSIONS).unwrap_or(name);
+    strip_extension(&unpacked, &DATA_EXTENSIONS)
+        .filter(|stem| !stem.is_empty() && !stem.starts_with('.'))
 }
 
 #[cfg(test)]

@@ -21,13 +21,15 @@ const MAX_DEPTH: usize = 8;
 struct Object<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Object<'a> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Fields;
         impl<'de> Visitor<'de> for Fields {
             type Value = Object<'de>;
+
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
+
             fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<Self::Value, M::Error> {
                 let mut fields = Vec::new();
                 while let Some((name, value)) = map.next_entry::<Name<'de>, _>()? {
@@ -36,7 +38,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for Object<'a> {
                 Ok(Object(fields))
             }
         }
-        from.deserialize_map(Fields)
+
+        deserializer.deserialize_map(Fields)
     }
 }
 
@@ -62,14 +65,16 @@ impl Fields {
     pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), InvalidRecord> {
         self.values.fill(None);
         let mut late_column = None;
-        let found = for_each_field(object, "", MAX_DEPTH, &mut |name, value| {
+        let validity = for_each_field(object, "", MAX_DEPTH, &mut |name, value| {
             let Some((value, kind)) = value else { return };
-            if let Some(at) = self.columns.get(name) {
-                self.values[*at] = Some((value.into_owned(), kind));
+            if let Some(position) = self.columns.get(name) {
+                self.values[*position] = Some((value.into_owned(), kind));
             } else if self.stamped_columns.iter().any(|column| is_same_name(column, name)) {
                 late_column = Some(name.to_owned());
             }
         });
+
+        // An object may have its fields in any order, whereas a record is built in column order.
         record.clear();
         for value in &self.values {
             match value {
@@ -77,7 +82,11 @@ impl Fields {
                 None => record.finish_field(FieldKind::Null),
             }
         }
-        late_column.map_or(found, |column| Err(InvalidRecord::LateTimeColumn { column }))
+
+        match late_column {
+            Some(column) => Err(InvalidRecord::LateTimeColumn { column }),
+            None => validity,
+        }
     }
 }
 
@@ -98,10 +107,11 @@ impl Json {
             let number = self.lines.number();
             let Some(line) = self.lines.peek_line(0)? else { return Ok(None) };
             let is_blank = line.trim_ascii().is_empty();
-            let found = if is_blank { Ok(()) } else { self.fields.read(line, record) };
+            let validity = if is_blank { Ok(()) } else { self.fields.read(line, record) };
+
             self.lines.skip_lines(1)?;
             if !is_blank {
-                return Ok(Some((number, found)));
+                return Ok(Some((number, validity)));
             }
         }
     }
@@ -141,14 +151,14 @@ fn for_each_field(
 #[derive(Default)]
 pub(super) struct Names {
     names: Vec<String>,
-    known: BTreeSet<String>,
+    name_set: BTreeSet<String>,
 }
 
 impl Names {
     pub(super) fn add(&mut self, object: &[u8]) {
         // An invalid object is reported later, when it is read as a row.
         let _ = for_each_field(object, "", MAX_DEPTH, &mut |name, _| {
-            if self.names.len() < MAX_COLUMNS && self.known.insert(name.to_owned()) {
+            if self.names.len() < MAX_COLUMNS && self.name_set.insert(name.to_owned()) {
                 self.names.push(name.to_owned());
             }
         });
@@ -182,7 +192,8 @@ mod tests {
         let text = "{\"ts\":5,\"tags\":{\"host\":\"a\\n\\u00e9\"},\"v\":1.10}\n\n{\"v\":null,\"x\":[1, 2],\"ts\":12345678901234567890}\nnope\n{\"v\":true}";
         let columns = Names::from_lines(lines(text)).unwrap().into_vec();
         assert_eq!(columns, ["ts", "tags.host", "v", "x"]);
-        let (mut json, mut record) = (Json::new(lines(text), &columns), Record::default());
+        let mut json = Json::new(lines(text), &columns);
+        let mut record = Record::default();
         let mut read = || {
             let (line, found) = json.next(&mut record).unwrap()?;
             Some((line, found.map(|()| record.texts())))

@@ -42,16 +42,17 @@ impl Lines {
         self.number
     }
 
-    /// Returns the line `at` positions ahead, without its terminator and without consuming it. Returns `None` past the
-    /// end of the input.
-    pub(super) fn peek_line(&mut self, at: usize) -> io::Result<Option<&[u8]>> {
-        while self.ends.len() <= at {
+    /// Returns the line `distance` positions ahead, without its terminator and without consuming it. Returns `None`
+    /// past the end of the input.
+    pub(super) fn peek_line(&mut self, distance: usize) -> io::Result<Option<&[u8]>> {
+        while self.ends.len() <= distance {
             if !self.buffer_line()? {
                 return Ok(None);
             }
         }
-        let start = at.checked_sub(1).map_or(self.consumed, |before| self.ends[before]);
-        Ok(Some(self.without_terminator(start, self.ends[at])))
+
+        let start = distance.checked_sub(1).map_or(self.consumed, |previous| self.ends[previous]);
+        Ok(Some(self.without_terminator(start, self.ends[distance])))
     }
 
     /// Returns the next `count` lines as one slice, without the final terminator. They must have been peeked at.
@@ -87,20 +88,23 @@ impl Lines {
         line.strip_suffix(b"\r").unwrap_or(line)
     }
 
+    /// Reads one more line into the lookahead. Returns `false` at the end of the input.
     fn buffer_line(&mut self) -> io::Result<bool> {
         if self.ends.is_empty() {
             self.text.clear();
             self.consumed = 0;
         }
+
         let limit = MAX_LINE_BYTES as u64;
-        let read = (&mut self.input).take(limit).read_until(self.terminator, &mut self.text)?;
-        if read == 0 {
+        let length = (&mut self.input).take(limit).read_until(self.terminator, &mut self.text)?;
+        if length == 0 {
             return Ok(false);
         }
-        if read == MAX_LINE_BYTES && self.text.last() != Some(&self.terminator) {
+        if length == MAX_LINE_BYTES && self.text.last() != Some(&self.terminator) {
             let text = format!("line {} has more than {} MiB", self.number, MAX_LINE_BYTES >> 20);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         self.unterminated = self.text.last() != Some(&self.terminator);
         self.ends.push_back(self.text.len());
         Ok(true)

@@ -156,7 +156,7 @@ fn parse_delimiter(text: &str) -> Result<Delimiter> {
         br"\t" | b"tab" => Ok(Delimiter::byte(b'\t')),
         b"blanks" => Ok(Delimiter::BLANKS),
         [b'\n' | b'\r' | b'"'] => bail!("the delimiter must not be a line break or a quote"),
-        [one] if one.is_ascii() => Ok(Delimiter::byte(*one)),
+        [byte] if byte.is_ascii() => Ok(Delimiter::byte(*byte)),
         _ => bail!(r"give one ASCII character, \t for a tab, or blanks"),
     }
 }
@@ -174,6 +174,7 @@ impl Args {
             timestamp.map_err(|e| anyhow!("--time-start: {e}"))
         });
         let start = start.transpose()?;
+
         Ok(Flags {
             mapping_options: MappingOptions {
                 key: self.key.clone(),
@@ -190,7 +191,7 @@ impl Args {
             skip: self.skip,
             delimiter: delimiter_given.then_some(self.delimiter),
             text_encoding: self.encoding.unwrap_or(TextEncoding::Unicode),
-            times: times?.map(|reading| reading.with_epoch(start)),
+            times: times?.map(|parser| parser.with_epoch(start)),
             zone: self.time_zone,
             strict: self.strict,
         })
@@ -205,61 +206,73 @@ impl Args {
 pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
     let flags = args.flags(delimiter_given)?;
     let (files, skipped_files) = input::expand_paths(&args.file)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start")?;
-    runtime.block_on(Box::pin(async {
-        let client =
-            Client::connect(Options { timeout: BATCH_TIMEOUT, ..args.of.options() }).await?;
-        let target = args.of.resolve(&client).await?;
-        let table = open_table(&client, &target).await?;
+    runtime.block_on(Box::pin(import(args, &flags, &files, &skipped_files)))
+}
 
-        let mut plans = Vec::new();
-        for file in &files {
-            let plan = Plan::new(file.as_deref(), table.schema(), &flags);
-            plans.push(match file {
-                Some(file) if files.len() > 1 => {
-                    plan.with_context(|| file.display().to_string())?
-                }
-                _ => plan?,
-            });
+/// Plans all inputs, and then previews or stores their rows.
+async fn import(
+    args: &Args,
+    flags: &Flags,
+    files: &[Option<PathBuf>],
+    skipped_files: &[PathBuf],
+) -> Result<ExitCode> {
+    let client = Client::connect(Options { timeout: BATCH_TIMEOUT, ..args.of.options() }).await?;
+    let target = args.of.resolve(&client).await?;
+    let table = open_table(&client, &target).await?;
+
+    // An input that cannot be planned fails the import before any row is stored.
+    let has_several_files = files.len() > 1;
+    let mut plans = Vec::new();
+    for file in files {
+        let plan = Plan::new(file.as_deref(), table.schema(), flags);
+        plans.push(match file {
+            Some(file) if has_several_files => plan.with_context(|| file.display().to_string())?,
+            _ => plan?,
+        });
+    }
+    if args.dry_run {
+        return preview::show(plans, &table);
+    }
+
+    let mut report = Report::new(&target.db, &target.table, args.progress, args.quiet);
+    for file in skipped_files {
+        report
+            .note(&format!("{} is not read: pass it as an argument to import it", file.display()));
+    }
+
+    for plan in plans {
+        if has_several_files {
+            report.start_file(&plan.name);
         }
-        if args.dry_run {
-            return preview::show(plans, &table);
+        report_plan(&plan, &target.table, &mut report);
+
+        let rows = plan.into_rows()?;
+        let batching = BatchOptions { max_rows: args.batch as usize, strict: args.strict };
+        let batches = batch::spawn_reader(rows, table.clone(), batching)?;
+        if !send::send_batches(&client, &table, batches, &mut report).await? {
+            break;
         }
-        let mut report = Report::new(&target.db, &target.table, args.progress, args.quiet);
-        for other in skipped_files {
-            report.note(&format!(
-                "{} is not read: pass it as an argument to import it",
-                other.display()
-            ));
-        }
-        let several = plans.len() > 1;
-        for plan in plans {
-            if several {
-                report.start_file(&plan.name);
-            }
-            plan.notes.iter().for_each(|note| report.note(note));
-            let mut unused = plan.unused_columns();
-            unused.retain(|name| !name.is_empty());
-            if !unused.is_empty() {
-                report.note(&format!(
-                    "columns that are not in table {}: {}",
-                    target.table,
-                    unused.join(", ")
-                ));
-            }
-            report.count_totals(plan.totals.map_or(0, |totals| totals.records));
-            let rows = plan.into_rows()?;
-            let batching = BatchOptions { max_rows: args.batch as usize, strict: args.strict };
-            let batches = batch::spawn_reader(rows, table.clone(), batching)?;
-            if !send::send_batches(&client, &table, batches, &mut report).await? {
-                break;
-            }
-        }
-        Ok(report.finish()?)
-    }))
+    }
+    Ok(report.finish()?)
+}
+
+/// Reports what was detected in an input, and which parts of it are left out.
+fn report_plan(plan: &Plan, table: &str, report: &mut Report) {
+    for note in &plan.notes {
+        report.note(note);
+    }
+
+    let mut unused = plan.unused_columns();
+    unused.retain(|name| !name.is_empty());
+    if !unused.is_empty() {
+        report.note(&format!("columns that are not in table {table}: {}", unused.join(", ")));
+    }
+    report.count_totals(plan.totals.map_or(0, |totals| totals.records));
 }
 
 async fn open_table(

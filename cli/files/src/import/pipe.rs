@@ -2,7 +2,7 @@
 //! sample.
 
 use std::io::{self, Cursor, Read};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -33,43 +33,53 @@ impl Read for Pipe {
 /// Reads the start of an input until `is_enough` accepts it or the wait times out. Returns those bytes and a reader for
 /// the rest.
 pub(super) fn read_head(
-    mut from: Box<dyn Read + Send>,
+    input: Box<dyn Read + Send>,
     is_enough: impl Fn(&[u8]) -> bool,
 ) -> io::Result<(Vec<u8>, Pipe)> {
-    let (send, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
-    let read = move || {
-        loop {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let read = from.read(&mut chunk);
-            if read.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::Interrupted) {
-                continue;
-            }
-            let end = matches!(read, Ok(0));
-            let read = read.map(|n| {
-                chunk.truncate(n);
-                chunk
-            });
-            // If the receiver is gone, the rest is not needed.
-            if end || send.send(read).is_err() {
-                return;
-            }
-        }
-    };
-    thread::Builder::new().name("stela-pipe".into()).spawn(read)?;
-    let (mut head, mut deadline) = (Vec::new(), None);
+    let (sender, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
+    thread::Builder::new()
+        .name("stela-pipe".into())
+        .spawn(move || forward_chunks(input, &sender))?;
+
+    let mut head = Vec::new();
+    let mut deadline: Option<Instant> = None;
     while !is_enough(&head) {
-        let left = deadline.map(|at: Instant| at.saturating_duration_since(Instant::now()));
-        let chunk = match left {
-            Some(left) => chunks.recv_timeout(left),
+        let chunk = match deadline {
+            Some(deadline) => {
+                chunks.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            }
             None => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let Ok(chunk) = chunk else { break };
         head.extend(chunk?);
+
+        // Format detection needs at least one line, so the wait for that has no limit.
         if deadline.is_none() && head.contains(&b'\n') {
             deadline = Some(Instant::now() + NEXT_BYTES_WAIT);
         }
     }
     Ok((head, Pipe { chunks, chunk: Cursor::default() }))
+}
+
+/// Sends the input in chunks until it ends.
+fn forward_chunks(mut input: Box<dyn Read + Send>, sender: &SyncSender<io::Result<Vec<u8>>>) {
+    loop {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let result = match input.read(&mut chunk) {
+            Ok(0) => return,
+            Ok(length) => {
+                chunk.truncate(length);
+                Ok(chunk)
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => Err(error),
+        };
+
+        // If the receiver is gone, the rest is not needed.
+        if sender.send(result).is_err() {
+            return;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use stela_client::TableHandle;
+use stela_client::{Row, TableHandle};
 use stela_common::clock::wall_ms;
 
 use super::mapping::InvalidRow;
@@ -26,75 +26,104 @@ pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The numbers of records in a file, by what an import would do with them.
+#[derive(Default)]
+struct Counts {
+    stored: u64,
+    expired: u64,
+    bad: u64,
+    totals: u64,
+}
+
+impl Counts {
+    fn summary(&self) -> String {
+        let expired = match self.expired {
+            0 => String::new(),
+            rows => format!(", {rows} of them older than the table keeps"),
+        };
+        let totals = match self.totals {
+            0 => String::new(),
+            records => format!(", {records} left out as totals"),
+        };
+        format!("{} rows would be stored{expired}; {} are bad{totals}", self.stored, self.bad)
+    }
+}
+
 fn preview_file(plan: Plan, table: &TableHandle) -> Result<Answer> {
-    let left_out = plan.totals.map_or(0, |totals| totals.records);
+    let totals = plan.totals.map_or(0, |totals| totals.records);
     let mut parts = vec![AnswerPart::Line(plan.name.clone())];
     parts.extend(plan.notes.iter().map(|note| AnswerPart::Line(format!("  {note}"))));
-    let mut columns = Table::new(&["column of the file", "becomes"]);
-    for at in 0..plan.columns.width() {
-        let role = plan.mapping.role(at).unwrap_or_else(|| "(not used)".into());
-        columns.push(vec![Cell::text(plan.columns.name(at)), Cell::text(role)]);
-    }
-    parts.push(AnswerPart::Plain(columns));
+    parts.push(AnswerPart::Plain(column_roles(&plan)));
 
+    // Only the first rows are shown, but all are converted, so that the counts are exact.
+    let mut preview = empty_preview(table);
+    let mut counts = Counts { totals, ..Counts::default() };
+    let mut reader = plan.into_rows()?;
+    let mut record = Record::default();
+    let now = wall_ms();
+    while let Some((line, validity)) = reader.next(&mut record)? {
+        let validity = validity.map_err(InvalidRow::from);
+        match validity.and_then(|()| reader.mapping.row(table, &record, now)) {
+            Ok(mapped) => {
+                counts.stored += 1;
+                counts.expired += u64::from(mapped.expired);
+                if preview.rows.len() < PREVIEW_ROWS {
+                    preview.push(row_cells(table, line, &mapped.row));
+                }
+            }
+            Err(error) => {
+                counts.bad += 1;
+                if counts.bad <= PREVIEW_BAD_ROWS {
+                    parts.push(AnswerPart::Line(format!("line {line}: {error}")));
+                }
+            }
+        }
+    }
+
+    parts.push(AnswerPart::Plain(preview));
+    parts.push(AnswerPart::Line(counts.summary()));
+    Ok(Answer { parts, ..Answer::default() })
+}
+
+/// Lists what each column of the file becomes.
+fn column_roles(plan: &Plan) -> Table {
+    let mut columns = Table::new(&["column of the file", "becomes"]);
+    for i in 0..plan.columns.width() {
+        let role = plan.mapping.role(i).unwrap_or_else(|| "(not used)".into());
+        columns.push(vec![Cell::text(plan.columns.name(i)), Cell::text(role)]);
+    }
+    columns
+}
+
+/// Returns a table with a column for each of the [`row_cells`].
+fn empty_preview(table: &TableHandle) -> Table {
     let schema = table.schema();
     let mut names = vec!["line", "key", "time"];
     if schema.has_schema() {
-        names.extend(schema.columns.iter().map(|c| c.name.as_str()));
+        names.extend(schema.columns.iter().map(|column| column.name.as_str()));
     } else {
         names.push("value");
     }
-    let mut preview = Table::new(&names);
-    let (mut rows, mut bad, mut expired) = (0u64, 0u64, 0u64);
-    let (mut source, mut record, now) = (plan.into_rows()?, Record::default(), wall_ms());
-    while let Some((line, found)) = source.next(&mut record)? {
-        let row = match found
-            .map_err(InvalidRow::from)
-            .and_then(|()| source.mapping.row(table, &record, now))
-        {
-            Ok(mapped) => {
-                rows += 1;
-                expired += u64::from(mapped.expired);
-                mapped.row
-            }
-            Err(error) => {
-                bad += 1;
-                if bad <= PREVIEW_BAD_ROWS {
-                    parts.push(AnswerPart::Line(format!("line {line}: {error}")));
-                }
-                continue;
-            }
-        };
-        if preview.rows.len() < PREVIEW_ROWS {
-            let values = table.decode(&row.value).unwrap_or_default();
-            let times = schema.live_indexes().next();
-            let time = times.and_then(|(_, index)| schema.time(index, &values)).unwrap_or(row.time);
-            let key = row.dimensions.first().map(|(_, key)| String::from_utf8_lossy(key));
-            let mut cells = vec![
-                Cell::number(line),
-                Cell::text(key.unwrap_or_default()),
-                Cell::text(time::format(time)),
-            ];
-            if schema.has_schema() {
-                cells.extend(values.iter().map(|value| Cell::text(value.text())));
-            } else {
-                cells.push(Cell::text(String::from_utf8_lossy(&row.value)));
-            }
-            preview.push(cells);
-        }
-    }
-    parts.push(AnswerPart::Plain(preview));
-    let expired = if expired > 0 {
-        format!(", {expired} of them older than the table keeps")
+    Table::new(&names)
+}
+
+/// Formats a row as it would be stored.
+fn row_cells(table: &TableHandle, line: u64, row: &Row) -> Vec<Cell> {
+    let schema = table.schema();
+    let values = table.decode(&row.value).unwrap_or_default();
+    let first_index = schema.live_indexes().next();
+    let time = first_index.and_then(|(_, index)| schema.time(index, &values)).unwrap_or(row.time);
+    let key = row.dimensions.first().map(|(_, key)| String::from_utf8_lossy(key));
+
+    let mut cells = vec![
+        Cell::number(line),
+        Cell::text(key.unwrap_or_default()),
+        Cell::text(time::format(time)),
+    ];
+    if schema.has_schema() {
+        cells.extend(values.iter().map(|value| Cell::text(value.text())));
     } else {
-        String::new()
-    };
-    let left_out = match left_out {
-        0 => String::new(),
-        records => format!(", {records} left out as totals"),
-    };
-    parts.push(AnswerPart::Line(format!(
-        "{rows} rows would be stored{expired}; {bad} are bad{left_out}"
-    )));
-    Ok(Answer { parts, ..Answer::default() })
+        cells.push(Cell::text(String::from_utf8_lossy(&row.value)));
+    }
+    cells
 }

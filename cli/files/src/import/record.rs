@@ -111,22 +111,22 @@ impl Record {
         self.ends.len()
     }
 
-    /// Returns the field at `at`, or null if the record is shorter.
-    pub(super) fn field(&self, at: usize) -> Field<'_> {
-        let Some((end, kind)) = self.ends.get(at) else {
+    /// Returns the field at `position`, or null if the record is shorter.
+    pub(super) fn field(&self, position: usize) -> Field<'_> {
+        let Some((end, kind)) = self.ends.get(position) else {
             return Field { bytes: &[], kind: FieldKind::Null };
         };
-        let start = at.checked_sub(1).map_or(0, |before| self.ends[before].0);
+        let start = position.checked_sub(1).map_or(0, |previous| self.ends[previous].0);
         Field { bytes: &self.bytes[start..*end], kind: *kind }
     }
 
-    /// Returns the bytes of the field at `at`, which are empty if the record is shorter.
-    pub(super) fn get(&self, at: usize) -> &[u8] {
-        self.field(at).bytes
+    /// Returns the bytes of the field at `position`, which are empty if the record is shorter.
+    pub(super) fn get(&self, position: usize) -> &[u8] {
+        self.field(position).bytes
     }
 
     pub(super) fn fields(&self) -> impl DoubleEndedIterator<Item = Field<'_>> {
-        (0..self.len()).map(|at| self.field(at))
+        (0..self.len()).map(|position| self.field(position))
     }
 
     /// Returns the concatenated bytes of all fields.
@@ -159,7 +159,9 @@ impl io::Write for Record {
 impl<T: AsRef<[u8]>> FromIterator<T> for Record {
     fn from_iter<I: IntoIterator<Item = T>>(fields: I) -> Self {
         let mut record = Self::default();
-        fields.into_iter().for_each(|field| record.push(field.as_ref(), FieldKind::Plain));
+        for field in fields {
+            record.push(field.as_ref(), FieldKind::Plain);
+        }
         record
     }
 }

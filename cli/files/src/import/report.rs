@@ -73,6 +73,7 @@ impl Report {
                 "{rows} older than the table keeps its rows (ttl): they have expired and cannot be read"
             ))?;
         }
+
         writeln!(io::stdout(), "{}", self.summary())?;
         Ok(match self.is_success() {
             false => ExitCode::FAILURE,
@@ -137,6 +138,7 @@ impl<W: Write> Report<W> {
         if self.quiet || self.bad > MAX_REPORTED_BAD_ROWS + 1 {
             return Ok(());
         }
+
         if self.bad == MAX_REPORTED_BAD_ROWS + 1 {
             return self.print_line(&format!(
                 "{}line {line} is bad too; from here on bad rows are only counted",
@@ -147,12 +149,13 @@ impl<W: Write> Report<W> {
     }
 
     /// Reports the outcome of a batch. Returns `false` if reading must stop.
-    pub(super) fn batch_finished(&mut self, done: BatchOutcome) -> io::Result<bool> {
-        self.stored += done.stored;
-        for (line, reason) in done.bad {
+    pub(super) fn batch_finished(&mut self, outcome: BatchOutcome) -> io::Result<bool> {
+        self.stored += outcome.stored;
+        for (line, reason) in outcome.bad {
             self.bad_row(line, &reason)?;
         }
-        let Some((LineRange { first, last }, error)) = done.failed else { return Ok(true) };
+
+        let Some((LineRange { first, last }, error)) = outcome.failed else { return Ok(true) };
         let lines =
             if first == last { format!("line {first}") } else { format!("lines {first}-{last}") };
         let text = match error {
@@ -223,14 +226,16 @@ impl<W: Write> Report<W> {
 
     /// Returns the summary line.
     pub(super) fn summary(&self) -> String {
-        let more = [
+        let counts = [
             (self.skipped_totals, "left out as totals"),
             (self.short, "without their last fields"),
         ];
-        let more = more.iter().filter(|(rows, _)| *rows > 0);
-        let more: String = more.map(|(rows, what)| format!("{rows} {what}, ")).collect();
+        let nonzero_counts = counts.iter().filter(|(rows, _)| *rows > 0);
+        let details: String =
+            nonzero_counts.map(|(rows, label)| format!("{rows} {label}, ")).collect();
+
         format!(
-            "{} stored in {}, {}, {more}{:.3} s, {} rows/s",
+            "{} stored in {}, {}, {details}{:.3} s, {} rows/s",
             pluralize(self.stored, "row", "rows"),
             self.table,
             pluralize(self.bad, "bad row", "bad rows"),

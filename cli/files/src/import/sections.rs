@@ -38,18 +38,17 @@ pub(super) struct Sections {
 }
 
 impl Sections {
-    pub(super) fn new(csv: Csv, shape: ExpectedColumns) -> Self {
-        let width = shape.columns.width();
-        let read = Record::default();
+    pub(super) fn new(csv: Csv, expected: ExpectedColumns) -> Self {
+        let width = expected.columns.width();
         Self {
             csv,
-            expected: shape,
+            expected,
             width,
             positions: None,
             header_error: None,
             seen_short_record: false,
             seen_record: false,
-            scratch: read,
+            scratch: Record::default(),
             stamped_columns: Vec::new(),
         }
     }
@@ -57,10 +56,11 @@ impl Sections {
     /// Reads the next record. Returns the number of its first line and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
-            let Some((line, found)) = self.csv.next(record)? else { return Ok(None) };
-            if found.is_err() {
-                return Ok(Some((line, found)));
+            let Some((line, validity)) = self.csv.next(record)? else { return Ok(None) };
+            if validity.is_err() {
+                return Ok(Some((line, validity)));
             }
+
             if self.is_header(record) {
                 self.switch_header(line, record);
                 continue;
@@ -73,10 +73,12 @@ impl Sections {
         }
     }
 
+    /// Validates a record against the current header, and rearranges its fields.
     fn check(&mut self, record: &mut Record) -> Result<(), InvalidRecord> {
         if let Some(error) = &self.header_error {
             return Err(error.clone());
         }
+
         // Tolerate trailing separators, which are common.
         if record.fields().skip(self.width).any(|field| !field.bytes.is_empty()) {
             return Err(InvalidRecord::TooManyFields {
@@ -84,6 +86,8 @@ impl Sections {
                 expected: self.width,
             });
         }
+
+        // Trailing fields may be missing, unless the file seems truncated or the gap could be anywhere in the line.
         if record.len() < self.width {
             if !self.seen_short_record && self.csv.is_truncated() {
                 return Err(InvalidRecord::Truncated {
@@ -99,12 +103,14 @@ impl Sections {
             }
             self.seen_short_record = true;
         }
+
+        // The mapping knows only the column order of the first header.
         let short = record.len() < self.width;
         if let Some(positions) = &self.positions {
             std::mem::swap(record, &mut self.scratch);
             record.clear();
             for position in positions {
-                match position.map(|at| self.scratch.field(at)) {
+                match position.map(|i| self.scratch.field(i)) {
                     Some(field) => record.push(field.bytes, field.kind),
                     None => record.finish_field(FieldKind::Null),
                 }
@@ -130,33 +136,37 @@ impl Sections {
             Some(positions) => positions.get(*first).copied().flatten(),
             None => Some(*first),
         };
+
         // Fast path: most records have a time field that starts with a digit.
-        let time = position.map_or(&[][..], |at| record.get(at).trim_ascii_start());
+        let time = position.map_or(&[][..], |i| record.get(i).trim_ascii_start());
         if time.first().is_some_and(u8::is_ascii_digit) {
             return false;
         }
+
         let names = Columns::from_header(record);
-        let has = |at: &usize| names.by_name(&columns.name(*at)).is_some();
-        let known = (0..columns.width()).filter(has).count();
-        times.iter().all(has)
-            && known >= columns.width().min(2)
+        let is_named = |i: &usize| names.by_name(&columns.name(*i)).is_some();
+        let named_columns = (0..columns.width()).filter(is_named).count();
+        times.iter().all(is_named)
+            && named_columns >= columns.width().min(2)
             && names.names().iter().all(|name| name.parse::<f64>().is_err())
     }
 
     /// Switches to the columns of a new header.
     fn switch_header(&mut self, line: u64, header: &Record) {
         let names = Columns::from_header(header);
-        let all = 0..self.expected.columns.width();
+        let columns = 0..self.expected.columns.width();
         let positions: Vec<Option<usize>> =
-            all.map(|at| names.by_name(&self.expected.columns.name(at))).collect();
-        let missing = self.expected.used.iter().find(|at| positions[**at].is_none());
-        self.header_error = missing.map(|at| InvalidRecord::MissingColumn {
+            columns.map(|i| names.by_name(&self.expected.columns.name(i))).collect();
+
+        let missing = self.expected.used.iter().find(|i| positions[**i].is_none());
+        self.header_error = missing.map(|i| InvalidRecord::MissingColumn {
             header_line: line,
-            column: self.expected.columns.name(*at),
+            column: self.expected.columns.name(*i),
         });
         if let Some(column) = self.stamped_columns.iter().find(|column| names.contains(column)) {
             self.header_error = Some(InvalidRecord::LateTimeColumn { column: column.clone() });
         }
+
         self.width = names.width();
         self.positions = Some(positions);
     }
@@ -179,11 +189,13 @@ mod tests {
     use super::*;
 
     fn read(file: &str, times: &[usize], used: &[usize]) -> Vec<String> {
-        let (mut csv, mut record) = (text(file), Record::default());
+        let mut csv = text(file);
+        let mut record = Record::default();
         csv.next(&mut record).unwrap();
         let columns = Columns::from_header(&record);
         let shape = ExpectedColumns { columns, times: times.to_vec(), used: used.to_vec() };
-        let (mut sections, mut rows) = (Sections::new(csv, shape), vec![]);
+        let mut sections = Sections::new(csv, shape);
+        let mut rows = vec![];
         while let Some((line, found)) = sections.next(&mut record).unwrap() {
             let short = if record.is_short() { " (short)" } else { "" };
             let shown = || record.texts().join("|") + short;

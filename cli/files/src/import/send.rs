@@ -34,6 +34,7 @@ pub(super) async fn send_batches<W: Write>(
     report: &mut Report<W>,
 ) -> Result<bool> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
+
     let db = &table.schema().db;
     let rate = Cell::new(write_rate(client, db).await.unwrap_or(0));
     let mut poll_quota = pin!(async {
@@ -42,23 +43,29 @@ pub(super) async fn send_batches<W: Write>(
             rate.set(write_rate(client, db).await.unwrap_or(rate.get()));
         }
     });
+
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut in_flight = FuturesUnordered::new();
-    let (mut more, mut last_sent_line) = (true, 0);
+    let mut is_reading = true;
+    let mut last_sent_line = 0;
     // A batch that must wait until all earlier batches have completed.
     let mut deferred: Option<Batch> = None;
-    while more || !in_flight.is_empty() || deferred.is_some() {
+
+    // After reading stops, the loop continues until the outcome of every batch in flight is reported.
+    while is_reading || !in_flight.is_empty() || deferred.is_some() {
         if let Some(batch) = deferred.take_if(|_| in_flight.is_empty()) {
             last_sent_line = batch.range().last;
             in_flight.push(Box::pin(send_batch(client, table, batch, rate.get())));
         }
+
         let max_in_flight = if rate.get() == 0 { MAX_BATCHES_IN_FLIGHT } else { 1 };
-        let may_read = more && deferred.is_none() && in_flight.len() < max_in_flight;
+        let may_read = is_reading && deferred.is_none() && in_flight.len() < max_in_flight;
         tokio::select! {
             Some(outcome) = in_flight.next() => if !report.batch_finished(outcome)? {
-                (more, deferred) = (false, None);
+                is_reading = false;
+                deferred = None;
             },
-            read = batches.recv(), if may_read => match read {
+            event = batches.recv(), if may_read => match event {
                 Some(ReadEvent::Batch(batch)) => {
                     report.count_expired(batch.expired);
                     report.count_short(batch.short);
@@ -71,27 +78,33 @@ pub(super) async fn send_batches<W: Write>(
                     in_flight.push(Box::pin(send_batch(client, table, batch, rate.get())));
                 }
                 Some(ReadEvent::Bad { line, reason }) => report.bad_row(line, &reason)?,
-                Some(ReadEvent::Stopped) => more = report.stopped(),
-                Some(ReadEvent::Failed(reason)) => more = report.unreadable(&reason)?,
-                None => more = false,
+                Some(ReadEvent::Stopped) => is_reading = report.stopped(),
+                Some(ReadEvent::Failed(reason)) => is_reading = report.unreadable(&reason)?,
+                None => is_reading = false,
             },
             _ = tick.tick() => report.progress()?,
             () = &mut poll_quota => {}
-            _ = interrupt.recv(), if more => more = report.interrupted()?,
+            _ = interrupt.recv(), if is_reading => is_reading = report.interrupted()?,
         }
     }
+
     Ok(report.finish_file(last_sent_line)?)
 }
 
 /// Sends a batch. `rate` is the write rate quota in bytes per second, or 0.
 async fn send_batch(client: &Client, table: &TableHandle, batch: Batch, rate: u64) -> BatchOutcome {
-    let (mut outcome, last) = (BatchOutcome::default(), batch.range().last);
+    let mut outcome = BatchOutcome::default();
+    let last = batch.range().last;
+    let mut next = 0;
     // The rows before `isolate_until` belong to a rejected put, and are sent one by one.
-    let (mut next, mut isolate_until) = (0, 0);
+    let mut isolate_until = 0;
+
     while next < batch.rows.len() {
         let is_isolated = next < isolate_until;
         let count = if is_isolated { 1 } else { rows_per_put(&batch.rows[next..], rate) };
-        let (rows, first) = (&batch.rows[next..next + count], batch.lines[next]);
+        let rows = &batch.rows[next..next + count];
+        let first = batch.lines[next];
+
         match retry_rate_limited(|| client.put(table, rows.to_vec())).await {
             Ok(_) => outcome.stored += count as u64,
             Err(error) if !is_invalid_row_error(&error) => {
@@ -114,6 +127,7 @@ fn rows_per_put(rows: &[Row], rate: u64) -> usize {
     if rate == 0 {
         return rows.len();
     }
+
     let mut bytes = 0;
     let fits = |row: &&Row| {
         bytes += row.value.len() + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();

@@ -49,6 +49,7 @@ impl ChunkReader for PageGuard {
             );
             return Err(ParquetError::General(text));
         }
+
         self.0.get_read(start)
     }
 
@@ -63,18 +64,22 @@ pub(super) fn batch_rows(file: &dyn FileReader, leaves: &[usize]) -> Result<usiz
     for group in 0..file.num_row_groups() {
         let group = file.get_row_group(group)?;
         let rows = u64::try_from(group.metadata().num_rows()).unwrap_or(0).max(1);
-        let (mut values, mut bytes) = (0, 0_u64);
+
+        // The estimate for a row is the average size of each column, plus the longest list of each repeated one.
+        let mut values = 0;
+        let mut bytes = 0_u64;
         for leaf in leaves {
             let chunk = group.metadata().column(*leaf);
             let column = chunk.column_descr();
-            bytes =
-                bytes.saturating_add(u64::try_from(chunk.uncompressed_size()).unwrap_or(0) / rows);
+            let average_bytes = u64::try_from(chunk.uncompressed_size()).unwrap_or(0) / rows;
+            bytes = bytes.saturating_add(average_bytes);
             if column.max_rep_level() > 0 {
                 let (length, value_bytes) =
                     longest_list(group.get_column_page_reader(*leaf)?, column)?;
                 values += length;
                 bytes = bytes.saturating_add(length.saturating_mul(value_bytes));
             }
+
             if values > MAX_ROW_VALUES || bytes > MAX_EXPANDED_BYTES {
                 let text = format!(
                     "a row expands to far more than the 8 MiB that a row may have: shorten or leave out column {}",
@@ -85,6 +90,7 @@ pub(super) fn batch_rows(file: &dyn FileReader, leaves: &[usize]) -> Result<usiz
         }
         max_values = max_values.max(values);
     }
+
     Ok((MAX_ROW_VALUES / max_values).clamp(1, MAX_BATCH_ROWS) as usize)
 }
 
@@ -98,9 +104,11 @@ fn longest_list(pages: Box<dyn PageReader>, column: &ColumnDescriptor) -> Result
         ))
     };
     let width = (i16::BITS - column.max_rep_level().leading_zeros()) as usize;
-    let (mut lengths, mut value_bytes) = (ListLengths::default(), 0);
+
+    let mut lengths = ListLengths::default();
+    let mut value_bytes = 0;
     for page in pages {
-        let read = match page? {
+        let outcome = match page? {
             Page::DictionaryPage { buf, .. } => {
                 value_bytes = match column.physical_type() {
                     Physical::BYTE_ARRAY => longest_string(&buf),
@@ -120,7 +128,8 @@ fn longest_list(pages: Box<dyn PageReader>, column: &ColumnDescriptor) -> Result
                 Some(())
             }
         };
-        read.ok_or_else(corrupt)?;
+
+        outcome.ok_or_else(corrupt)?;
         if lengths.longest > MAX_ROW_VALUES {
             break;
         }
@@ -149,29 +158,29 @@ impl ListLengths {
     /// Reads `count` levels of `width` bits in Parquet's hybrid of run-length encoding and bit packing.
     fn read(&mut self, mut levels: &[u8], width: usize, mut count: u64) -> Option<()> {
         while count > 0 {
+            // An even header announces one repeated level, and an odd one groups of eight bit-packed levels.
             let header = read_varint(&mut levels)?;
             if header % 2 == 0 {
                 let level = levels.split_off(..width.div_ceil(8))?;
-                let run = count.min(header / 2);
-                self.add(level.iter().all(|byte| *byte == 0), run);
-                count -= run;
+                let length = count.min(header / 2);
+                self.add(level.iter().all(|byte| *byte == 0), length);
+                count -= length;
             } else {
-                let run = count.min(header / 2 * 8);
-                let bits = levels.split_off(..(run as usize * width).div_ceil(8))?;
-                for first in (0..run as usize).map(|at| at * width) {
-                    self.add(
-                        (first..first + width).all(|bit| bits[bit / 8] >> (bit % 8) & 1 == 0),
-                        1,
-                    );
+                let length = count.min(header / 2 * 8);
+                let bits = levels.split_off(..(length as usize * width).div_ceil(8))?;
+                for first in (0..length as usize).map(|i| i * width) {
+                    let begins_row =
+                        (first..first + width).all(|bit| bits[bit / 8] >> (bit % 8) & 1 == 0);
+                    self.add(begins_row, 1);
                 }
-                count -= run;
+                count -= length;
             }
         }
         Some(())
     }
 
-    fn add(&mut self, begins_row: bool, run: u64) {
-        self.current = if begins_row && run > 0 { 1 } else { self.current + run };
+    fn add(&mut self, begins_row: bool, length: u64) {
+        self.current = if begins_row && length > 0 { 1 } else { self.current + length };
         self.longest = self.longest.max(self.current);
     }
 }
@@ -255,7 +264,8 @@ mod tests {
     fn arbitrary_levels_never_exceed_their_count() {
         let mut random = rand::rngs::StdRng::seed_from_u64(49);
         for _ in 0..10_000 {
-            let (bytes, mut lengths): ([u8; 24], _) = (random.random(), ListLengths::default());
+            let bytes: [u8; 24] = random.random();
+            let mut lengths = ListLengths::default();
             let _ = lengths.read(&bytes, random.random_range(1..10), 100);
             assert!(lengths.longest <= 100);
         }

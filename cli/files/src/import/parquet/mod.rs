@@ -10,7 +10,7 @@ use parquet::basic::{ConvertedType as Converted, LogicalType, TimeUnit, Type as 
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
-use parquet::schema::types::{ColumnDescriptor, Type, TypePtr};
+use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor, Type, TypePtr};
 
 use super::record::{FieldKind, Record};
 
@@ -45,15 +45,16 @@ impl TimestampType {
         if !column.is_primitive() {
             return None;
         }
+
         let info = column.get_basic_info();
         match info.logical_type_ref() {
             Some(LogicalType::Timestamp(time)) => {
-                let in_ms = match time.unit {
+                let units_per_ms = match time.unit {
                     TimeUnit::MILLIS => 1,
                     TimeUnit::MICROS => 1000,
                     TimeUnit::NANOS => 1_000_000,
                 };
-                Some(Self { units_per_ms: in_ms, utc: time.is_adjusted_to_u_t_c })
+                Some(Self { units_per_ms, utc: time.is_adjusted_to_u_t_c })
             }
             _ => match info.converted_type() {
                 Converted::TIMESTAMP_MILLIS => Some(Self { units_per_ms: 1, utc: true }),
@@ -81,17 +82,17 @@ fn is_readable(column: &ColumnDescriptor) -> bool {
             use C::{
                 DATE, DECIMAL, INT_8, INT_16, INT_32, NONE, TIME_MILLIS, UINT_8, UINT_16, UINT_32,
             };
-            let known =
+            let supported_types =
                 [INT_8, INT_16, INT_32, NONE, UINT_8, UINT_16, UINT_32, DATE, TIME_MILLIS, DECIMAL];
-            known.contains(&converted)
+            supported_types.contains(&converted)
         }
         Physical::INT64 => {
             use C::{
                 DECIMAL, INT_64, NONE, TIME_MICROS, TIMESTAMP_MICROS, TIMESTAMP_MILLIS, UINT_64,
             };
-            let known =
+            let supported_types =
                 [INT_64, NONE, UINT_64, TIME_MICROS, TIMESTAMP_MILLIS, TIMESTAMP_MICROS, DECIMAL];
-            known.contains(&converted)
+            supported_types.contains(&converted)
         }
         Physical::BYTE_ARRAY => {
             [C::UTF8, C::ENUM, C::JSON, C::BSON, C::NONE, C::DECIMAL].contains(&converted)
@@ -100,9 +101,26 @@ fn is_readable(column: &ColumnDescriptor) -> bool {
     }
 }
 
+/// Describes the top-level columns of a file.
+fn describe_columns(schema: &SchemaDescriptor) -> Vec<Column> {
+    let column = |column: &TypePtr| Column {
+        name: column.name().to_owned(),
+        time: TimestampType::from_column(column),
+        unsupported_type: None,
+    };
+    let mut columns: Vec<Column> = schema.root_schema().get_fields().iter().map(column).collect();
+
+    // One unreadable leaf makes its entire column unsupported.
+    for (i, leaf) in schema.columns().iter().enumerate().filter(|(_, leaf)| !is_readable(leaf)) {
+        let column = &mut columns[schema.get_column_root_idx(i)];
+        column.unsupported_type.get_or_insert_with(|| leaf.converted_type().to_string());
+    }
+    columns
+}
+
 impl Parquet {
-    /// Opens a file. `wanted` names the columns to read; `None` selects all that are supported.
-    pub(super) fn open(file: File, wanted: Option<&[String]>) -> io::Result<Self> {
+    /// Opens a file. `selection` names the columns to read; `None` selects all that are supported.
+    pub(super) fn open(file: File, selection: Option<&[String]>) -> io::Result<Self> {
         let file = SerializedFileReader::new(limits::PageGuard(file)).map_err(io::Error::other)?;
         let schema = file.metadata().file_metadata().schema_descr_ptr();
         if schema.num_columns() > limits::MAX_COLUMNS {
@@ -113,35 +131,31 @@ impl Parquet {
             );
             return Err(io::Error::other(text));
         }
-        let root = schema.root_schema();
-        let column = |column: &TypePtr| Column {
-            name: column.name().to_owned(),
-            time: TimestampType::from_column(column),
-            unsupported_type: None,
-        };
-        let mut columns: Vec<Column> = root.get_fields().iter().map(column).collect();
-        for (at, leaf) in schema.columns().iter().enumerate().filter(|(_, leaf)| !is_readable(leaf))
-        {
-            columns[schema.get_column_root_idx(at)]
-                .unsupported_type
-                .get_or_insert_with(|| leaf.converted_type().to_string());
-        }
-        let is_read = |column: &Column| match wanted {
-            Some(wanted) => wanted.contains(&column.name),
+
+        let columns = describe_columns(&schema);
+        let is_read = |column: &Column| match selection {
+            Some(selection) => selection.contains(&column.name),
             None => column.unsupported_type.is_none(),
         };
-        if let Some(column) = columns.iter().find(|c| is_read(c) && c.unsupported_type.is_some()) {
+        if let Some(column) =
+            columns.iter().find(|column| is_read(column) && column.unsupported_type.is_some())
+        {
             let kind = column.unsupported_type.as_deref().unwrap_or_default();
             return Err(io::Error::other(format!(
                 "column {} cannot be read: its type is {kind}",
                 column.name
             )));
         }
-        // Without `wanted`, the file is opened only for its column names, so sizes are not checked.
-        let is_checked =
-            |leaf: &usize| wanted.is_some() && is_read(&columns[schema.get_column_root_idx(*leaf)]);
+
+        // Without `selection`, the file is opened only for its column names, so sizes are not checked.
+        let is_checked = |leaf: &usize| {
+            selection.is_some() && is_read(&columns[schema.get_column_root_idx(*leaf)])
+        };
         let leaves: Vec<usize> = (0..schema.num_columns()).filter(is_checked).collect();
         let batch_rows = limits::batch_rows(&file, &leaves).map_err(io::Error::other)?;
+
+        // The projection keeps the reader from decoding the other columns.
+        let root = schema.root_schema();
         let fields = root.get_fields().iter().zip(&columns).filter(|(_, column)| is_read(column));
         let fields = fields.map(|(field, _)| field.clone()).collect();
         let projection = Type::group_type_builder(root.name()).with_fields(fields).build();
@@ -163,6 +177,7 @@ impl Parquet {
         let Some(row) = self.rows.next().transpose().map_err(io::Error::other)? else {
             return Ok(None);
         };
+
         record.clear();
         let mut fields = row.get_column_iter().peekable();
         for column in &self.columns {
@@ -174,6 +189,7 @@ impl Parquet {
                 None => record.finish_field(FieldKind::Null),
             }
         }
+
         self.number += 1;
         Ok(Some(self.number - 1))
     }

@@ -41,8 +41,8 @@ fn sequence<T, W: Write>(
     write: impl Fn(T, &mut W) -> io::Result<()>,
 ) -> io::Result<()> {
     out.write_all(&[open])?;
-    for (at, item) in items.into_iter().enumerate() {
-        if at > 0 {
+    for (i, item) in items.into_iter().enumerate() {
+        if i > 0 {
             out.write_all(b", ")?;
         }
         write(item, out)?;

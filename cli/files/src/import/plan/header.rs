@@ -40,11 +40,12 @@ pub(super) fn find(
     flags: &Flags,
 ) -> Result<Header> {
     // The error of the first record that names a table column, and the last error of any other record.
-    let (mut named_error, mut last_error) = (None, None);
+    let mut named_error = None;
+    let mut last_error = None;
     for row in rows.iter().take(MAX_HEADER_CANDIDATES).filter(|(_, row)| Some(row.len()) == width) {
         match interpret_record(row, table, flags) {
-            Ok(found) if found.is_row => return Ok(with_short_rows(found, rows, flags)),
-            Ok(found) => return Ok(found),
+            Ok(header) if header.is_row => return Ok(with_short_rows(header, rows, flags)),
+            Ok(header) => return Ok(header),
             // The header cannot come after the first row.
             Err(_) if has_time(&row.1) => break,
             Err(error) if row.1.texts().iter().any(|name| is_column(table, name)) => {
@@ -54,6 +55,8 @@ pub(super) fn find(
             Err(error) => last_error = Some(error),
         }
     }
+
+    // The comment nearest to the rows is tried first.
     for comment in comments.iter().rev().filter(|(_, row)| Some(row.len()) == width) {
         let columns = Columns::new(comment.1.texts(), comment.1.len());
         if let Ok(mapping) = Mapping::new(table, &columns, &flags.mapping_options) {
@@ -61,6 +64,8 @@ pub(super) fn find(
             return Ok(Header { line: rows[0].0, is_row: true, columns, mapping, note });
         }
     }
+
+    // The first record is the last resort, whatever its width. If it fails too, the most specific error is reported.
     let first = &rows[0];
     interpret_record(first, table, flags).map_err(|error| {
         if has_time(&first.1) && !flags.no_header && flags.columns.is_empty() {
@@ -78,20 +83,21 @@ fn is_column(table: &Table, name: &str) -> bool {
 
 /// Moves the first row up if the rows before it merely lack trailing fields. Unlike titles, such rows have a time and
 /// share their key with a later row.
-fn with_short_rows(mut found: Header, rows: &[NumberedRecord], flags: &Flags) -> Header {
-    let (above, below) = rows.split_at(rows.partition_point(|(line, _)| *line < found.line));
-    let key = |record| found.mapping.key_hash(record);
-    let short = above.iter().rev().take_while(|(_, record)| {
-        record.len() < found.columns.width()
+fn with_short_rows(mut header: Header, rows: &[NumberedRecord], flags: &Flags) -> Header {
+    let (above, below) = rows.split_at(rows.partition_point(|(line, _)| *line < header.line));
+    let key = |record| header.mapping.key_hash(record);
+    let short_rows = above.iter().rev().take_while(|(_, record)| {
+        record.len() < header.columns.width()
             && has_time(record)
-            && is_row(&found.mapping, record, flags)
+            && is_row(&header.mapping, record, flags)
             && below.iter().any(|(_, other)| key(other) == key(record))
     });
-    if let Some((line, _)) = short.last() {
-        found.line = *line;
-        found.note = no_header_note(*line, flags);
+
+    if let Some((line, _)) = short_rows.last() {
+        header.line = *line;
+        header.note = no_header_note(*line, flags);
     }
-    found
+    header
 }
 
 fn no_header_note(line: u64, flags: &Flags) -> Option<String> {
@@ -99,38 +105,46 @@ fn no_header_note(line: u64, flags: &Flags) -> Option<String> {
 }
 
 /// Interprets a record as the header or as the first row.
-fn interpret_record((line, top): &NumberedRecord, table: &Table, flags: &Flags) -> Result<Header> {
-    let (line, given) = (*line, &flags.columns);
+fn interpret_record(
+    (line, record): &NumberedRecord,
+    table: &Table,
+    flags: &Flags,
+) -> Result<Header> {
+    let line = *line;
+    let flag_names = &flags.columns;
     ensure!(
-        given.is_empty() || given.len() == top.len(),
+        flag_names.is_empty() || flag_names.len() == record.len(),
         "--columns gives {} names, but line {line} has {} fields: give one for each",
-        given.len(),
-        top.len()
+        flag_names.len(),
+        record.len()
     );
-    let found = |names: Vec<String>| -> Result<_> {
-        let columns = Columns::new(names, top.len());
+
+    let map_columns = |names: Vec<String>| -> Result<_> {
+        let columns = Columns::new(names, record.len());
         let mapping = Mapping::new(table, &columns, &flags.mapping_options)?;
         Ok((columns, mapping))
     };
+
     // Try without header names first, which works if `--columns` or column numbers identify all columns.
-    let unnamed = found(given.clone());
+    let unnamed = map_columns(flag_names.clone());
     let is_row = |mapping: &Mapping| {
         let is_untimed_row =
-            mapping.time_fields().is_empty() && !names_columns(mapping, top, table, flags);
-        flags.no_header || is_untimed_row || is_row(mapping, top, flags)
+            mapping.time_fields().is_empty() && !names_columns(mapping, record, table, flags);
+        flags.no_header || is_untimed_row || is_row(mapping, record, flags)
     };
+
     match unnamed {
         Ok((columns, mapping)) if is_row(&mapping) => {
             let note = no_header_note(line, flags);
             Ok(Header { line, is_row: true, columns, mapping, note })
         }
-        Ok((columns, mapping)) if !given.is_empty() => {
+        Ok((columns, mapping)) if !flag_names.is_empty() => {
             let note = Some(format!("line {line} is taken as the header, and not as a row"));
             Ok(Header { line, is_row: false, columns, mapping, note })
         }
-        Err(error) if flags.no_header || !given.is_empty() => Err(error),
+        Err(error) if flags.no_header || !flag_names.is_empty() => Err(error),
         _ => {
-            let (columns, mapping) = found(top.texts())?;
+            let (columns, mapping) = map_columns(record.texts())?;
             Ok(Header { line, is_row: false, columns, mapping, note: None })
         }
     }
@@ -139,10 +153,10 @@ fn interpret_record((line, top): &NumberedRecord, table: &Table, flags: &Flags) 
 /// Whether every imported field of a record is the name of a column. Without times, nothing else identifies a header.
 fn names_columns(mapping: &Mapping, record: &Record, table: &Table, flags: &Flags) -> bool {
     let header = Columns::from_header(record);
-    let of_table = table.columns.iter().map(|column| &column.name);
-    let names = of_table.chain(&flags.columns).map(String::as_str).chain(["key", "value"]);
-    let named: Vec<usize> = names.filter_map(|name| header.by_name(name)).collect();
-    (0..record.len()).all(|at| mapping.role(at).is_none() || named.contains(&at))
+    let table_names = table.columns.iter().map(|column| &column.name);
+    let names = table_names.chain(&flags.columns).map(String::as_str).chain(["key", "value"]);
+    let named_fields: Vec<usize> = names.filter_map(|name| header.by_name(name)).collect();
+    (0..record.len()).all(|i| mapping.role(i).is_none() || named_fields.contains(&i))
 }
 
 /// Whether a record contains a time, which suggests that it is a row.
@@ -151,16 +165,20 @@ fn has_time(record: &Record) -> bool {
 }
 
 /// Whether a record is a row rather than a header: its time field parses, or one of its mapped fields is a number.
-fn is_row(mapping: &Mapping, top: &Record, flags: &Flags) -> bool {
-    let is_number = |at: usize| {
-        let text = String::from_utf8_lossy(top.get(at));
-        mapping.role(at).is_some() && text.trim().parse::<f64>().is_ok()
+fn is_row(mapping: &Mapping, record: &Record, flags: &Flags) -> bool {
+    let is_number = |i: usize| {
+        let text = String::from_utf8_lossy(record.get(i));
+        mapping.role(i).is_some() && text.trim().parse::<f64>().is_ok()
     };
-    let Some(text) = mapping.row_time_text(top) else { return false };
+
+    let Some(text) = mapping.row_time_text(record) else { return false };
     let mut column = TimeColumnStats::default();
     column.observe(&text);
-    let learned = column.infer_parser().unwrap_or_default();
-    let reading = flags.times.as_ref().unwrap_or(&learned);
+    let inferred_parser = column.infer_parser().unwrap_or_default();
+    let parser = flags.times.as_ref().unwrap_or(&inferred_parser);
+
     // A date with an ambiguous day and month order also counts as a time.
-    reading.parse(&text).is_ok() || column.infer_parser().is_err() || (0..top.len()).any(is_number)
+    parser.parse(&text).is_ok()
+        || column.infer_parser().is_err()
+        || (0..record.len()).any(is_number)
 }

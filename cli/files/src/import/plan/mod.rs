@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use stela_common::infinite::NonFiniteQuoter;
 use stela_types::schema::Table;
 
-use self::header::Header;
+use self::header::{Header, NumberedRecord};
 use super::batch::RowReader;
 use super::columns::Columns;
 use super::csv::{Csv, Delimiter};
@@ -119,8 +119,9 @@ impl Plan {
             flags.mapping_options.key_value =
                 Some(stem.context("standard input has no name for the key")?);
         }
+
         let input = Input::open(path, flags.text_encoding)?;
-        let found = if let Some(file) = input.open_parquet()? {
+        let detection = if let Some(file) = input.open_parquet()? {
             let rows = Parquet::open(file, None).with_context(|| format!("cannot read {name}"))?;
             let names = rows.columns();
             let columns = Columns::new(names.clone(), names.len());
@@ -129,8 +130,8 @@ impl Plan {
         } else {
             detect_text_format(&name, &input, table, &flags)?
         };
-        let DetectedFormat { format, columns, mapping, notes } = found;
-        let text = flags.text_encoding;
+
+        let DetectedFormat { format, columns, mapping, notes } = detection;
         let mut plan = Self {
             name,
             columns,
@@ -138,9 +139,10 @@ impl Plan {
             notes,
             totals: None,
             input,
-            text_encoding: text,
+            text_encoding: flags.text_encoding,
             format,
         };
+
         plan.survey(&flags)?;
         if plan.mapping.uses_current_time() {
             plan.notes.push(super::current_time::note(table));
@@ -150,13 +152,13 @@ impl Plan {
 
     /// Returns the names of the file columns that are not imported.
     pub(super) fn unused_columns(&self) -> Vec<String> {
-        let unused = |at: &usize| self.mapping.role(*at).is_none();
-        (0..self.columns.width()).filter(unused).map(|at| self.columns.name(at)).collect()
+        let unused = |i: &usize| self.mapping.role(*i).is_none();
+        (0..self.columns.width()).filter(unused).map(|i| self.columns.name(i)).collect()
     }
 
     /// Returns the positions of the file columns that are imported.
     fn used_columns(&self) -> Vec<usize> {
-        (0..self.columns.width()).filter(|at| self.mapping.role(*at).is_some()).collect()
+        (0..self.columns.width()).filter(|i| self.mapping.role(*i).is_some()).collect()
     }
 
     /// Opens the records for a scan that does not consume the input. For a stream, only the buffered head is scanned.
@@ -193,8 +195,7 @@ impl Plan {
     fn parquet_source(&self) -> Result<Source> {
         let file =
             self.input.open_parquet()?.with_context(|| format!("{} has changed", self.name))?;
-        let used: Vec<String> =
-            self.used_columns().iter().map(|at| self.columns.name(*at)).collect();
+        let used: Vec<String> = self.used_columns().iter().map(|i| self.columns.name(*i)).collect();
         let rows = Parquet::open(file, Some(&used));
         Ok(Source::Parquet(rows.with_context(|| format!("cannot read {}", self.name))?))
     }
@@ -208,20 +209,21 @@ impl Plan {
                 if *header {
                     csv.next(&mut Record::default())?;
                 }
-                let shape = ExpectedColumns {
+
+                let expected = ExpectedColumns {
                     columns: self.columns.clone(),
                     times: self.mapping.time_fields().to_vec(),
                     used: self.used_columns(),
                 };
-                Source::Csv(Sections::new(csv, shape))
+                Source::Csv(Sections::new(csv, expected))
             }
             Format::Json { end } => {
                 let lines = Lines::new(Box::new(NonFiniteQuoter::new(text)), *end);
                 Source::Json(Json::new(lines, self.columns.names()))
             }
-            Format::Document(place) => {
+            Format::Document(location) => {
                 let text = Box::new(NonFiniteQuoter::new(text));
-                Source::Document(Document::new(text, place.clone(), self.columns.names())?)
+                Source::Document(Document::new(text, location.clone(), self.columns.names())?)
             }
             Format::Parquet => bail!("{} has changed", self.name),
         };
@@ -229,6 +231,7 @@ impl Plan {
     }
 }
 
+/// Detects whether a text is JSON or CSV, and how its records map to the table.
 fn detect_text_format(
     name: &str,
     input: &Input,
@@ -240,41 +243,61 @@ fn detect_text_format(
         flags.text_encoding == TextEncoding::Binary || is_text(&head),
         "{name} is not text: give CSV, JSON Lines or Parquet"
     );
+
+    // Only a text without any line feed has lines that end with a carriage return.
     let end = if head.contains(&b'\n') || !head.contains(&b'\r') { b'\n' } else { b'\r' };
     if objects::looks_like_json(&head, end) {
         survey::check_lines(name, flags.text_encoding, &head)?;
         return objects::find(name, input, &head, end, table, flags);
     }
-    let lines = || Lines::new(Box::new(std::io::Cursor::new(head.clone())), end);
-    let comments = count_leading_lines(lines(), flags)?;
-    let sample = |delimiter| sample(lines(), delimiter, comments);
+    detect_csv_format(name, &head, end, table, flags)
+}
+
+/// Detects the delimiter and the header from the start of a CSV file, whose lines end with `end`.
+fn detect_csv_format(
+    name: &str,
+    head: &[u8],
+    end: u8,
+    table: &Table,
+    flags: &Flags,
+) -> Result<DetectedFormat> {
+    let lines = || Lines::new(Box::new(std::io::Cursor::new(head.to_vec())), end);
+    let leading_lines = count_leading_lines(lines(), flags)?;
+    let sample = |delimiter| sample(lines(), delimiter, leading_lines);
     let delimiter = match flags.delimiter {
         Some(delimiter) => delimiter,
         None => detect_delimiter(sample)?,
     };
+
     let rows = sample(delimiter)?;
-    let Some(first) = rows.first().map(|(line, _)| *line) else {
+    let Some(first_line) = rows.first().map(|(line, _)| *line) else {
         bail!("{name} is empty: give a file with rows")
     };
     let width = most_common_width(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
-    let mut above = self::sample(lines(), delimiter, 0)?;
-    above.retain(|(line, _)| *line <= comments && flags.skip.is_none());
-    above.iter_mut().for_each(|(_, comment)| *comment = uncommented(comment));
-    let found = header::find(&rows, width, &above, table, flags);
-    let found = found.map_err(|error| {
-        objects::first_non_json_line(&head).map_or(error, |line| {
+
+    // One of the leading comments may be the header.
+    let mut comments = self::sample(lines(), delimiter, 0)?;
+    comments.retain(|(line, _)| *line <= leading_lines && flags.skip.is_none());
+    for (_, comment) in &mut comments {
+        *comment = uncommented(comment);
+    }
+    let header = header::find(&rows, width, &comments, table, flags).map_err(|error| {
+        objects::first_non_json_line(head).map_or(error, |line| {
             anyhow!("{name} has lines of JSON, and others such as line {line}: remove those")
         })
-    });
-    let Header { line, is_row, columns, mapping, note } = found?;
+    })?;
+    let Header { line, is_row, columns, mapping, note } = header;
+
+    // Whatever was skipped or inferred is reported, so that the user can override it.
     let mut notes = Vec::new();
-    let has_header = !is_row || above.iter().any(|(_, comment)| comment.texts() == columns.names());
-    if !has_header && above.iter().any(|(_, comment)| comment.len() == columns.width()) {
+    let has_header =
+        !is_row || comments.iter().any(|(_, comment)| comment.texts() == columns.names());
+    if !has_header && comments.iter().any(|(_, comment)| comment.len() == columns.width()) {
         notes.push(format!(
-            "the # lines above line {first} are skipped: if they are rows, give --skip 0"
+            "the # lines above line {first_line} are skipped: if they are rows, give --skip 0"
         ));
     }
-    if line != first {
+    if line != first_line {
         notes.push(format!(
             "the text above line {line} is skipped: it is neither a header nor a row"
         ));
@@ -283,6 +306,7 @@ fn detect_text_format(
         notes.push(format!("fields are separated by {}", delimiter.name()));
     }
     notes.extend(note);
+
     let format = Format::Csv { end, delimiter, skip: line - 1, header: !is_row };
     Ok(DetectedFormat { format, columns, mapping, notes })
 }
@@ -315,13 +339,18 @@ fn uncommented(comment: &Record) -> Record {
 }
 
 /// Returns the first records with their line numbers.
-fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<(u64, Record)>> {
+fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<NumberedRecord>> {
     lines.skip_lines(skip)?;
-    let (mut csv, mut rows, mut record) = (Csv::new(lines, delimiter), vec![], Record::default());
+    let mut csv = Csv::new(lines, delimiter);
+
+    let mut rows = Vec::new();
+    let mut record = Record::default();
     while rows.len() < SAMPLE_RECORDS
-        && let Some((line, found)) = csv.next(&mut record)?
+        && let Some((line, validity)) = csv.next(&mut record)?
     {
-        rows.extend(found.is_ok().then(|| (line, record.clone())));
+        if validity.is_ok() {
+            rows.push((line, record.clone()));
+        }
     }
     Ok(rows)
 }
@@ -337,19 +366,23 @@ fn most_common_width(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
 
 /// Returns the delimiter with which the most records have the same number of fields.
 fn detect_delimiter(sample: impl Fn(Delimiter) -> Result<Vec<(u64, Record)>>) -> Result<Delimiter> {
-    let mut best = (0, Delimiter::byte(b','));
+    let mut best_delimiter = Delimiter::byte(b',');
+    let mut best_count = 0;
     for delimiter in DELIMITERS.map(Delimiter::byte) {
         let count = most_common_width(&sample(delimiter)?).map_or(0, |(_, count)| count);
-        if count > best.0 {
-            best = (count, delimiter);
+        if count > best_count {
+            best_delimiter = delimiter;
+            best_count = count;
         }
     }
+
+    // Spaces also occur within fields, so they must win by a wide margin.
     let rows = sample(Delimiter::BLANKS)?;
     let aligned =
         most_common_width(&rows).filter(|(width, count)| *width > 2 && *count > rows.len() / 2);
     match aligned {
-        Some((_, count)) if best.0 * 2 < count => Ok(Delimiter::BLANKS),
-        _ => Ok(best.1),
+        Some((_, count)) if best_count * 2 < count => Ok(Delimiter::BLANKS),
+        _ => Ok(best_delimiter),
     }
 }
 

@@ -33,9 +33,9 @@ fn is_json_lines(head: &[u8], end: u8) -> bool {
     let is_object = |line: &&[u8]| {
         serde_json::from_slice::<&RawValue>(line).is_ok_and(|value| value.get().starts_with('{'))
     };
-    let first: Vec<&[u8]> = non_blank_lines(head, end).take(SAMPLE_LINES).collect();
-    let objects = first.iter().copied().filter(is_object).count();
-    first.first().is_some_and(is_object) || objects * 2 > first.len()
+    let sample: Vec<&[u8]> = non_blank_lines(head, end).take(SAMPLE_LINES).collect();
+    let objects = sample.iter().copied().filter(is_object).count();
+    sample.first().is_some_and(is_object) || objects * 2 > sample.len()
 }
 
 fn non_blank_lines(head: &[u8], end: u8) -> impl Iterator<Item = &[u8]> {
@@ -59,81 +59,127 @@ pub(super) fn find(
     table: &Table,
     flags: &Flags,
 ) -> Result<DetectedFormat> {
-    let mapped = |names: Names, format: Format| -> Result<DetectedFormat> {
+    let mut quoted_head = Vec::new();
+    NonFiniteQuoter::new(head).read_to_end(&mut quoted_head)?;
+    let head = &quoted_head[..];
+    let json = JsonInput { name, input, head, table, flags };
+
+    if is_json_lines(head, end) {
+        json.detect_lines(end)
+    } else if document::is_sequence(head) {
+        json.detect_sequence()
+    } else {
+        json.detect_array(None)
+    }
+}
+
+/// A JSON input whose format is being detected.
+struct JsonInput<'a> {
+    name: &'a str,
+    input: &'a Input,
+    /// The start of the text, with quotes around numbers that are not finite.
+    head: &'a [u8],
+    table: &'a Table,
+    flags: &'a Flags,
+}
+
+impl JsonInput<'_> {
+    /// Returns a reader over an entire file, or over the head of a stream.
+    fn reader(&self) -> Result<Box<dyn Read + Send>> {
+        if !self.input.is_file() {
+            return Ok(Box::new(Cursor::new(self.head.to_vec())));
+        }
+        Ok(Box::new(NonFiniteQuoter::new(self.input.reread(self.flags.text_encoding)?)))
+    }
+
+    /// Maps the fields with these names to the table.
+    fn map_fields(&self, names: Names, format: Format) -> Result<DetectedFormat> {
         let names = names.into_vec();
         let columns = Columns::new(names.clone(), names.len());
-        let mapping = Mapping::new(table, &columns, &flags.mapping_options)?;
+        let mapping = Mapping::new(self.table, &columns, &self.flags.mapping_options)?;
         Ok(DetectedFormat { format, columns, mapping, notes: Vec::new() })
-    };
-    let mut first = Vec::new();
-    NonFiniteQuoter::new(head).read_to_end(&mut first)?;
-    let head = &first[..];
-    let full_reader = || -> Result<Box<dyn Read + Send>> {
-        Ok(match input.is_file() {
-            true => Box::new(NonFiniteQuoter::new(input.reread(flags.text_encoding)?)),
-            false => Box::new(Cursor::new(head.to_vec())),
-        })
-    };
-    let mut mapping_error = None;
-    if is_json_lines(head, end) {
+    }
+
+    /// Detects the columns of an input with one object per line.
+    fn detect_lines(&self, end: u8) -> Result<DetectedFormat> {
         let names_of = |text| Names::from_lines(Lines::new(text, end));
-        let first = mapped(names_of(Box::new(Cursor::new(head.to_vec())))?, Format::Json { end });
+        let head_names = names_of(Box::new(Cursor::new(self.head.to_vec())))?;
+        let mut result = self.map_fields(head_names, Format::Json { end });
+
         // A field may first appear after the sampled lines.
-        let found = if first.is_err() && input.is_file() {
-            mapped(names_of(full_reader()?)?, Format::Json { end })
-        } else {
-            first
-        };
-        match found {
-            // A single line may be an entire document.
-            Err(error) if non_blank_lines(head, end).nth(1).is_none() => {
-                mapping_error = Some(error)
-            }
-            found => return found,
+        if result.is_err() && self.input.is_file() {
+            result = self.map_fields(names_of(self.reader()?)?, Format::Json { end });
         }
-    } else if document::is_sequence(head) {
+
+        match result {
+            // A single line may be an entire document.
+            Err(error) if non_blank_lines(self.head, end).nth(1).is_none() => {
+                self.detect_array(Some(error))
+            }
+            result => result,
+        }
+    }
+
+    /// Detects the columns of a sequence of multi-line objects.
+    fn detect_sequence(&self) -> Result<DetectedFormat> {
         let mut names = Names::default();
-        document::rows(full_reader()?, &RowLocation::Top, &mut |_, row| {
+        let scan_result = document::rows(self.reader()?, &RowLocation::Top, &mut |_, row| {
             names.add(row.get().as_bytes());
             true
-        })
-        .or_else(|error| if input.is_file() { Err(error) } else { Ok(()) })?;
-        return mapped(names, Format::Document(RowLocation::Top));
-    }
-    let (mut contents, mut names) = (Contents::default(), BTreeMap::<String, Names>::new());
-    let scanned = document::scan_arrays(full_reader()?, &mut contents, &mut |path, row| {
-        if !names.contains_key(path) {
-            names.insert(path.to_owned(), Names::default());
+        });
+
+        // The head of a stream may end in the middle of an object.
+        if self.input.is_file() {
+            scan_result?;
         }
-        if let Some(names) = names.get_mut(path) {
-            names.add(row.get().as_bytes());
-        }
-    });
-    if let (Err(error), true) = (scanned, input.is_file()) {
-        bail!("{name} is not valid JSON: {error}");
+        self.map_fields(names, Format::Document(RowLocation::Top))
     }
-    let lists: Vec<String> = names.keys().cloned().collect();
-    let mut fits = Vec::new();
-    for (path, names) in names {
-        match mapped(names, Format::Document(RowLocation::List(path))) {
-            Ok(found) => fits.push(found),
-            Err(error) => mapping_error = Some(error),
+
+    /// Finds the array of a document whose objects fit the table. `mapping_error` is the reason why the document
+    /// itself is not a row, if that was tried.
+    fn detect_array(&self, mut mapping_error: Option<anyhow::Error>) -> Result<DetectedFormat> {
+        let name = self.name;
+        let mut contents = Contents::default();
+        let mut names = BTreeMap::<String, Names>::new();
+        let scan_result = document::scan_arrays(self.reader()?, &mut contents, &mut |path, row| {
+            if !names.contains_key(path) {
+                names.insert(path.to_owned(), Names::default());
+            }
+            if let Some(names) = names.get_mut(path) {
+                names.add(row.get().as_bytes());
+            }
+        });
+        if self.input.is_file()
+            && let Err(error) = scan_result
+        {
+            bail!("{name} is not valid JSON: {error}");
         }
-    }
-    match (fits.pop(), fits.is_empty(), &lists[..]) {
-        (Some(found), true, _) => Ok(found),
-        (None, _, [_]) => Err(mapping_error.unwrap_or_else(|| anyhow!("{name} has no rows"))),
-        (None, _, []) => match mapping_error {
-            Some(error) if contents.other.is_none() => Err(error),
+
+        let lists: Vec<String> = names.keys().cloned().collect();
+        let mut candidates = Vec::new();
+        for (path, names) in names {
+            match self.map_fields(names, Format::Document(RowLocation::List(path))) {
+                Ok(format) => candidates.push(format),
+                Err(error) => mapping_error = Some(error),
+            }
+        }
+
+        // Exactly one array must fit. Otherwise the user has to extract the rows.
+        match (candidates.pop(), candidates.is_empty(), &lists[..]) {
+            (Some(format), true, _) => Ok(format),
+            (None, _, [_]) => Err(mapping_error.unwrap_or_else(|| anyhow!("{name} has no rows"))),
+            (None, _, []) => match mapping_error {
+                Some(error) if contents.other.is_none() => Err(error),
+                _ => bail!(
+                    "{name} has no list of objects: write a row as an object on each line, as in: {}",
+                    document::suggest_jq_command(&contents, name)
+                ),
+            },
             _ => bail!(
-                "{name} has no list of objects: write a row as an object on each line, as in: {}",
-                document::suggest_jq_command(&contents, name)
+                "{name} has several lists of objects: {}: choose one, as in: jq -c '{}[]' {name} | stela import ... -",
+                lists.join(", "),
+                lists[0]
             ),
-        },
-        _ => bail!(
-            "{name} has several lists of objects: {}: choose one, as in: jq -c '{}[]' {name} | stela import ... -",
-            lists.join(", "),
-            lists[0]
-        ),
+        }
     }
 }

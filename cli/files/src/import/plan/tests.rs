@@ -39,8 +39,9 @@ fn plan(text: impl AsRef<[u8]>, flags: &Flags) -> Result<Plan, String> {
 /// Returns the line number and fields of each row.
 fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
     let mut plan = plan(text, flags).unwrap();
-    let (mut source, mut record, mut rows) =
-        (plan.open_records().unwrap(), Record::default(), vec![]);
+    let mut source = plan.open_records().unwrap();
+    let mut record = Record::default();
+    let mut rows = vec![];
     while let Some((line, found)) = source.next(&mut record).unwrap() {
         if plan.totals.is_none_or(|totals| line < totals.first_line) {
             rows.push(format!(
@@ -196,7 +197,8 @@ fn json_lines_are_detected() {
 fn json_documents_are_detected() {
     let rows_of = |text: &str| rows(text, &flags());
     let want = ["1 a|1|x", "2 b|2|"];
-    let (one, two) = (r#"{"key":"a","time":1,"value":"x"}"#, r#"{"key":"b","time":2}"#);
+    let one = r#"{"key":"a","time":1,"value":"x"}"#;
+    let two = r#"{"key":"b","time":2}"#;
     assert_eq!(rows_of(&format!("[{one},\n{two}]")), want);
     assert_eq!(rows_of(&format!("{{\"n\":2,\"data\":[\n{one},\n{two}\n]}}\n")), want);
     assert_eq!(rows_of(&format!("{{\"data\":[{one},{two}]}}")), want);
