@@ -10,8 +10,8 @@ use pyo3::types::PyList;
 use stela_client::{ColumnType, Refusal, TimeUnit, Value as ColumnValue};
 
 use super::arrow::{self, Array, Element};
+use super::fields::{column_fields, dicts, type_name};
 use super::run::run;
-use super::table::{column_fields, dicts, type_name};
 use super::time::{Instant, Rounding, parse_unit};
 use super::value::{Fields, InputRow, ReadRow, Value, with_context};
 use super::{ConnectionState, request_error};

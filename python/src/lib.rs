@@ -3,6 +3,8 @@
 
 mod arrow;
 mod features;
+mod fields;
+mod rows;
 mod run;
 mod selection;
 mod table;
@@ -402,7 +404,7 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Connection>()?;
     module.add_class::<Table>()?;
     module.add_class::<features::Features>()?;
-    module.add_class::<table::Rows>()?;
+    module.add_class::<rows::Rows>()?;
     module.add_class::<run::Completions>()?;
     module.add_function(wrap_pyfunction!(value::bind, module)?)?;
     module.add_function(wrap_pyfunction!(connect, module)?)

@@ -1,109 +1,30 @@
 //! An open table.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
-use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList, PyString};
+use pyo3::types::{PyList, PyString};
 use stela_client::{
-    ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, Watch, WatchRows,
-    WatchToken, WriteError,
+    ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
+    WriteError,
 };
-use tokio::sync::{Mutex, mpsc};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
 
+use super::fields::{FieldCache, columns, dict, dicts, result_fields, type_name};
+use super::rows::{MAX_BUFFERED_BATCHES, Rows, forward_rows, forward_watch};
 use super::run::run;
 use super::selection::{Selection, SelectionArgs, Time, restrict};
 use super::threads::process_runtime;
 use super::time::{Rounding, parse_unit};
-use super::value::{FieldKind, Fields, InputColumn, InputRow, ReadRow, Value, key};
+use super::value::{InputColumn, InputRow, ReadRow, Value, key};
 use super::{
     ConnectionState, column_type, none, object, request_error, row_or_write_error, write_error,
 };
 
-/// The maximum number of rows that an iterator receives at a time.
-const BATCH_ROWS: usize = 1000;
 const MAX_CONCURRENT_SCANS: usize = 16;
 const MAX_CONCURRENT_GETS: usize = 256;
-const MAX_BUFFERED_BATCHES: usize = 2;
-/// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the values of a row in field order. Columns added after the row was read are `None`. The last field may be
-/// the row's time, which is not a column.
-fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
-    let added_columns = fields.len().saturating_sub(row.0.len());
-    let has_row_time = fields.last().is_some_and(|(_, kind)| *kind == FieldKind::RowTime);
-    let (columns, time) =
-        row.0.split_at(row.0.len() - usize::from(has_row_time && !row.0.is_empty()));
-    let missing = std::iter::repeat_n(None, added_columns);
-    columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
-}
-
-/// A cache of a table's fields, which is rebuilt when a column is added.
-struct FieldCache {
-    table: Arc<TableHandle>,
-    cached: StdMutex<Fields>,
-}
-
-impl FieldCache {
-    fn new(py: Python<'_>, table: Arc<TableHandle>) -> Arc<Self> {
-        let cached = StdMutex::new(Self::read(py, &table));
-        Arc::new(Self { table, cached })
-    }
-
-    fn read(py: Python<'_>, table: &TableHandle) -> Fields {
-        let schema = table.schema();
-        let kind = |name: &str| match schema.column(name).map(|i| schema.columns[i].kind) {
-            Some(ColumnType::Timestamp) => FieldKind::Time,
-            Some(ColumnType::Date) => FieldKind::Day,
-            Some(_) => FieldKind::Plain,
-            None if name == "time" => FieldKind::RowTime,
-            None => FieldKind::Bytes,
-        };
-        let field = |name: &str| (PyString::new(py, name).unbind(), kind(name));
-        Arc::new(table.fields().into_iter().map(field).collect())
-    }
-
-    /// Returns the current fields.
-    fn current(&self, py: Python<'_>) -> Fields {
-        let mut fields = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        if fields.len() != self.table.fields().len() {
-            *fields = Self::read(py, &self.table);
-        }
-        fields.clone()
-    }
-}
-
-/// Returns the fields of an aggregate result with these columns.
-fn result_fields<'a>(
-    py: Python<'_>,
-    columns: impl Iterator<Item = (&'a str, ColumnType)>,
-) -> Fields {
-    let time = (PyString::new(py, "time").unbind(), FieldKind::RowTime);
-    Arc::new(column_fields(py, columns).chain([time]).collect())
-}
-
-/// Returns the field of each column.
-pub(crate) fn column_fields<'a>(
-    py: Python<'_>,
-    columns: impl Iterator<Item = (&'a str, ColumnType)>,
-) -> impl Iterator<Item = (Py<PyString>, FieldKind)> {
-    let kind = |kind| match kind {
-        ColumnType::Timestamp => FieldKind::Time,
-        ColumnType::Date => FieldKind::Day,
-        _ => FieldKind::Plain,
-    };
-    columns.map(move |(name, column_type)| (PyString::new(py, name).unbind(), kind(column_type)))
-}
-
-pub(crate) fn type_name(kind: ColumnType) -> String {
-    if kind == ColumnType::Varchar { "string".to_owned() } else { kind.to_string().to_lowercase() }
-}
 
 /// An open table.
 #[pyclass(frozen)]
@@ -132,40 +53,6 @@ impl Table {
         self.state.check_usable()?;
         Ok(self.table.clone())
     }
-}
-
-fn dict<'py>(py: Python<'py>, fields: &Fields, row: &ReadRow) -> PyResult<Bound<'py, PyDict>> {
-    let dict = PyDict::new(py);
-    for ((name, kind), value) in fields.iter().zip(values(fields, row)) {
-        dict.set_item(name, value.map(|value| value.to_python(py, *kind)).transpose()?)?;
-    }
-    Ok(dict)
-}
-
-pub(crate) fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
-    let list = PyList::empty(py);
-    for row in rows {
-        list.append(dict(py, fields, row)?)?;
-    }
-    Ok(list.into_any().unbind())
-}
-
-/// Returns a dict with one list per field, with times in ms and dates as strings, from which Arrow builds its columns.
-fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
-    let columns: Vec<_> = fields.iter().map(|_| PyList::empty(py)).collect();
-    for row in rows {
-        for ((list, (_, kind)), value) in columns.iter().zip(fields.iter()).zip(values(fields, row))
-        {
-            let kind = if *kind == FieldKind::Bytes { FieldKind::Bytes } else { FieldKind::Plain };
-            list.append(value.map(|value| value.to_python(py, kind)).transpose()?)?;
-        }
-    }
-
-    let lists = PyDict::new(py);
-    for ((name, _), list) in fields.iter().zip(columns) {
-        lists.set_item(name, list)?;
-    }
-    Ok(lists.into_any().unbind())
 }
 
 #[pymethods]
@@ -710,129 +597,4 @@ async fn convert_instants(
 
     is_checked.fetch_or(has_checked, Ordering::Relaxed);
     Ok(())
-}
-
-/// Sends rows to an iterator until the application drops it.
-async fn forward_rows(rows: BoxStream<'_, Result<ReadRow, Refusal>>, sender: mpsc::Sender<Batch>) {
-    let mut batches = rows.ready_chunks(BATCH_ROWS);
-    while let Some(batch) = batches.next().await {
-        let batch = batch.into_iter().map(|row| Ok((Some(row?), None))).collect();
-        if sender.send(batch).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Sends the rows and the progress of a watch to an iterator, until either of them ends.
-async fn forward_watch(watch: Watch<'_, ReadRow>, sender: &mpsc::Sender<Batch>) {
-    let mut batches = watch.ready_chunks(BATCH_ROWS);
-    let mut last_error = None;
-    let mut reported_token = batches.get_ref().token().clone();
-
-    loop {
-        let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
-            // Skip progress reports while the application is not reading, so that the watch keeps up with the log.
-            let token = batches.get_ref().token();
-            if *token != reported_token && sender.capacity() == MAX_BUFFERED_BATCHES {
-                let _ = sender.try_send(vec![Ok((None, Some(token.to_string())))]);
-                reported_token = token.clone();
-            }
-            continue;
-        };
-        let Some(batch) = batch else { break };
-
-        let mut rows = Vec::with_capacity(batch.len());
-        for result in batch {
-            match result {
-                Ok(event) => rows.push(Ok((Some(event.row), Some(event.token.to_string())))),
-                // The error either ends the stream or is retryable, as when a partition has no leader.
-                // Report it only if the stream ends.
-                Err(error) => last_error = Some(error),
-            }
-        }
-        if sender.send(rows).await.is_err() {
-            return;
-        }
-    }
-
-    // Sending fails if the application has dropped the iterator, in which case it does not need the error.
-    let _ = sender.send(last_error.into_iter().map(Err).collect()).await;
-}
-
-/// Rows, each with the token of a watch after it. A token without a row reports the progress of a quiet watch.
-type Batch = Vec<Result<(Option<ReadRow>, Option<String>), Refusal>>;
-
-/// Receives batches of rows. Waiting and taking are separate steps, so that no batch is lost if the application cancels
-/// the wait.
-struct BatchReceiver {
-    batches: Mutex<mpsc::Receiver<Batch>>,
-    next: StdMutex<Option<Batch>>,
-}
-
-impl BatchReceiver {
-    fn new(batches: mpsc::Receiver<Batch>) -> Arc<Self> {
-        Arc::new(Self { batches: Mutex::new(batches), next: StdMutex::default() })
-    }
-
-    fn next(&self) -> std::sync::MutexGuard<'_, Option<Batch>> {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Waits until a batch is available. Returns `false` at the end of the stream.
-    async fn wait(&self) -> bool {
-        let mut batches = self.batches.lock().await;
-        if self.next().is_none() {
-            let Some(batch) = batches.recv().await else { return false };
-            *self.next() = Some(batch);
-        }
-        true
-    }
-}
-
-/// An iterator over batches of rows.
-#[pyclass(frozen)]
-pub(crate) struct Rows {
-    receiver: Arc<BatchReceiver>,
-    field_cache: Arc<FieldCache>,
-    as_columns: bool,
-}
-
-impl Rows {
-    fn new(batches: mpsc::Receiver<Batch>, field_cache: Arc<FieldCache>, as_columns: bool) -> Self {
-        Self { receiver: BatchReceiver::new(batches), field_cache, as_columns }
-    }
-}
-
-#[pymethods]
-impl Rows {
-    /// Waits for the next rows. Returns `False` if there are no more.
-    fn wait<'py>(&self, py: Python<'py>, blocking: bool) -> PyResult<Bound<'py, PyAny>> {
-        let receiver = self.receiver.clone();
-        run(py, blocking, async move { Ok(receiver.wait().await) }, object)
-    }
-
-    /// Returns the rows that `wait` received: a list of `(row, token)` pairs, or a dict of columns.
-    fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let batch = self.receiver.next().take().unwrap_or_default();
-        let fields = self.field_cache.current(py);
-        if self.as_columns {
-            let rows = batch
-                .into_iter()
-                .filter_map(|row| row.map(|(row, _)| row).transpose())
-                .collect::<Result<Vec<_>, _>>();
-            return columns(py, &fields, &rows.map_err(request_error)?);
-        }
-
-        let list = PyList::empty(py);
-        for row in batch {
-            match row {
-                Ok((row, token)) => {
-                    list.append((row.map(|row| dict(py, &fields, &row)).transpose()?, token))?
-                }
-                // Return the error in place of a row, so that the rows before it are not lost.
-                Err(e) => list.append((py.None(), request_error(e).into_value(py)))?,
-            }
-        }
-        Ok(list.into_any().unbind())
-    }
 }
