@@ -4,6 +4,7 @@ mod error;
 mod find;
 mod repeated_times;
 mod separators;
+mod time_source;
 mod value;
 
 use std::borrow::Cow;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use chrono::DateTime;
 use stela_client::{Row, TableHandle};
 use stela_types::row::Value;
-use stela_types::schema::{Column, Index, Table, TimeUnit, limits};
+use stela_types::schema::{Column, Index, Table, limits};
 
 use super::columns::Columns;
 use super::record::{Field, FieldKind, Record};
@@ -21,6 +22,7 @@ use super::time::{self, ResolvedTime, TimeError, TimeParser};
 pub(super) use error::InvalidRow;
 use repeated_times::RepeatedTimes;
 use separators::SeparatorCheck;
+use time_source::TimeSource;
 pub use value::Decimal;
 pub(super) use value::NumberFormat;
 
@@ -97,165 +99,6 @@ enum ColumnSource {
     Time(usize),
     /// The same text for all rows.
     Constant(String),
-}
-
-/// One or more fields that together form a time, and how to parse them.
-#[derive(Clone, Debug, Default)]
-struct TimeSource {
-    /// The fields, or none for the current time.
-    fields: Vec<usize>,
-    /// Whether the target is a date column, to which no time zone applies.
-    is_day: bool,
-    /// Whether the target is a `bigint` column.
-    is_number: bool,
-    /// The time unit that an index declares for that column.
-    unit: TimeUnit,
-    /// Whether the format was given by flags rather than inferred.
-    is_given: bool,
-    /// Whether precision is lost: the column's unit is finer than milliseconds, but the file's typed timestamps are
-    /// read in milliseconds.
-    is_truncated: bool,
-    /// The statistics gathered by the survey, from which the format is inferred.
-    stats: time::TimeColumnStats,
-    parser: TimeParser,
-    /// The parser to try on a value that the primary parser rejects.
-    fallback: Option<TimeParser>,
-}
-
-impl TimeSource {
-    fn is_current_time(&self) -> bool {
-        self.fields.is_empty()
-    }
-
-    /// Converts a time that was parsed from `text` to the unit of its column. An integer that is already in that unit
-    /// keeps all its digits.
-    fn in_unit(&self, ms: i64, text: &str) -> i64 {
-        /// The unit of smaller integers cannot be inferred.
-        const MIN_INFERABLE: i64 = 1_000_000_000;
-
-        let (converted, tolerance) = match self.unit {
-            TimeUnit::Milliseconds => return ms,
-            TimeUnit::Seconds => (ms.div_euclid(1000), 1_u64),
-            TimeUnit::Microseconds => (ms.saturating_mul(1000), 1000),
-            TimeUnit::Nanoseconds => (ms.saturating_mul(1_000_000), 1_000_000),
-        };
-        let is_in_unit = |number: &i64| {
-            number.abs_diff(converted) < tolerance
-                || (!self.is_given && *number == ms && *number < MIN_INFERABLE)
-        };
-
-        // The sub-millisecond digits of the time of day.
-        let fraction = text
-            .split_once(':')
-            .and_then(|(_, rest)| rest.split_once(['.', ',']))
-            .map_or("", |(_, digits)| digits);
-        let digits =
-            fraction.bytes().take_while(u8::is_ascii_digit).skip(3).chain(std::iter::repeat(b'0'));
-        let sub_millis = digits
-            .take(tolerance.ilog10() as usize)
-            .fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
-
-        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(sub_millis))
-    }
-
-    fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, InvalidRow> {
-        if let [position] = self.fields[..] {
-            return Ok(match text(record.field(position), position)? {
-                Cow::Borrowed(text) => value::to_halfwidth(text),
-                owned => owned,
-            });
-        }
-
-        // A time in several fields must have all of its parts, or none if it is null.
-        let part =
-            |position: &usize| Ok(text(record.field(*position), *position)?.trim().to_owned());
-        let parts = self.fields.iter().map(part).collect::<Result<Vec<String>, InvalidRow>>()?;
-        let empty_parts = parts.iter().filter(|part| part.is_empty()).count();
-        let text = parts.join(" ").trim().to_owned();
-        if empty_parts > 0 && empty_parts < parts.len() {
-            return Err(InvalidRow::IncompleteTime { text });
-        }
-        Ok(text.into())
-    }
-
-    /// Returns the time if the field is a typed date or timestamp rather than text.
-    fn typed(&self, record: &Record) -> Option<ResolvedTime> {
-        let [position] = self.fields[..] else { return None };
-        let field = record.field(position);
-        match field.kind {
-            FieldKind::Timestamp => field.number().map(ResolvedTime::Unique),
-            FieldKind::LocalTimestamp => field.number().map(|ms| self.parser.resolve_local(ms)),
-            FieldKind::Day => field.number()?.checked_mul(time::DAY_MS).map(ResolvedTime::Unique),
-            FieldKind::Plain
-            | FieldKind::Exact
-            | FieldKind::Bytes
-            | FieldKind::Null
-            | FieldKind::Number => None,
-        }
-    }
-
-    /// Parses the time of a record. Returns `None` if it is null.
-    fn read(
-        &self,
-        record: &Record,
-        numbers: &NumberFormat,
-    ) -> Result<Option<ResolvedTime>, InvalidRow> {
-        if let Some(time) = self.typed(record) {
-            return Ok(Some(time));
-        }
-
-        let text = self.text(record)?;
-        let field = record.field(self.fields.first().copied().unwrap_or(usize::MAX));
-        if numbers.is_null(field, text.trim()) {
-            return Ok(None);
-        }
-
-        let result = self.parser.parse_local(&text);
-        let try_fallback = |error| {
-            self.fallback.as_ref().and_then(|parser| parser.parse_local(&text).ok()).ok_or(error)
-        };
-        Ok(Some(result.or_else(try_fallback)?))
-    }
-
-    /// Learns from a record how the column formats its times.
-    fn observe(&mut self, record: &Record) {
-        if self.typed(record).is_some() {
-            self.is_truncated |=
-                matches!(self.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds);
-        } else if let Ok(text) = self.text(record)
-            && !text.trim().is_empty()
-        {
-            self.stats.observe(&text);
-        }
-    }
-
-    /// Returns the zone of times without an offset: that of `--time-zone`, or else one that the column's name states.
-    fn choose_zone(
-        &self,
-        name: &str,
-        flag_zone: Option<time::Tz>,
-        notes: &mut Vec<String>,
-    ) -> Option<time::Tz> {
-        if self.is_day {
-            return None;
-        }
-        if flag_zone.is_some() {
-            return flag_zone;
-        }
-
-        let header_zone = time::zones::in_header(name);
-        if let Some(zone) = header_zone {
-            notes.push(format!(
-                "times of column {name} without an offset are in {}, as its header says; --time-zone overrides that",
-                zone.name()
-            ));
-        } else if let Some(mention) = time::zones::abbreviation_in_header(name) {
-            notes.push(format!(
-                "column {name} mentions {mention}, but times without an offset are read as UTC: give --time-zone"
-            ));
-        }
-        header_zone
-    }
 }
 
 /// A converted row, with the facts that batching and the report need.

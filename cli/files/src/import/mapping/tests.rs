@@ -1,4 +1,4 @@
-use stela_types::schema::{ColumnType, Index};
+use stela_types::schema::{ColumnType, Index, TimeUnit};
 
 use super::super::csv::tests::text;
 use super::*;
