@@ -24,8 +24,8 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
-use crate::disk::{Fences, Files, Identity};
-use crate::lost::{TailFile, TailFileName, TailReadOutcome};
+use crate::directory::files::{Fences, Files, Identity};
+use crate::directory::lost_found::{TailFile, TailFileName, TailReadOutcome};
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 

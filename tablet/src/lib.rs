@@ -22,57 +22,23 @@
 //!   expired rows, and [`time`] is the cluster clock used for expiry.
 
 mod admission;
-pub mod assignments;
-mod backpressure;
+pub mod background;
 mod backup;
-mod ballast;
-pub mod batch_queue;
 pub mod config;
-mod decisions;
-pub mod directives;
-pub mod disk;
-pub mod error;
-pub mod expiry;
-mod first_contact;
+pub mod directory;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod heartbeat;
-pub mod http;
-pub mod inspect;
-mod large_write;
-mod leaderless;
-pub mod level;
-mod lifecycle;
-pub mod lost;
-pub mod maintenance;
-mod merge_scheduler;
-mod metrics;
+pub mod nameserver;
 pub mod node;
-mod pacing;
-mod partition_load;
-pub mod pins;
-mod proposals;
-mod read_latency;
-pub mod rebuild;
-#[cfg(test)]
-mod released;
-mod removal;
 pub mod replica;
-pub mod replicate;
-pub mod report;
-pub mod resource_limits;
-pub mod scrub;
+pub mod replication;
 pub mod service;
-mod size_sampling;
 mod standby;
 pub mod start;
-mod sync_latency;
-pub mod time;
-pub mod transfer;
-pub mod waiters;
-mod workers;
+#[cfg(test)]
+mod tests;
 pub mod write;
 
+pub use crate::start::error::StartError;
 pub use config::Config;
-pub use error::StartError;
 pub use start::{run, run_on};

@@ -34,7 +34,7 @@ pub(crate) struct Args {
 /// # Errors
 /// Fails if standard output cannot be written.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let items = match stela_tablet::inspect::inspect(&args.dir) {
+    let items = match stela_tablet::directory::inspect::inspect(&args.dir) {
         Ok(items) => items,
         Err(error) => return Ok(crate::fail(&error.to_string(), EXIT_UNREADABLE)),
     };

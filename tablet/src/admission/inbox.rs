@@ -13,12 +13,12 @@ use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::schema::Ack;
 use tokio::sync::Notify;
 
+use super::congestion::PERIOD_MS;
 use super::eviction::choose_victim;
+use super::large_write::EncodedWrite;
 use super::queue::{Conditions, FairQueue, Flight, Size};
-use super::window::PERIOD_MS;
-use crate::large_write::EncodedWrite;
+use super::waiters::{Caller, rejected_write_reply};
 use crate::node::{Node, shard_of};
-use crate::waiters::{Caller, rejected_write_reply};
 use crate::write::Request;
 
 /// The limit on the total size of writes waiting for admission.

@@ -14,15 +14,20 @@
 //! Only `inbox` uses a clock or locks.
 
 mod activity;
+pub(crate) mod backpressure;
+pub mod batch_queue;
+pub(crate) mod congestion;
 mod demand;
 mod eviction;
 mod inbox;
+pub(crate) mod large_write;
 mod memory;
 mod queue;
 mod quota;
 mod token_bucket;
-mod window;
+pub mod waiters;
 
+pub(crate) use self::congestion::{PERIOD_MS, Window};
 pub(crate) use activity::WriteActivity;
 pub use inbox::Inbox;
 #[cfg(test)]
@@ -30,4 +35,3 @@ pub(crate) use inbox::MAX_INBOX_BYTES;
 pub(crate) use inbox::{QueuedWrite, WritePermit};
 pub(crate) use memory::{MemoryPolicy, RejectedTables};
 pub(crate) use quota::Quotas;
-pub(crate) use window::{PERIOD_MS, Window};

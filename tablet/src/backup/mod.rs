@@ -3,6 +3,7 @@
 //! `save` backs up the leader's snapshot and log. `restore` fills an empty replica of a table that is being restored,
 //! and `download` fetches the snapshot for it.
 
+pub(crate) mod append;
 mod download;
 mod restore;
 mod save;

@@ -34,12 +34,12 @@ use stela_types::schema::Hidden;
 use stela_types::wire;
 use tonic::Status;
 
+use super::append::LogRestore;
 use super::download::SnapshotDownload;
 use super::{backup_failed, open_location, run_with_progress, unreadable_error};
+use crate::background::resource_limits;
 use crate::node::Node;
-use crate::node::restored::LogRestore;
 use crate::replica::LocalReplica;
-use crate::resource_limits;
 
 /// The epoch of all restored entries. The first leader gets a higher epoch.
 const RESTORE_EPOCH: Epoch = Epoch(1);

@@ -31,9 +31,9 @@ use tonic::Status;
 
 use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
-use crate::pins::Pin;
+use crate::node::pins::Pin;
+use crate::node::transfer::ByteRateLimiter;
 use crate::service::leader_read_position;
-use crate::transfer::ByteRateLimiter;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
 const READ_BATCH_BYTES: usize = 1 << 20;

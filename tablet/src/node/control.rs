@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::ids::{Incarnation, PartitionKey, TableId};
 
 use super::Node;
-use crate::disk::{Fences, HostedTable};
+use crate::directory::files::{Fences, HostedTable};
 
 /// The number of answered heartbeats that repeat the confirmation of a drop, enough for the nameserver leader to have
 /// received it.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant**: deleted data exists elsewhere, unless a user dropped the table. Callers ensure this, and
 //! [`DeletionProof::check`] asserts it even in production: the process exits rather than delete what may be the only copy. (The
-//! log itself is only trimmed where snapshots cover its entries; see [`retain`](super::retain).)
+//! log itself is only trimmed where snapshots cover its entries; see [`retain`](crate::background::retain).)
 
 use std::io;
 
@@ -14,7 +14,7 @@ use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::{Node, Section, Shard};
-use crate::waiters::fail_waiters;
+use crate::admission::waiters::fail_waiters;
 
 /// The evidence that a replica's data may be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ pub(crate) enum DeletionProof {
 
 impl DeletionProof {
     /// Panics if deleting the replica would lose entries.
-    pub(super) fn check(self, shard: &Shard, key: PartitionKey) {
+    pub(crate) fn check(self, shard: &Shard, key: PartitionKey) {
         let last = shard.last(key).unwrap_or_default();
         assert!(
             matches!(self, Self::Dropped) || matches!(self, Self::PreservedUpTo(to) if last <= to),

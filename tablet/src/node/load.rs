@@ -87,7 +87,7 @@ impl Node {
     }
 
     /// Rebuilds the store of a replica whose applied entries were truncated.
-    pub(super) fn rebuild_store(&self, key: PartitionKey) {
+    pub(crate) fn rebuild_store(&self, key: PartitionKey) {
         let found = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);

@@ -20,23 +20,16 @@
 //! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
 //!   else.
 
-mod budget;
+pub(crate) mod context;
 mod control;
 mod discard;
-mod flush;
-mod install;
+pub(crate) mod lifecycle;
 mod load;
-mod lost_found;
-mod merge;
-mod merge_now;
-mod prune;
-pub(crate) mod restored;
-mod retain;
-mod section;
+pub mod pins;
 mod shard;
-mod snapshot;
-mod snapshot_policy;
-mod snapshot_priority;
+pub mod time;
+pub mod transfer;
+pub(crate) mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,35 +55,33 @@ use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::lifecycle::Lifecycle;
+use self::pins::Pins;
+use self::time::ClusterTime;
+use self::transfer::Transfers;
+use self::workers::RecentWrites;
+use crate::admission::backpressure::Backpressure;
 use crate::admission::{Quotas, RejectedTables, WriteActivity};
-use crate::backpressure::Backpressure;
+use crate::background::budget::SnapshotBudget;
+use crate::background::merge::Merges;
+use crate::background::snapshot_priority;
+use crate::background::sync_latency::SyncLatency;
 use crate::config::Config;
-use crate::disk::Files;
-use crate::level::{DirectoryLevel, RaiseError};
-use crate::lifecycle::Lifecycle;
-use crate::pins::Pins;
-use crate::read_latency::ReadLatencies;
-use crate::replicate::SilenceTimers;
+use crate::directory::files::Files;
+use crate::directory::level::{DirectoryLevel, RaiseError};
+use crate::replication::stream::SilenceTimers;
 use crate::service::LargeKeys;
+use crate::service::read_latency::ReadLatencies;
 use crate::standby::Sites;
-use crate::sync_latency::SyncLatency;
-use crate::time::ClusterTime;
-use crate::transfer::Transfers;
-use crate::workers::RecentWrites;
-use budget::SnapshotBudget;
-use merge::Merges;
 
+pub use self::context::Section;
 pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
-pub(crate) use lost_found::PeerLog;
-pub(crate) use merge::MergePlan;
-pub use section::Section;
 pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
-pub(crate) use snapshot::SnapshotError;
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
-const SECTION_TIME_LIMIT: Duration = Duration::from_millis(1);
+pub(crate) const SECTION_TIME_LIMIT: Duration = Duration::from_millis(1);
 
 /// The shared state of a running tablet.
 pub struct Node {
@@ -179,14 +170,14 @@ pub struct Node {
     /// Notified when the memtables exceed their limit.
     pub(crate) flush_needed: Notify,
     /// Parts of the log that must be kept (R29).
-    pins: Pins,
+    pub(crate) pins: Pins,
     shards: Vec<Mutex<Shard>>,
     /// One per shard, notified when a critical section has deferred work.
     deferred_work: Vec<Notify>,
     control: Mutex<Control>,
     directory_level: DirectoryLevel,
     /// The write budget for automatic full snapshots and for merges.
-    budget: Mutex<SnapshotBudget>,
+    pub(crate) budget: Mutex<SnapshotBudget>,
     conns: AtomicU64,
     /// The tablet's id; 0 until it is registered.
     tablet: AtomicU32,
@@ -525,7 +516,7 @@ impl Node {
             incarnation: self.incarnation,
             options: table.options,
             timing: self.config.timing,
-            creation_time: crate::pacing::creation_time(table.partition_num),
+            creation_time: crate::nameserver::pacing::creation_time(table.partition_num),
         }
     }
 
@@ -543,6 +534,3 @@ impl Node {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -18,8 +18,8 @@ use stela_shard::shard as common;
 use stela_types::ids::{Offset, PartitionKey, TableId};
 use tokio::sync::Notify;
 
-use crate::batch_queue::BatchQueue;
-use crate::directives::RemovalOrder;
+use crate::admission::batch_queue::BatchQueue;
+use crate::nameserver::directives::RemovalOrder;
 use crate::replica::LocalReplica;
 
 /// Returns the index of the shard that owns a partition.
@@ -37,7 +37,7 @@ pub type Incoming = common::Incoming<BatchQueue<LeaderOutbox>>;
 /// The state of a shard.
 pub struct Shard {
     /// The state used by the replication logic in `stela_shard`.
-    pub(super) common: common::Shard<LocalReplica>,
+    pub(crate) common: common::Shard<LocalReplica>,
     /// Replicas of unknown tables. They are kept and reported, but never served (R37).
     pub orphans: BTreeMap<PartitionKey, RecoveredReplica>,
     /// Replicas with changes that have not been reported to the nameserver.
@@ -53,7 +53,7 @@ pub struct Shard {
     /// Replicas whose store must be rebuilt.
     pub(crate) needs_rebuild: BTreeSet<PartitionKey>,
     /// Disk reads for which replicas are waiting, and which have not been started.
-    pub(super) pending_reads: Vec<(PartitionKey, Box<PendingRead>)>,
+    pub(crate) pending_reads: Vec<(PartitionKey, Box<PendingRead>)>,
     /// Time spent waiting for this shard's lock.
     pub(crate) lock_waits: Histogram,
     /// Time spent holding this shard's lock.
@@ -61,11 +61,11 @@ pub struct Shard {
     /// Write latency from admission to acknowledgement.
     pub(crate) writes: Histogram,
     /// When the current critical section should end.
-    pub(super) section_deadline: Instant,
+    pub(crate) section_deadline: Instant,
     /// When the current critical section started.
     pub(crate) section_start: Instant,
     /// Whether the last append to the log failed.
-    pub(super) append_failing: bool,
+    pub(crate) append_failing: bool,
 }
 
 impl Deref for Shard {
@@ -89,7 +89,7 @@ pub struct LockedShard<'a> {
 }
 
 impl<'a> LockedShard<'a> {
-    pub(super) fn new(shard: &'a Mutex<Shard>) -> Self {
+    pub(crate) fn new(shard: &'a Mutex<Shard>) -> Self {
         if let Some(shard) = shard.try_lock() {
             return Self { shard, since: Instant::now() };
         }
@@ -171,7 +171,7 @@ impl Shard {
     }
 
     /// Returns the position from which each replica needs the log.
-    pub(super) fn needed_log_positions(
+    pub(crate) fn needed_log_positions(
         &self,
     ) -> impl Iterator<Item = (PartitionKey, Position)> + '_ {
         let here = self.partitions.iter().filter_map(|(key, p)| Some((*key, p.needs_log_from()?)));
@@ -180,7 +180,7 @@ impl Shard {
     }
 
     /// Returns the lowest log position from which entries are being sent to followers.
-    pub(super) fn shipped_from(&self) -> Option<Position> {
+    pub(crate) fn shipped_from(&self) -> Option<Position> {
         let ships = self.outgoing.values().flat_map(|o| &o.ships);
         ships
             .filter_map(|(key, ship)| {

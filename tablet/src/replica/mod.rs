@@ -9,6 +9,7 @@
 
 mod appended_rules;
 pub mod disk_wait;
+pub(crate) mod partition_load;
 pub mod snapshots;
 
 use std::cell::Cell;
@@ -38,12 +39,12 @@ use tokio::sync::Notify;
 
 use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
+use self::partition_load::WorkCounter;
 use self::snapshots::SnapshotState;
-use crate::batch_queue::BatchQueue;
+use crate::admission::batch_queue::BatchQueue;
+use crate::admission::waiters::Waiter;
 use crate::node::ReceivedRecord;
-use crate::partition_load::WorkCounter;
 use crate::standby::RemoteState;
-use crate::waiters::Waiter;
 
 /// One replica on this tablet.
 pub struct LocalReplica {

@@ -29,9 +29,9 @@ use tokio::time::Instant;
 
 use super::lost::encode_delete;
 use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
+use super::read_latency::ReadKind;
 use super::requests::REPLY_COPIES;
 use crate::node::Node;
-use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);

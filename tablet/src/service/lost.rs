@@ -9,8 +9,8 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
-use crate::disk::Files;
-use crate::lost::{
+use crate::directory::files::Files;
+use crate::directory::lost_found::{
     LostEntry, Origin, SavedName, SavedSnapshot, TailFileName, TailReadOutcome, directory,
 };
 

@@ -3,9 +3,12 @@
 mod backfill;
 mod cancellation;
 mod changes;
+pub mod http;
 mod large_reads;
 mod lost;
+pub(crate) mod metrics;
 mod read;
+pub(crate) mod read_latency;
 mod read_position;
 mod replica;
 mod requests;
@@ -36,18 +39,18 @@ use tokio::sync::{Semaphore, oneshot};
 use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::large_reads::LargeKeys;
 use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
-pub(crate) use self::read_position::leader_read_position;
+use crate::admission::waiters::{Caller, rejected_write_reply};
 use crate::backup;
-use crate::disk::Files;
+use crate::directory::files::Files;
+use crate::nameserver::removal;
 use crate::node::Node;
-use crate::rebuild;
-use crate::removal;
-use crate::replicate;
-use crate::waiters::{Caller, rejected_write_reply};
+use crate::replication::{rebuild, stream};
 use crate::write::{self, Inbox};
+
+pub(crate) use self::large_reads::LargeKeys;
+pub(crate) use self::read_position::leader_read_position;
 
 /// The maximum size of a client message: one request plus others batched with it.
 const MAX_REQUEST_BYTES: usize = limits::REQUEST + (5 << 20);
@@ -106,7 +109,7 @@ pub struct Service {
 
 impl Service {
     /// Checks whether this tablet's replicas are in sync and it is not stopping.
-    pub(crate) fn readiness(&self) -> Result<(), crate::lifecycle::NotReady> {
+    pub(crate) fn readiness(&self) -> Result<(), crate::node::lifecycle::NotReady> {
         self.node.lifecycle.readiness()
     }
 
@@ -161,8 +164,8 @@ impl Service {
     #[must_use]
     pub fn replication(&self) -> ReplicationServer<Self> {
         ReplicationServer::new(self.clone())
-            .max_decoding_message_size(replicate::MAX_PEER_MESSAGE_BYTES)
-            .max_encoding_message_size(replicate::MAX_PEER_MESSAGE_BYTES)
+            .max_decoding_message_size(stream::MAX_PEER_MESSAGE_BYTES)
+            .max_encoding_message_size(stream::MAX_PEER_MESSAGE_BYTES)
     }
 
     /// Appends the tablet's metrics to `text`.
@@ -458,7 +461,7 @@ impl Replication for Service {
         &self,
         request: Request<Streaming<ToFollower>>,
     ) -> Result<Response<tonic::codegen::BoxStream<ToLeader>>, Status> {
-        let answers = replicate::serve(self.node.clone(), request.into_inner()).await?;
+        let answers = stream::serve(self.node.clone(), request.into_inner()).await?;
         Ok(Response::new(boxed(answers)))
     }
 

@@ -26,10 +26,10 @@ use stela_types::{route, schema, wire};
 use tokio::sync::futures::OwnedNotified;
 
 use super::large_reads::{MAX_SMALL_REPLY_BYTES, SmallRead};
+use super::read_latency::ReadKind;
+use crate::node::workers::WorkerPermit;
 use crate::node::{Node, Shard};
-use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
-use crate::workers::WorkerPermit;
 use crate::write::code_of;
 
 /// How long a read waits for a read permit, or for the leader to start serving.
@@ -88,7 +88,7 @@ pub(super) trait Read {
     }
 
     /// Returns whether the read examines many more rows than it returns, and so runs on one of the
-    /// [workers](crate::workers).
+    /// [workers](crate::node::workers).
     fn is_long(&self) -> bool {
         false
     }

@@ -11,8 +11,8 @@ use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
 
 use super::read::{self, Read, ReplyMetadata};
+use super::read_latency::ReadKind;
 use crate::node::Node;
-use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 
 /// A request for the read position. It may refer to a dropped table.

@@ -19,10 +19,10 @@ use stela_types::schema::limits;
 use stela_types::wire::Malformed;
 
 use super::read::{Read, ReplyMetadata, SessionRead, check_key, split_outcome};
+use super::read_latency::ReadKind;
 use crate::node::Node;
-use crate::read_latency::ReadKind;
+use crate::node::workers::with_pause;
 use crate::replica::LocalReplica;
-use crate::workers::with_pause;
 
 /// The maximum size of a scan reply. The client fetches the rest with further requests.
 const SCAN_BYTES: usize = 4 << 20;

@@ -23,11 +23,11 @@ use tonic::Status;
 use super::cancellation::WaitingReads;
 use super::large_reads::MAX_SMALL_REPLY_BYTES;
 use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
+use super::read_latency::{READ_KIND_COUNT, ReadKind};
 use super::{MAX_WATCHERS, watch_rows};
-use crate::batch_queue::BatchQueue;
+use crate::admission::batch_queue::BatchQueue;
+use crate::admission::waiters::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
-use crate::read_latency::{READ_KIND_COUNT, ReadKind};
-use crate::waiters::{Answers, Caller, rejected_write_reply};
 use crate::write::{Inbox, Request, submit};
 
 /// The memory that a waiting read takes besides its request.

@@ -7,8 +7,8 @@ use stela_types::schema::Index;
 use stela_types::wire;
 
 use crate::node::Node;
+use crate::node::transfer::TransferProgress;
 use crate::replica::LocalReplica;
-use crate::transfer::TransferProgress;
 
 /// Returns the status of the local replicas that match the request. Hidden tables are included only if the request
 /// names their ID.

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use prost::Message;
 use stela_golden::{assert_golden_round_trip, since_level};
 use stela_proto::replication::FetchChunk;
-use stela_proto::standby::{self as pb, partition_data::Offer};
+use stela_proto::standby as pb;
+use stela_proto::standby::partition_data::Offer;
 use stela_standby::history::History;
 use stela_types::ids::Offset;
 
 use super::compression::{compress, decompress};
-use crate::released::{FILE, STREAM, markers};
+use crate::tests::released::{FILE, STREAM, markers};
 
 fn history() -> History {
     markers(4).history(STREAM, Offset(1 << 33))

@@ -35,9 +35,13 @@ use super::compression::decompress;
 use super::fetch::connect;
 use super::leader::Leader;
 use super::repair;
-use crate::node::{Node, PeerLog, Section, SnapshotError};
-use crate::rebuild::{self, Chunks, FileRequest, RebuildError, Sender, Source, blocking};
+use crate::background::lost_found::PeerLog;
+use crate::background::snapshot::SnapshotError;
+use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
+use crate::replication::rebuild::{
+    self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
+};
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ use stela_types::wire::Malformed;
 use tokio::sync::Semaphore;
 
 use super::retention::LogRetention;
+use crate::node::transfer::{ByteRateLimiter, MAX_CONCURRENT_TRANSFERS};
 use crate::replica::LocalReplica;
-use crate::transfer::{ByteRateLimiter, MAX_CONCURRENT_TRANSFERS};
 
 /// The primary's partitions that a standby fetches.
 #[derive(Default)]

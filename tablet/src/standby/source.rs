@@ -27,7 +27,7 @@ use super::compression::{MAX_MESSAGE_BYTES, compress};
 use super::leader::Leader;
 use super::verify;
 use crate::node::{Node, Section, Shard};
-use crate::rebuild::{FileRequest, OutgoingFile};
+use crate::replication::rebuild::{FileRequest, OutgoingFile};
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
 const MAX_PARTITION_BYTES: usize = 1 << 20;

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::append::with_leader;
 use super::fetch::{connect, fetch_history};
 use crate::node::Node;
-use crate::pins::Pin;
+use crate::node::pins::Pin;
 
 /// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
 const MAX_ATTEMPTS: u32 = 20;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use stela_common::fs::{Disk, Op, Recorder, read, write};
 use stela_proto::tablet as pb;
 use stela_tablet::Config;
-use stela_tablet::inspect::{Item, inspect, inspect_on};
+use stela_tablet::directory::inspect::{Item, inspect, inspect_on};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

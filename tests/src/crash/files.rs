@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{self, Disk, Op, Recorder};
-use stela_tablet::disk::{Fences, Files, HostedTable, Identity};
+use stela_tablet::directory::files::{Fences, Files, HostedTable, Identity};
 use stela_types::ids::{Incarnation, PartitionId, TableId};
 use stela_types::schema::Table;
 

@@ -5,7 +5,7 @@ use stela_client::Client;
 use stela_client::secure::Channel;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{LostEntry, LostFile, LostKind, LostReadRequest, LostRow};
-use stela_tablet::lost::SavedName;
+use stela_tablet::directory::lost_found::SavedName;
 use stela_types::schema::Table;
 use stela_types::{row, wire};
 

@@ -46,7 +46,7 @@ impl Size {
 #[derive(Clone, Copy)]
 pub(super) struct Conditions {
     pub(super) now: Instant,
-    /// The number of the current [period](super::window::PERIOD_MS).
+    /// The number of the current [period](super::congestion::PERIOD_MS).
     pub(super) period: u64,
     /// Whether several tables are active, so that their windows apply.
     pub(super) is_shared: bool,

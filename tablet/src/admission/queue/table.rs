@@ -11,7 +11,7 @@ use stela_types::schema::Ack;
 
 use super::partition::{PartitionQueue, Progress};
 use super::{Batch, Conditions, Flight, Size};
-use crate::admission::window::Window;
+use crate::admission::congestion::Window;
 
 /// The bytes that a table may take per turn. A larger write is paid for by skipping turns.
 const QUANTUM_BYTES: isize = 64 << 10;

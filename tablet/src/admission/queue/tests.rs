@@ -7,7 +7,7 @@ use stela_common::clock::ms;
 
 use super::partition::{MIN_WINDOW_USAGE_BYTES, STALL_TIMEOUT, STUCK_TIMEOUT};
 use super::*;
-use crate::admission::window::{MIN_WINDOW_BYTES, PERIOD_MS};
+use crate::admission::congestion::{MIN_WINDOW_BYTES, PERIOD_MS};
 
 const BULK_BYTES: usize = 4 * MIN_WINDOW_BYTES;
 

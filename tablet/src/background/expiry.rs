@@ -1,0 +1,179 @@
+//! Removes expired rows identically on every replica.
+//!
+//! From format level 5, the leader logs `rules` for entire indexes, and each replica frees their rows on its own.
+//!
+//! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
+//! [`entry`](stela_engine::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
+//! skew nor a reverted TTL change makes replicas diverge.
+//!
+//! Until format level 2 is active, other tablets may not understand these entries, so each replica removes rows
+//! independently, as in the first release.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stela_engine::entry::{ExpiryRange, Writer};
+use stela_engine::format::{EXPIRY_RULES_LEVEL, Format, LOGGED_EXPIRY_LEVEL};
+use stela_engine::write::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
+use stela_shard::batch::PendingWork;
+use stela_types::ids::{Offset, PartitionKey};
+
+use crate::node::{Node, Section};
+use crate::replica::LocalReplica;
+use crate::write::{expiry_rules, write_internal_entry};
+
+/// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
+const SCAN_PAUSE_FACTOR: u32 = 20;
+/// How long a scan waits for its entry to be applied before it gives up on the replica, and how often it checks.
+const APPLY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Selects which replica decides that rows have expired.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExpiryMode {
+    /// The leader, for all replicas.
+    Leader,
+    /// Each replica decides independently.
+    Local,
+}
+
+fn expiry_mode(node: &Node, p: &LocalReplica) -> ExpiryMode {
+    let may_log = node.level() >= LOGGED_EXPIRY_LEVEL && node.config.data_format != Format::Plain;
+    if may_log || p.store.has_runs() { ExpiryMode::Leader } else { ExpiryMode::Local }
+}
+
+/// Periodically scans for expired rows until the node stops.
+pub async fn run_expiry_scans(node: Arc<Node>) {
+    let mut pause = node.config.sweep;
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = tokio::time::sleep(pause) => {}
+        }
+        let mut took = Duration::ZERO;
+        for key in node.keys() {
+            if node.level() >= EXPIRY_RULES_LEVEL {
+                took += expiry_rules::sweep(&node, key).await;
+                continue;
+            }
+            let mut from = Some(ExpiryCursor::default());
+            while let Some(at) = from {
+                let began = Instant::now();
+                from = scan_step(&node, key, at).await;
+                took += began.elapsed();
+                tokio::task::yield_now().await;
+            }
+        }
+        pause = node.config.sweep.max(took * SCAN_PAUSE_FACTOR);
+    }
+}
+
+/// Scans one range of a replica and expires its rows. Returns the cursor to resume from, or `None` when the scan is
+/// over.
+pub(crate) async fn scan_step(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    at: ExpiryCursor,
+) -> Option<ExpiryCursor> {
+    let now = node.time.now();
+    let scan = node.with_section(key, |section| {
+        // A standby receives the primary's expiry entries.
+        let p = section.shard.partitions.get_mut(&key).filter(|p| !node.sites.is_standby_of(p))?;
+        // Do not start a new scan until the expiry entries of the previous scan have been applied.
+        if expiry_mode(node, p) == ExpiryMode::Leader
+            && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
+        {
+            return None;
+        }
+        let step = p.store.find_expired(at, now);
+        if let ExpiryStep::Scanned(range, _) = &step {
+            remove(node, p, key, &mut section.work, range.as_slice(), now);
+        }
+        Some(step)
+    });
+    match scan? {
+        ExpiryStep::Scanned(_, next) => next,
+        ExpiryStep::Deferred(scan) => scan_runs(node, key, scan, now).await,
+    }
+}
+
+/// Performs a step that reads runs. Its entry is applied before the scan continues, so that writes never queue behind
+/// many of them.
+async fn scan_runs(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    scan: RunExpiryScan,
+    now: u64,
+) -> Option<ExpiryCursor> {
+    let rebuilt = node.shard(key).partitions.get(&key)?.rebuild_count;
+    let (range, next) = match tokio::task::spawn_blocking(move || scan.run()).await.ok()? {
+        Ok(found) => found,
+        Err(error) => {
+            node.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
+            return None;
+        }
+    };
+    let Some(range) = range else { return Some(next) };
+    node.with_section(key, |section| {
+        let p = section.shard.partitions.get_mut(&key)?;
+        // The TTL may have been raised or disabled during the step.
+        let index = p.store.table().indexes.get(usize::from(range.index))?;
+        let is_current = p.store.expires() && index.retention() == range.ttl;
+        is_current.then(|| remove(node, p, key, &mut section.work, &[range], now))
+    })?;
+    let deadline = Instant::now() + APPLY_WAIT_TIMEOUT;
+    while !has_applied_own_entries(node.shard(key).partitions.get(&key)?) {
+        if Instant::now() >= deadline || node.stop.is_cancelled() {
+            return None;
+        }
+        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
+    }
+    Some(next)
+}
+
+pub(crate) fn has_applied_own_entries(p: &LocalReplica) -> bool {
+    p.last_own_entry == Offset(0) || p.last_own_entry <= p.applied
+}
+
+/// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
+pub fn remove_surplus(section: &mut Section<'_>) {
+    let Section { node, shard, work } = section;
+    for (key, p) in &mut shard.partitions {
+        let parts = p.store.take_overfull_keys();
+        if parts.is_empty() {
+            continue;
+        }
+        if node.level() >= EXPIRY_RULES_LEVEL {
+            expiry_rules::trim_overfull_keys(node, p, *key, work, &parts);
+        } else {
+            remove(node, p, *key, work, &parts, node.time.now());
+        }
+    }
+}
+
+fn remove(
+    node: &Node,
+    p: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+    parts: &[ExpiryRange],
+    now: u64,
+) {
+    if parts.is_empty() || p.health.is_suspended() {
+        return;
+    }
+    // The level may have risen during a scan. Entries for ranges must not follow rules, whose rows only some replicas
+    // still store.
+    if node.level() >= EXPIRY_RULES_LEVEL {
+        return;
+    }
+    match expiry_mode(node, p) {
+        ExpiryMode::Local => parts.iter().for_each(|part| p.store.expire(part, now)),
+        ExpiryMode::Leader if p.core.serving() => {
+            let mut writer = Writer::expiry(now);
+            parts.iter().for_each(|part| writer.expiry_range(part));
+            write_internal_entry(node, p, key, work, writer.finish());
+        }
+        ExpiryMode::Leader => {}
+    }
+}

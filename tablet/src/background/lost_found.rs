@@ -1,0 +1,293 @@
+//! Saves the data that a replica has and its leader lacks in `lost+found`, before the replica is deleted or replaced.
+//!
+//! Entries that are still in the log are saved as records, each file with its [`Origin`]. If the divergence starts
+//! before the log does, the snapshot is saved too, as a hard link, so that the replica stays intact until it is
+//! deleted. When in doubt, more is saved: for a corrupt replica, everything that the leader is not known to have.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use stela_common::fs::{self, SyncReason};
+use stela_engine::entry::{Content, Entry, hash};
+use stela_engine::recovery::offset_index::{OffsetIndex, read_entries};
+use stela_engine::snapshot::skipped_puts::SkippedPuts;
+use stela_engine::snapshot::{Snapshot, SnapshotFile, files};
+use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::schema::Table;
+
+use crate::directory::lost_found::{ORIGIN_LEVEL, Origin, SavedName, SharedPut};
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
+/// Approximate size of one file of saved records.
+pub(crate) const SAVED_FILE_BYTES: usize = 16 << 20;
+/// The number of entries before a divergence that are searched for a put.
+const MAX_SHARED_PUT_DISTANCE: usize = 64;
+
+/// A summary of the entries that another replica has.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerLog {
+    /// The other replica has all local entries up to this offset.
+    pub common: Offset,
+    /// The epoch history of the other replica's log.
+    pub epochs: Epochs,
+    /// The last offset in the other replica's log.
+    pub last: Offset,
+    /// The other replica's runs that have just been added to the partition's directory.
+    pub own_runs: Vec<PathBuf>,
+}
+
+impl PeerLog {
+    /// Returns whether the other replica has an entry. Equal offset and epoch imply equal logs up to that entry.
+    fn has(&self, offset: Offset, epoch: Epoch) -> bool {
+        let same = || offset <= self.last && self.epochs.epoch_at(offset) == epoch;
+        offset <= self.common || same()
+    }
+}
+
+/// The state of an intact replica, captured under the shard lock.
+struct IntactReplica {
+    last: Offset,
+    epochs: Epochs,
+    offset_index: OffsetIndex,
+    snapshot: Option<Arc<Snapshot>>,
+}
+
+impl IntactReplica {
+    /// Returns whether the snapshot shows that no entry up to `common` has rows. An offset of 0 proves nothing, because
+    /// it also stands for an unknown point of divergence.
+    fn has_only_markers_up_to(&self, common: Offset, table: &Table) -> bool {
+        let Some((snapshot, stream)) = self.snapshot.as_ref().zip(table.stream) else {
+            return false;
+        };
+        let markers =
+            snapshot.header().markers.of(stream).partition_point(|(offset, _)| *offset <= common);
+        markers > 0 && markers as u64 == common.0
+    }
+}
+
+impl Node {
+    /// Saves the local entries that the other replica lacks, and returns the last local offset. The caller must hold
+    /// [`Node::snapshots`], and nothing may write to the replica.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the disk is full; the replica must then be kept. A retry saves nothing twice.
+    pub(crate) fn save_divergent_data(
+        &self,
+        key: PartitionKey,
+        peer: &PeerLog,
+    ) -> io::Result<Offset> {
+        let _pin = self.pin(self.log.start());
+        let (last, intact, origin) = {
+            let shard = self.shard(key);
+            let p = shard.partitions.get(&key);
+            if let Some(loading) = p.and_then(|p| p.loading()) {
+                return Err(io::Error::other(loading.refusal().text));
+            }
+            let intact = p.filter(|p| p.health.is_intact()).map(|p| IntactReplica {
+                last: p.last(),
+                epochs: p.entries.epochs.clone(),
+                offset_index: p.entries.offset_index.clone(),
+                snapshot: p.store.snapshot().cloned(),
+            });
+            (shard.last(key).unwrap_or_default(), intact, p.and_then(|p| self.origin_of(p)))
+        };
+        match intact {
+            Some(copy) => match self.save_entries(key, &copy, peer, origin.clone()) {
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
+                    self.save_corrupt_replica(key, peer, origin.as_ref())?;
+                }
+                saved => saved?,
+            },
+            None => self.save_corrupt_replica(key, peer, origin.as_ref())?,
+        }
+        Ok(last)
+    }
+
+    /// Returns the origin for the files that a replica is about to save, or `None` below format level 5.
+    pub(crate) fn origin_of(&self, replica: &LocalReplica) -> Option<Origin> {
+        (self.level() >= ORIGIN_LEVEL).then(|| Origin {
+            save_id: rand::random::<u64>().max(1),
+            saved_at: stela_common::clock::wall_ms(),
+            table: replica.store.table().as_ref().clone(),
+            applied: replica.applied,
+            skipped_puts: replica.skipped_puts.clone(),
+            shares_no_rows: false,
+            shared_put: None,
+        })
+    }
+
+    /// Completes an origin for the entries after `common`, the last one that the other replica has too.
+    pub(crate) fn record_divergence(
+        &self,
+        origin: &mut Origin,
+        key: PartitionKey,
+        offset_index: &OffsetIndex,
+        common: Offset,
+    ) {
+        let put_at = |offset| {
+            let record =
+                read_entries(&self.log, offset_index, key, offset, offset, 0).ok()?.pop()?;
+            let Content::Rows(rows) = Entry::parse(record.body()).ok()?.content() else {
+                return None;
+            };
+            let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
+            let first = row.dimensions.find(|dimension| dimension.index == 0)?;
+            Some(SharedPut {
+                offset,
+                key_hash: hash(first.key),
+                ts: first.ts,
+                value_hash: hash(row.value),
+            })
+        };
+        if !origin.table.options.replace.is_nothing() {
+            let shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE);
+            origin.shared_put = shared.map(Offset).find_map(put_at);
+        }
+
+        origin.skipped_puts.forget_up_to(common);
+    }
+
+    /// Saves the entries of an intact replica after the last one that both replicas share.
+    fn save_entries(
+        &self,
+        key: PartitionKey,
+        copy: &IntactReplica,
+        peer: &PeerLog,
+        mut origin: Option<Origin>,
+    ) -> io::Result<()> {
+        let common = copy.epochs.common_point(copy.last, &peer.epochs, peer.last);
+        let common = common.max(peer.common);
+        let first = common.next();
+        if first > copy.last {
+            return Ok(());
+        }
+
+        if let Some(origin) = &mut origin {
+            self.record_divergence(origin, key, &copy.offset_index, common);
+            origin.shares_no_rows = copy.has_only_markers_up_to(common, &origin.table);
+        }
+        let origin = origin.as_ref();
+
+        let readable = copy.offset_index.first().unwrap_or(copy.last.next());
+        let mut next = first.max(readable);
+        if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
+            self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
+            // Each row is saved once, unless the tablet may return to a version that reads only the records.
+            if self.level() >= ORIGIN_LEVEL {
+                next = next.max(snapshot.header().offset.next());
+            }
+        }
+
+        while next <= copy.last {
+            let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
+            let found =
+                read_entries(&self.log, &copy.offset_index, key, next, copy.last, SAVED_FILE_BYTES);
+            let found = found.map_err(corrupt)?;
+            let Some(end) = found.last() else { break };
+            let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
+            self.save_records(key, end.epoch(), (next, end.offset()), &raw, origin)?;
+            next = end.offset().next();
+        }
+        Ok(())
+    }
+
+    /// Saves all records and snapshots of a corrupt replica, except those that the other replica has.
+    fn save_corrupt_replica(
+        &self,
+        key: PartitionKey,
+        peer: &PeerLog,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        self.save_matching_entries(key, self.log.start(), origin, |offset, epoch| {
+            !peer.has(offset, epoch)
+        })?;
+        let (mut unknown, runs) = files::list_except(&self.files.snapshots_of(key), None)?;
+        unknown.retain(|path| {
+            let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
+            // An unreadable snapshot may hold entries that exist nowhere else.
+            let known = SnapshotFile::open(self.files.disk(), path)
+                .is_ok_and(|s| peer.has(s.header().offset, s.header().last_epoch));
+            !unfinished && !known
+        });
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        let runs = runs.iter().filter(|run| !peer.own_runs.contains(run));
+        self.save_snapshot_files(key, runs.chain(&unknown).map(PathBuf::as_path), origin)
+    }
+
+    /// Saves the raw records from offset `first` to `last` as one file.
+    pub(crate) fn save_records(
+        &self,
+        key: PartitionKey,
+        epoch: Epoch,
+        (first, last): (Offset, Offset),
+        raw: &[u8],
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        // Leave a quarter of the disk reserve for other files. Puts are rejected well before this point.
+        if self.free_disk_bytes() < self.config.disk_reserve / 4 + raw.len() as u64 {
+            let text =
+                "lost+found has no space for entries that only this copy has: free disk space";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+        }
+        let path = self.files.save_tail(key, epoch, first, last, raw, origin)?;
+        tracing::warn!(%key, %first, %last, file = %path.display(), "entries were saved in lost+found");
+        Ok(())
+    }
+
+    /// Saves runs and the snapshots that follow them. A run gets an origin too, because it may outlive its manifest.
+    fn save_snapshot_files<'a>(
+        &self,
+        key: PartitionKey,
+        mut paths: impl Iterator<Item = &'a Path>,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        // A snapshot has only rows that were stored, so the outcomes of puts would merely take space.
+        let origin = origin.map(|origin| Origin {
+            skipped_puts: SkippedPuts::after(origin.applied),
+            ..origin.clone()
+        });
+        let _incomplete = self.files.lock_saved_runs();
+        paths.try_for_each(|path| self.save_snapshot(key, path, origin.as_ref()))
+    }
+
+    /// Hard-links a snapshot or a run into `lost+found`.
+    fn save_snapshot(
+        &self,
+        key: PartitionKey,
+        path: &Path,
+        origin: Option<&Origin>,
+    ) -> io::Result<()> {
+        let (disk, dir) = (self.files.disk(), self.files.lost_and_found());
+        let name = format!("{key}_{}", path.file_name().unwrap_or_default().to_string_lossy());
+        let kept = dir.join(&name);
+        fs::create_dir_all(disk, &dir)?;
+        if let Some((name, origin)) = SavedName::parse(&name).zip(origin) {
+            self.files.set_origin(&name, origin)?;
+        }
+
+        match disk.link(path, &kept) {
+            // An earlier attempt created the link; snapshot names are never reused.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            // Some file systems have no hard links. After a rename, a crash before the replica is deleted leaves it
+            // without its snapshot, and thus corrupt.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied
+                ) =>
+            {
+                disk.rename(path, &kept)?;
+            }
+            linked => linked?,
+        }
+        disk.sync_dir(&dir, SyncReason::Replace)?;
+        tracing::warn!(%key, file = %kept.display(), "a snapshot with entries that the leader does not have was saved in lost+found");
+        Ok(())
+    }
+}

@@ -1,0 +1,331 @@
+//! Merges neighboring runs of an index while the partition keeps serving reads and writes.
+//!
+//! The merge reads the runs of the active manifest without holding a lock, and writes its output under a temporary name.
+//! It then writes a manifest at the same offset, in which the output replaces the inputs. Flushes continue meanwhile.
+//!
+//! **Invariants**
+//! * The inputs are removed only after the new manifest is active, so a crash or a full disk loses nothing.
+//! * A row that is removed from an input during the merge is dead in the output.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use stela_common::fs;
+use stela_engine::flush::{merge_runs, rows_removed_during_merge};
+use stela_engine::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::Table;
+
+use super::flush::new_run_id;
+use super::snapshot::{SnapshotError, SnapshotKind};
+use crate::node::Node;
+use crate::node::transfer::ByteRateLimiter;
+use crate::node::workers::{self, Priority};
+use crate::replica::LocalReplica;
+
+/// How long a merge works between two pauses.
+const WORK_SLICE: Duration = Duration::from_millis(10);
+/// The limit on one sleep, so that a merge notices soon that the tablet is stopping.
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// How many times as long as it has worked an optional merge pauses, while writes arrive and while a backup runs.
+const PAUSE_FACTOR_FOR_WRITES: u32 = 1;
+const PAUSE_FACTOR_FOR_BACKUP: u32 = 9;
+/// How often a finished merge checks whether the long entry that it waits for has been applied.
+const LONG_ENTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The state of a tablet's merges.
+pub(crate) struct Merges {
+    /// The partition and the ID of each run that a merge is reading. The lock may be taken while a shard is locked.
+    inputs: Mutex<BTreeSet<(PartitionKey, u64)>>,
+    rate_limit: ByteRateLimiter,
+    /// The number of backups to which optional merges yield the disk.
+    backups: AtomicU64,
+    /// The number of merges that are running.
+    pub(crate) running: AtomicU64,
+    /// The total size of the runs that merges have written.
+    pub(crate) written_bytes: AtomicU64,
+}
+
+impl Merges {
+    pub(crate) fn new(bytes_s: u64) -> Self {
+        Self {
+            inputs: Mutex::default(),
+            rate_limit: ByteRateLimiter::new(bytes_s),
+            backups: AtomicU64::new(0),
+            running: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns whether a merge is reading a run.
+    pub(crate) fn is_reading(&self, key: PartitionKey, run: u64) -> bool {
+        self.inputs.lock().contains(&(key, run))
+    }
+
+    /// Returns whether a merge is reading any run of a partition.
+    pub(crate) fn is_merging(&self, key: PartitionKey) -> bool {
+        self.inputs.lock().range((key, 0)..=(key, u64::MAX)).next().is_some()
+    }
+
+    /// Slows optional merges until the guard is dropped. They do not stop, because a backup can take hours.
+    pub(crate) fn yield_to_backup(&self) -> BackupGuard<'_> {
+        self.backups.fetch_add(1, Ordering::Relaxed);
+        BackupGuard(self)
+    }
+
+    /// Returns how long an optional merge pauses after it has worked for the time `worked`.
+    fn optional_pause(&self, worked: Duration, are_writes_expected: bool) -> Duration {
+        let factor = if self.backups.load(Ordering::Relaxed) > 0 {
+            PAUSE_FACTOR_FOR_BACKUP
+        } else if are_writes_expected {
+            PAUSE_FACTOR_FOR_WRITES
+        } else {
+            0
+        };
+        worked.min(MAX_PAUSE) * factor
+    }
+}
+
+/// Counts a backup as running until it is dropped.
+pub(crate) struct BackupGuard<'a>(&'a Merges);
+
+impl Drop for BackupGuard<'_> {
+    fn drop(&mut self) {
+        self.0.backups.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The inputs of a merge. No other merge reads them until the plan is dropped.
+pub(crate) struct MergePlan {
+    merges: Arc<Merges>,
+    key: PartitionKey,
+    index: usize,
+    inputs: Vec<Layer>,
+    table: Arc<Table>,
+    rebuilt: u64,
+    /// Whether the index has too many runs, in which case the merge does not pause for writes or backups.
+    pub(crate) is_required: bool,
+}
+
+impl MergePlan {
+    pub(crate) fn input_ids(&self) -> impl Iterator<Item = u64> {
+        self.inputs.iter().map(|layer| layer.file.id())
+    }
+}
+
+impl Drop for MergePlan {
+    fn drop(&mut self) {
+        let mut busy = self.merges.inputs.lock();
+        self.inputs.iter().for_each(|layer| _ = busy.remove(&(self.key, layer.file.id())));
+        self.merges.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The output of a merge, under its temporary name.
+pub(crate) struct MergeOutput<'a> {
+    plan: &'a MergePlan,
+    id: u64,
+}
+
+impl Node {
+    /// Reserves the runs at these positions in an index of the active manifest. Returns `None` if they do not exist, or
+    /// if another merge is reading one of them.
+    pub(crate) fn plan_merge(
+        &self,
+        key: PartitionKey,
+        index: usize,
+        runs: Range<usize>,
+    ) -> Option<MergePlan> {
+        let shard = self.shard(key);
+        let p = shard.partitions.get(&key)?;
+        let inputs = p.store.snapshot()?.runs().get(index)?.layers().get(runs)?.to_vec();
+        let mut busy = self.merges.inputs.lock();
+        let ids = || inputs.iter().map(|layer| (key, layer.file.id()));
+        if inputs.is_empty() || ids().any(|id| busy.contains(&id)) {
+            return None;
+        }
+        busy.extend(ids());
+        self.merges.running.fetch_add(1, Ordering::Relaxed);
+        let (merges, table) = (self.merges.clone(), p.store.table().clone());
+        let rebuilt = p.rebuild_count;
+        Some(MergePlan { merges, key, index, inputs, table, rebuilt, is_required: false })
+    }
+
+    /// Performs a merge. A replica whose runs turn out to be corrupt is quarantined.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the replica has changed so that the output is obsolete. The inputs then stay active.
+    pub(crate) async fn merge(self: &Arc<Self>, plan: MergePlan) -> Result<(), SnapshotError> {
+        let (key, rebuilt, plan) = (plan.key, plan.rebuilt, Arc::new(plan));
+        let (id, began) = (new_run_id(), Instant::now());
+        let path = files::merge_output(&self.files.snapshots_of(key), id);
+        let merged = async {
+            let (node, inputs, to) = (self.clone(), plan.clone(), path.clone());
+            let write = move || node.write_merged_run(&inputs, &to, id);
+            let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
+            if !plan.is_required {
+                self.await_long_entry(key).await?;
+            }
+
+            let priority = if plan.is_required { Priority::Normal } else { Priority::Low };
+            let plan = plan.clone();
+            let install =
+                move |node: &Self| node.install_merge(MergeOutput { plan: &plan, id }, priority);
+            self.with_snapshot_lock_at(priority, install).await?;
+            Ok(bytes)
+        };
+        let merged = merged.await;
+        if let Some(p) = self.shard(key).partitions.get_mut(&key) {
+            p.snapshots.has_merge_failed = matches!(merged, Err(SnapshotError::Disk(_)));
+        }
+        match merged {
+            Ok(bytes) => {
+                self.merges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+                let (runs, ms) = (plan.inputs.len(), began.elapsed().as_millis());
+                tracing::info!(%key, index = plan.index, runs, bytes, ms, "merged runs");
+                Ok(())
+            }
+            Err(error) => {
+                self.quarantine_if_unreadable(key, rebuilt, &error);
+                let disk = self.files.disk().clone();
+                // Best effort: the next start removes the file too.
+                let _ = tokio::task::spawn_blocking(move || disk.remove_file(&path)).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second time.
+    async fn await_long_entry(&self, key: PartitionKey) -> Result<(), SnapshotError> {
+        // A corrupt replica never finishes its entry.
+        let is_applying = |p: &LocalReplica| p.may_snapshot() && p.store.is_applying_long_entry();
+        while self.shard(key).partitions.get(&key).is_some_and(is_applying) {
+            self.check_not_stopping()?;
+            tokio::time::sleep(LONG_ENTRY_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces the inputs of a merge with its output. The caller holds [`Node::snapshots`].
+    fn install_merge(
+        &self,
+        output: MergeOutput<'_>,
+        priority: Priority,
+    ) -> Result<Offset, SnapshotError> {
+        let key = output.plan.key;
+
+        // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
+        let needs_flush =
+            |p: &LocalReplica| p.store.has_applied_long_entry() && p.store.has_changed_runs();
+        let is_flushed_first = self.shard(key).partitions.get(&key).is_some_and(needs_flush);
+        if is_flushed_first {
+            let flushed = self.snapshot(key, &SnapshotKind::Committed(priority));
+            if let Err(error) = flushed {
+                tracing::warn!(%key, %error, "no snapshot was made before a merge");
+            }
+        }
+
+        self.snapshot(key, &SnapshotKind::Merge(output))
+    }
+
+    /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.
+    fn write_merged_run(&self, plan: &MergePlan, path: &Path, id: u64) -> io::Result<u64> {
+        let check = self.write_check(self.snapshot_space_left());
+        let (slice_start, slice_bytes) = (Cell::new(Instant::now()), Cell::new(0));
+        let on_write = |bytes: usize| {
+            slice_bytes.set(slice_bytes.get() + bytes);
+            let worked = slice_start.get().elapsed();
+            if worked < WORK_SLICE {
+                return Ok(());
+            }
+            let mut pause = self.merges.rate_limit.reserve_now(slice_bytes.take());
+            if !plan.is_required {
+                let has_writes = self.recent_writes.are_expected(self.log.end(), Instant::now());
+                pause = pause.max(self.merges.optional_pause(worked, has_writes));
+            }
+            loop {
+                check()?;
+                if !self.shard(plan.key).partitions.contains_key(&plan.key) {
+                    return Err(io::Error::other(Refusal::from(Code::TableNotFound)));
+                }
+                if pause.is_zero() {
+                    slice_start.set(Instant::now());
+                    return Ok(());
+                }
+                std::thread::sleep(pause.min(MAX_PAUSE));
+                pause = pause.saturating_sub(MAX_PAUSE);
+            }
+        };
+        check()?;
+        let mut fill = |sink: &mut dyn io::Write| merge_runs(sink, &plan.table, &plan.inputs);
+        Ok(self.write_run(path, id, &on_write, &mut fill)?.file().bytes())
+    }
+
+    /// Gives the output of a merge its final name, which is added to `created`, and writes the manifest that follows
+    /// `active`.
+    pub(crate) fn write_merged_manifest(
+        &self,
+        MergeOutput { plan, id }: &MergeOutput<'_>,
+        (active, rebuilt): (Option<&Snapshot>, u64),
+        (header, path): (&Header, &Path),
+        created: &mut Vec<PathBuf>,
+    ) -> Result<Snapshot, SnapshotError> {
+        let obsolete = || SnapshotError::Aborted("the runs were replaced during the merge");
+        let active = active.filter(|_| rebuilt == plan.rebuilt).ok_or_else(obsolete)?;
+        let mut runs = active.runs().to_vec();
+        let index = runs.get_mut(plan.index).ok_or_else(obsolete)?;
+        let mut layers = index.layers().to_vec();
+        let are_inputs = |current: &[Layer]| {
+            current.iter().zip(&plan.inputs).all(|(a, b)| a.file.id() == b.file.id())
+        };
+        let start = layers.windows(plan.inputs.len()).position(are_inputs).ok_or_else(obsolete)?;
+        let replaced = start..start + plan.inputs.len();
+        let dead = rows_removed_during_merge(&plan.inputs, &layers[replaced.clone()]);
+        let dead = dead.map_err(io::Error::from)?;
+
+        let (disk, dir) = (self.files.disk(), self.files.snapshots_of(plan.key));
+        let run_path = files::run(&dir, *id);
+        created.push(run_path.clone());
+        disk.rename(&files::merge_output(&dir, *id), &run_path)?;
+        let output = Layer { file: Arc::new(RunFile::open(disk, &run_path, *id)?), dead };
+        layers.splice(replaced, (output.live_rows() > 0).then_some(output));
+        *index = IndexRuns::new(layers, index.keys);
+        let header = header.with_state_of(active.header());
+        self.write_manifest(&header, runs, path)
+    }
+
+    /// Removes the outputs of merges that a crash has interrupted. No merge may be running.
+    pub(crate) fn remove_unfinished_merges(&self) -> io::Result<()> {
+        let paths = files::list(&self.files.snapshots())?.into_values().flatten();
+        let mut unfinished = paths.filter(|path| files::is_merge_output(path));
+        unfinished.try_for_each(|path| fs::remove(self.files.disk(), &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_optional_merge_works_a_tenth_of_the_time_until_the_last_backup_ends() {
+        let merges = Merges::new(0);
+        let first = merges.yield_to_backup();
+        let second = merges.yield_to_backup();
+
+        drop(first);
+        assert_eq!(merges.optional_pause(WORK_SLICE, false), 9 * WORK_SLICE);
+        assert_eq!(merges.optional_pause(WORK_SLICE, true), 9 * WORK_SLICE);
+
+        drop(second);
+        assert_eq!(merges.optional_pause(WORK_SLICE, false), Duration::ZERO);
+        assert_eq!(merges.optional_pause(WORK_SLICE, true), WORK_SLICE);
+    }
+}

@@ -1,0 +1,171 @@
+//! Frees the space of a replica's removed rows at an operator's request, instead of when the policies find it worthwhile.
+//!
+//! Flushes mark all expired rows as dead. The runs that exist afterwards are each merged once, so the work ends even
+//! while writes add further runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stela_engine::snapshot::Layer;
+use stela_runs::{RunStats, choose_requested_merge};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionKey;
+use tokio::time::Instant;
+
+use super::merge::MergePlan;
+use super::snapshot::{SnapshotError, SnapshotKind};
+use crate::node::Node;
+use crate::replica::LocalReplica;
+use crate::write::expiry_rules;
+
+/// The interval at which a condition is checked again.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the work waits for the replica to apply its log. It then continues with the entries that are applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The number and the total size of a replica's runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct RunTotals {
+    pub(crate) runs: u64,
+    pub(crate) bytes: u64,
+}
+
+/// What is left to do in the runs of a replica.
+enum NextMerge {
+    Ready(MergePlan),
+    /// A background merge is reading a run.
+    Blocked,
+    Done,
+}
+
+fn saved_runs(replica: &LocalReplica) -> impl Iterator<Item = &Layer> {
+    let indexes = replica.store.snapshot().into_iter().flat_map(|snapshot| snapshot.runs());
+    indexes.flat_map(|runs| runs.layers())
+}
+
+impl Node {
+    /// Returns the totals of a replica's runs, which are 0 if it does not exist.
+    pub(crate) fn run_totals(&self, key: PartitionKey) -> RunTotals {
+        let shard = self.shard(key);
+        let mut totals = RunTotals::default();
+        for layer in shard.partitions.get(&key).into_iter().flat_map(saved_runs) {
+            totals.runs += 1;
+            totals.bytes += layer.file.file().bytes();
+        }
+        totals
+    }
+
+    /// Flushes a replica and merges its runs. If the future is dropped, the current flush or merge still completes.
+    ///
+    /// # Errors
+    /// Fails if the replica cannot make a snapshot or has no runs at its format level, or if a merge does not fit.
+    pub(crate) async fn merge_now(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
+        if !self.read_replica(key, |replica| self.uses_runs(replica))? {
+            let text = "the replica has no runs below format level 4: use makesnapshot";
+            return Err(Refusal::new(Code::LevelTooLow, text));
+        }
+
+        self.mark_expired_rows(key).await?;
+
+        let ids = |replica: &LocalReplica| saved_runs(replica).map(|run| run.file.id()).collect();
+        let mut pending: BTreeSet<u64> = self.read_replica(key, ids)?;
+        loop {
+            let plan = match self.next_requested_merge(key, &pending)? {
+                NextMerge::Ready(plan) => plan,
+                NextMerge::Blocked => {
+                    self.check_not_stopping()?;
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                NextMerge::Done => return Ok(()),
+            };
+            let inputs: Vec<u64> = plan.input_ids().collect();
+
+            // A merge that was dropped halfway would leave its output on the disk.
+            let node = self.clone();
+            let merged = tokio::spawn(async move { node.merge(plan).await }).await;
+            match merged.map_err(|_| Refusal::from(Code::NotServing))? {
+                Ok(()) => {}
+                // A concurrent flush has deleted some of the inputs, and the others are merged again.
+                Err(SnapshotError::Aborted(_)) if self.has_lost_run(key, &inputs)? => continue,
+                Err(error) => return Err(error.into()),
+            }
+            pending.retain(|id| !inputs.contains(id));
+        }
+    }
+
+    fn read_replica<T>(
+        &self,
+        key: PartitionKey,
+        read: impl FnOnce(&LocalReplica) -> T,
+    ) -> Result<T, Refusal> {
+        self.shard(key).partitions.get(&key).map(read).ok_or(Code::TableNotFound.into())
+    }
+
+    fn has_lost_run(&self, key: PartitionKey, ids: &[u64]) -> Result<bool, Refusal> {
+        self.read_replica(key, |replica| {
+            saved_runs(replica).filter(|run| ids.contains(&run.file.id())).count() < ids.len()
+        })
+    }
+
+    /// Flushes the replica until every row that has expired by now is dead in its runs.
+    async fn mark_expired_rows(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
+        expiry_rules::log_now(self, key);
+        let last = self.read_replica(key, LocalReplica::last)?;
+        let deadline = Instant::now() + APPLY_TIMEOUT;
+        while self.read_replica(key, |replica| replica.applied < last)? && Instant::now() < deadline
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        // A pass that is already running does not cover the newest rules, so it is finished first.
+        self.finish_trim_passes(key).await?;
+        self.with_snapshot_lock(move |node| node.snapshot(key, &SnapshotKind::Trim)).await?;
+        self.finish_trim_passes(key).await
+    }
+
+    async fn finish_trim_passes(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
+        while self.read_replica(key, |replica| replica.store.has_trim_pass())? {
+            self.make_snapshot(key).await?;
+        }
+        Ok(())
+    }
+
+    /// Plans the next merge of the runs whose IDs are `pending`.
+    fn next_requested_merge(
+        &self,
+        key: PartitionKey,
+        pending: &BTreeSet<u64>,
+    ) -> Result<NextMerge, Refusal> {
+        if self.merges.is_merging(key) {
+            return Ok(NextMerge::Blocked);
+        }
+
+        // The background merges need space too.
+        let spare_bytes = self.snapshot_space_left()() / 2;
+        let stats = |layer: &Layer| RunStats {
+            bytes: layer.file.file().bytes(),
+            dead_share: layer.dead_share(),
+            times: layer.run().times(),
+            is_busy: !pending.contains(&layer.file.id()),
+        };
+        let indexes: Vec<Vec<RunStats>> = self.read_replica(key, |replica| {
+            let indexes = replica.store.snapshot().into_iter().flat_map(|snapshot| snapshot.runs());
+            indexes.map(|runs| runs.layers().iter().map(stats).collect()).collect()
+        })?;
+
+        for (index, runs) in indexes.iter().enumerate() {
+            if let Some(chosen) = choose_requested_merge(runs, spare_bytes) {
+                let plan = self.plan_merge(key, index, chosen);
+                return Ok(plan.map_or(NextMerge::Blocked, NextMerge::Ready));
+            }
+        }
+        if indexes.iter().flatten().any(|run| !run.is_busy && run.dead_share > 0.0) {
+            let text =
+                "a run with removed rows is too large to rewrite: free more disk space first";
+            return Err(Refusal::new(Code::DiskFull, text));
+        }
+        Ok(NextMerge::Done)
+    }
+}

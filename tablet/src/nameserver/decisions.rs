@@ -1,0 +1,334 @@
+//! Applies the messages of the nameserver leader in order, on a thread that may block on the disk.
+//!
+//! New tables and fences are synced before they take effect, which takes seconds on a slow disk. Heartbeats and lease
+//! renewals continue meanwhile: a partition that no queued message mentions is up to date, so the lease in a later
+//! message applies to it immediately (R17).
+
+use std::collections::VecDeque;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use stela_client::secure::{self, SendsSecret};
+use stela_common::clock::{Millis, ms};
+use stela_common::guard::Access;
+use stela_proto::heartbeat as pb;
+use stela_types::ids::{PartitionKey, TableId};
+use stela_types::level::{Level, PROOFS};
+use tokio::task::JoinHandle;
+
+use super::assignments;
+use super::directives::NameserverUpdate;
+use crate::directory::files::Fences;
+use crate::directory::level::RaiseError;
+use crate::node::Node;
+use crate::start::error::{HeartbeatEnd, JoinError};
+
+/// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
+const MAX_QUEUED_MESSAGES: usize = 32;
+
+/// The format level from which nameservers see a tablet's progress on a message. Below it, a tablet that spends longer
+/// than [`SILENCE_TIMEOUT`] on one message is considered silent, so its leases must expire.
+const PROGRESS_REPORT_LEVEL: Level = Level(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The messages of one heartbeat stream that have not been applied yet.
+#[derive(Default)]
+pub(crate) struct DecisionQueue {
+    waiting: VecDeque<(pb::HeartbeatDown, NameserverUpdate)>,
+    /// The message being applied: the tables and partitions it affects, its task, and its start time.
+    in_progress: Option<(Vec<AffectedTarget>, ApplyTask, Instant)>,
+}
+
+/// A task that applies a message and then returns it.
+type ApplyTask = JoinHandle<Result<pb::HeartbeatDown, HeartbeatEnd>>;
+
+/// A table, or one of its partitions, that a message affects.
+type AffectedTarget = (TableId, Option<PartitionKey>);
+
+fn affected_targets(update: &NameserverUpdate) -> Vec<AffectedTarget> {
+    let views = update.views.iter().map(|(_, view)| view.key);
+    let keys = views.chain(update.removals.iter().map(|removal| removal.key));
+    let tables = update.drops.iter().map(|order| (order.tid, None));
+    keys.map(|key| (key.tid, Some(key))).chain(tables).collect()
+}
+
+impl DecisionQueue {
+    /// Returns whether the queue can accept another message.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.waiting.len() < MAX_QUEUED_MESSAGES
+    }
+
+    /// Queues a message together with its validated content.
+    pub(crate) fn add(
+        &mut self,
+        node: &Arc<Node>,
+        down: pb::HeartbeatDown,
+        update: NameserverUpdate,
+    ) {
+        // Grants need no disk, so they are not queued, where a later lease could supersede their message.
+        if let Some(granted) = down.quotas.as_ref().filter(|_| is_current(node, &down)) {
+            let mut quotas = node.quotas.lock();
+            quotas.replace(&granted.grants, Instant::now());
+            node.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
+        }
+        let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
+        // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
+        if self
+            .waiting
+            .back()
+            .is_some_and(|(before, _)| is_lease_only(before) && is_lease_only(&down))
+        {
+            self.waiting.pop_back();
+        }
+        self.waiting.push_back((down, update));
+        if let Some(until) = until {
+            self.renew_unaffected(node, until);
+        }
+        self.publish_backlog(node);
+        self.start_next(node);
+    }
+
+    /// Tells the task that applies a message whether it delays other decisions.
+    fn publish_backlog(&self, node: &Node) {
+        let has_decisions = self.waiting.iter().any(|(down, _)| !is_lease_only(down));
+        node.decisions_waiting.store(has_decisions, Ordering::Relaxed);
+    }
+
+    /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
+    /// because applying the last message then renews all partitions.
+    fn renew_unaffected(&self, node: &Node, until: Millis) {
+        let silent = |(_, _, began): &(_, _, Instant)| began.elapsed() > SILENCE_TIMEOUT;
+        if node.level() < PROGRESS_REPORT_LEVEL && self.in_progress.as_ref().is_some_and(silent) {
+            return;
+        }
+        let waiting = self.waiting.iter().flat_map(|(_, update)| affected_targets(update));
+        let under_way = self.in_progress.iter().flat_map(|(names, ..)| names.iter().copied());
+        let mut names: Vec<AffectedTarget> = waiting.chain(under_way).collect();
+        if names.is_empty() && self.in_progress.is_none() {
+            return;
+        }
+        names.sort_unstable();
+        let has = |name: AffectedTarget| names.binary_search(&name).is_ok();
+        renew(node, until, |key| !has((key.tid, None)) && !has((key.tid, Some(key))));
+    }
+
+    fn start_next(&mut self, node: &Arc<Node>) {
+        if self.in_progress.is_none()
+            && let Some((down, update)) = self.waiting.pop_front()
+        {
+            self.publish_backlog(node);
+            let (names, node) = (affected_targets(&update), node.clone());
+            let carried_out = tokio::task::spawn_blocking(move || {
+                apply_message(&node, &down, update).map(|()| down)
+            });
+            self.in_progress = Some((names, carried_out, Instant::now()));
+        }
+    }
+
+    /// Waits until the next message has been applied, and returns it.
+    ///
+    /// # Errors
+    /// Fails if the message could not be applied. The stream must then be closed, because later messages must not be
+    /// applied.
+    pub(crate) async fn next(
+        &mut self,
+        node: &Arc<Node>,
+    ) -> Result<pb::HeartbeatDown, HeartbeatEnd> {
+        let Some((_, under_way, _)) = &mut self.in_progress else {
+            return std::future::pending().await;
+        };
+        let ended = under_way.await;
+        self.in_progress = None;
+        let done = match ended {
+            Ok(ended) => ended?,
+            // The task panicked, which exits the process, or the tablet is stopping.
+            Err(_) => return Err(HeartbeatEnd::Reconnect(String::new())),
+        };
+        node.set_decisions_applied(self.waiting.is_empty() && !done.more, done.lease_ms);
+        self.start_next(node);
+        Ok(done)
+    }
+
+    /// Discards the queued messages after the stream has closed, and waits for the one being applied.
+    pub(crate) async fn discard_and_wait(&mut self, node: &Node) {
+        if !self.waiting.is_empty() || self.in_progress.is_some() {
+            node.set_decisions_applied(false, 0);
+        }
+        self.waiting.clear();
+        // The next nameserver may have urgent decisions.
+        node.decisions_waiting.store(true, Ordering::Relaxed);
+        if let Some((_, under_way, _)) = self.in_progress.take() {
+            // The nameserver resends whatever was not applied.
+            let _ = under_way.await;
+        }
+    }
+}
+
+/// Returns whether a message carries no changes, so that any later message supersedes it.
+fn is_lease_only(down: &pb::HeartbeatDown) -> bool {
+    let pb::HeartbeatDown {
+        views, drops, tablets, drains, more, tables, nameservers, access, ..
+    } = down;
+    let changes = [views.len(), drops.len(), tablets.len(), drains.len(), tables.len()];
+    changes == [0; 5]
+        && !more
+        && nameservers.is_empty()
+        && access.is_empty()
+        && down.sources.is_none()
+}
+
+/// Returns the expiry time of the lease that a message grants, if any.
+fn lease_expiry(down: &pb::HeartbeatDown) -> Option<Millis> {
+    (down.lease_sent != 0).then(|| Millis(down.lease_sent).plus(ms(down.lease_ms.into())))
+}
+
+/// Returns whether the message's controller epoch is at least the highest seen so far (R20).
+fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
+    down.controller_epoch >= node.control().fences.controller
+}
+
+/// Extends the lease of the partitions selected by `which`.
+pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
+    node.with_each_section(|section| stela_shard::step::renew(section, until, &which));
+}
+
+/// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the
+/// registration or the task that applies decisions.
+pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::io::Result<()> {
+    let mut fences = node.control().fences.clone();
+    change(&mut fences);
+    match node.files.set_fences(&fences).inspect_err(|e| node.note_write_error(e)) {
+        // A tablet that cannot store its fences can apply no decision and would serve nothing.
+        Err(e) if e.kind() == ErrorKind::StorageFull && node.log.release_spare() => {
+            tracing::warn!("disk is full; released a preallocated log segment to store the fences");
+            node.files.set_fences(&fences)?;
+        }
+        stored => stored?,
+    }
+    node.control().fences = fences;
+    node.record_progress();
+    Ok(())
+}
+
+/// Stores the cluster ID of the nameserver that has registered this tablet.
+fn learn_cluster_id(node: &Node, id: &str) -> Result<(), HeartbeatEnd> {
+    let known = node.config.guard.cluster_id();
+    if known == id {
+        return Ok(());
+    }
+    set_fences(node, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
+        tracing::error!(%error, "cannot store the cluster ID");
+        HeartbeatEnd::Reconnect(String::new())
+    })?;
+    if !known.is_empty() {
+        // The clients inside this process are pinned to the old ID.
+        let text =
+            "the metadata was restored from a file without the cluster ID: start the tablet again";
+        return Err(HeartbeatEnd::Rejected(JoinError::Refused(text.into())));
+    }
+    node.config.guard.set_cluster_id(id);
+    Ok(())
+}
+
+/// Applies a nameserver message: first the fences (R20), then the changes, then the lease (R17).
+fn apply_message(
+    node: &Arc<Node>,
+    down: &pb::HeartbeatDown,
+    update: NameserverUpdate,
+) -> Result<(), HeartbeatEnd> {
+    node.raise_level(Level::of_message(down.level)).map_err(|e| match e {
+        RaiseError::Unknown(_) => HeartbeatEnd::Rejected(JoinError::Refused(e.to_string())),
+        RaiseError::Disk { .. } => {
+            tracing::error!(error = %e, "rejected a nameserver message");
+            HeartbeatEnd::Reconnect(String::new())
+        }
+    })?;
+    let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
+    {
+        let fences = node.control().fences.clone();
+        if !is_current(node, down) || (has_orders && down.index < fences.decision) {
+            tracing::warn!(
+                controller = down.controller_epoch,
+                index = down.index,
+                "rejected a message from a former nameserver leader"
+            );
+            return Err(HeartbeatEnd::Reconnect(String::new()));
+        }
+        if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision)
+        {
+            set_fences(node, |fences| {
+                fences.controller = down.controller_epoch;
+                fences.decision = fences.decision.max(down.index);
+            })
+            .map_err(|e| {
+                tracing::error!(error = %e, "cannot store the fences; the order was not applied");
+                HeartbeatEnd::Reconnect(String::new())
+            })?;
+        }
+    }
+    learn_cluster_id(node, &down.cluster_id)?;
+    node.time.learn(down.time);
+    if !down.access.is_empty() {
+        match serde_json::from_str(&down.access) {
+            Ok(access) => {
+                if node.config.guard.update_policy(&access)
+                    && let Err(error) =
+                        set_fences(node, |fences| fences.encrypted = access.needs_tls())
+                {
+                    tracing::warn!(%error, "cannot store whether connections must be encrypted");
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot read the access policy; keeping the current one")
+            }
+        }
+    } else if node.config.guard.access().is_none() {
+        // Nameservers of the first release have no users and send no access policy.
+        node.config.guard.update_policy(&Access::default());
+    }
+
+    // A leader that has lost its quorum still opens streams, but it grants no lease.
+    let freshness = &node.config.guard.policy_freshness;
+    if down.lease_sent != 0 || !freshness.is_confirmed() {
+        freshness.confirm();
+    }
+
+    secure::Security::process_default().set_secret_recipients(match node.level() >= PROOFS {
+        true => SendsSecret::ToNobody,
+        false => SendsSecret::ToAll,
+    });
+    if !down.nameservers.is_empty() {
+        node.known_nameservers.write().clone_from(&down.nameservers);
+    }
+    // The role comes first, so that no replica leads under an older one than its predecessor.
+    node.sites.update(down).map_err(|error| {
+        tracing::error!(%error, "the nameserver's message is invalid");
+        HeartbeatEnd::Reconnect(String::new())
+    })?;
+    assignments::apply(node, update).map_err(|e| {
+        tracing::error!(error = %e, "cannot apply the nameserver's decisions");
+        HeartbeatEnd::Reconnect(String::new())
+    })?;
+    if down.more {
+        return Ok(());
+    }
+    {
+        let mut control = node.control();
+        if down.index >= control.known_index {
+            (control.known_index, control.known_term) = (down.index, down.term);
+        }
+        if down.lease_sent != 0 {
+            control.count_confirmation();
+        }
+    }
+    if !(down.tables.is_empty() && down.drops.is_empty()) {
+        // The nameserver acknowledges a change to a table only after the tablets have reported its index.
+        node.report.notify_one();
+    }
+    if let Some(until) = lease_expiry(down).filter(|until| node.extend_lease(*until)) {
+        renew(node, until, |_| true);
+    }
+    Ok(())
+}

@@ -1,0 +1,11 @@
+//! The tablet's side of its conversation with the nameserver leader.
+
+pub mod assignments;
+pub(crate) mod decisions;
+pub mod directives;
+pub mod heartbeat;
+pub(crate) mod leaderless;
+pub(crate) mod pacing;
+pub(crate) mod proposals;
+pub(crate) mod removal;
+pub mod report;

@@ -1,0 +1,245 @@
+//! Deletes replicas that the meta group has removed from their partitions.
+//!
+//! A removed replica may hold acknowledged rows that exist nowhere else, if it was the leader before an unclean
+//! election (R16). It is therefore suspended when the order arrives, and kept until the current leader reports which
+//! entries it has. Entries that the leader lacks are saved in `lost+found`. Only then is the replica deleted and the
+//! deletion confirmed (R44).
+//!
+//! Nothing is deleted while no leader is serving, because this may be the only intact replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use stela_client::secure;
+use stela_common::clock::Millis;
+use stela_proto::replication as pb;
+use stela_proto::replication::replication_client::ReplicationClient;
+use stela_shard::restart::suspend;
+use stela_shard::wire::{history, starts};
+use stela_types::ids::{Offset, PartitionKey};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status};
+
+use super::directives::RemovalOrder;
+use crate::background::lost_found::PeerLog;
+use crate::node::{DeletionProof, Node, discard_replica};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for the leader's reply.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before a blocked deletion is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_REMOVALS: usize = 8;
+/// How often the reason for a blocked deletion is logged.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The reason why a removed replica cannot be deleted yet.
+#[derive(Debug, thiserror::Error)]
+enum RemovalError {
+    #[error("no tablet is known that leads the partition")]
+    NoLeader,
+    #[error("{endpoint} does not know yet that it leads")]
+    StaleLeader { endpoint: String },
+    #[error("the leader's answer is invalid")]
+    InvalidReply,
+    #[error("{endpoint}: {}", status.message())]
+    Rpc { endpoint: String, status: Status },
+    #[error(transparent)]
+    Save(#[from] std::io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// Handles an order to delete a replica. The order always refers to the local replica, because the partition gets no
+/// new one here before the deletion is confirmed, and the fences reject stale orders. The order is resent when the
+/// leader changes.
+pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
+    let key = removal.key;
+    {
+        let mut control = node.control();
+        let held = control.tables.get(&key.tid);
+        let other = held.is_some_and(|h| h.table.created_index != removal.created);
+        if other || control.dropping.contains(&key.tid) || control.removing.contains_key(&key) {
+            return;
+        }
+        control.removed.remove(&key);
+    }
+    let is_deferred = node.with_section(key, |section| {
+        match section.shard.last(key) {
+            None => return false,
+            Some(Offset(0)) => {
+                discard_replica(section, key, DeletionProof::PreservedUpTo(Offset(0)));
+                return false;
+            }
+            Some(_) => {}
+        }
+        if section.shard.leaving.insert(key, removal).is_none() {
+            suspend(section, key, Duration::MAX);
+        }
+        true
+    });
+    if is_deferred {
+        node.leaving.notify_one();
+    } else {
+        node.control().removing.insert(key, removal.index);
+    }
+}
+
+/// Carries out pending replica deletions until the node stops.
+pub async fn run(node: Arc<Node>) {
+    let mut last_warned: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
+    loop {
+        let leaving: Vec<RemovalOrder> =
+            node.shards().flat_map(|s| s.leaving.values().copied().collect::<Vec<_>>()).collect();
+        last_warned.retain(|key, _| leaving.iter().any(|removal| removal.key == *key));
+        let idle = leaving.is_empty();
+        let tried = futures::stream::iter(leaving)
+            .map(|removal| {
+                let node = node.clone();
+                async move { (removal.key, save_and_delete(&node, removal).await) }
+            })
+            .buffer_unordered(MAX_CONCURRENT_REMOVALS)
+            .collect::<Vec<_>>();
+        let tried = tokio::select! {
+            () = node.stop.cancelled() => return,
+            tried = tried => tried,
+        };
+        for (key, reason) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
+            let now = Millis::now();
+            if last_warned.get(&key).is_none_or(|at| now.since(*at) > WARNING_INTERVAL) {
+                last_warned.insert(key, now);
+                tracing::warn!(%key, why = reason.to_string(), "cannot delete a removed replica yet; will retry");
+            }
+        }
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = node.leaving.notified() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !idle => {}
+        }
+    }
+}
+
+/// Asks the leader which entries it has, saves the rest, and deletes the replica.
+async fn save_and_delete(node: &Arc<Node>, removal: RemovalOrder) -> Result<(), RemovalError> {
+    let key = removal.key;
+    let leader_log = fetch_leader_log(node, removal).await?;
+    let (lock, saving) = (node.snapshots.clone().lock_owned().await, node.clone());
+    // The thread owns the lock, because it continues if this task is cancelled.
+    let save = move || (saving.save_divergent_data(key, &leader_log), lock);
+    let (saved, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
+    let saved = saved?;
+    let gone = node.with_section(key, |section| {
+        let shard = &section.shard;
+        // The replica may have been added back, or the order may name a different leader by now.
+        let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
+        if leaves {
+            discard_replica(section, key, DeletionProof::PreservedUpTo(saved));
+        }
+        leaves
+    });
+    if gone {
+        node.control().removing.insert(key, removal.index);
+    }
+    Ok(())
+}
+
+/// Fetches a summary of the leader's log, whose entries need not be saved.
+async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog, RemovalError> {
+    let key = removal.key;
+    let (last, joined) = {
+        let shard = node.shard(key);
+        let Some(p) = shard.partitions.get(&key) else {
+            // The table of an orphan is unknown, so the leader cannot be asked.
+            return Ok(PeerLog::default());
+        };
+        let present = removal.leader.is_some() && p.core.epoch() == removal.epoch;
+        (p.last(), p.core.has_joined() && present)
+    };
+    let candidates: Vec<String> = {
+        let addresses = node.addresses.read();
+        let others = addresses.iter().filter(|(id, _)| **id != node.tablet());
+        let leader = |id| removal.leader.is_none_or(|leader| leader == id);
+        others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()
+    };
+    let mut reason = RemovalError::NoLeader;
+    let mut leader_is_old_version = false;
+    for endpoint in candidates {
+        match request_comparison(node, &endpoint, removal, last).await {
+            Ok(reply) if reply.epoch < removal.epoch.0 => {
+                reason = RemovalError::StaleLeader { endpoint };
+            }
+            Ok(reply) => {
+                let epochs = history(&reply.history).ok_or(RemovalError::InvalidReply)?;
+                return Ok(PeerLog { epochs, last: Offset(reply.last), ..PeerLog::default() });
+            }
+            Err(status) => {
+                leader_is_old_version |= status.code() == Code::Unimplemented;
+                reason = RemovalError::Rpc { endpoint, status };
+            }
+        }
+    }
+    if !leader_is_old_version {
+        return Err(reason);
+    }
+    // A leader of an earlier version does not support the comparison, but it has the entire log of any follower that
+    // joined it.
+    let common = if joined { last } else { Offset(0) };
+    Ok(PeerLog { common, ..PeerLog::default() })
+}
+
+async fn request_comparison(
+    node: &Node,
+    endpoint: &str,
+    removal: RemovalOrder,
+    last: Offset,
+) -> Result<pb::CompareReply, Status> {
+    let unavailable = |e: tonic::transport::Error| Status::unavailable(e.to_string());
+    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(unavailable)?;
+    let channel =
+        secure::connect(&address.connect_timeout(CONNECT_TIMEOUT)).await.map_err(unavailable)?;
+    let mut request = tonic::Request::new(pb::CompareRequest {
+        cluster: node.config.cluster.clone(),
+        tid: removal.key.tid.0,
+        pid: removal.key.pid.0,
+        created_index: removal.created,
+        last: last.0,
+    });
+    request.set_timeout(secure::extend_timeout(endpoint, COMPARE_TIMEOUT));
+    Ok(ReplicationClient::new(channel.for_cluster(&node.config.guard.cluster_id()))
+        .compare(request)
+        .await?
+        .into_inner())
+}
+
+/// Handles a `Compare` request by reporting which entries this leader has.
+///
+/// # Errors
+/// Fails if this tablet is not the serving leader, or if the entries in question are not committed yet.
+pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareReply, Status> {
+    let refuse = |reason: String| Err(Status::failed_precondition(reason));
+    if request.cluster != node.config.cluster {
+        return refuse(format!("this is cluster {}", node.config.cluster));
+    }
+    let key = PartitionKey::new(request.tid, request.pid);
+    let shard = node.shard(key);
+    let replica = shard.partitions.get(&key);
+    let Some(p) = replica.filter(|p| p.store.table().created_index == request.created_index) else {
+        return refuse(format!("partition {key} is not here"));
+    };
+    if !p.health.is_intact() {
+        return refuse(format!("the leader's replica of partition {key} is corrupt"));
+    }
+    if !p.core.serving() || p.health.is_suspended() {
+        return refuse(format!("it does not serve as the leader of partition {key}"));
+    }
+    let commit = p.core.commit();
+    if commit < p.last().min(Offset(request.last)) {
+        return Err(Status::unavailable(format!(
+            "the last writes of partition {key} are not committed yet"
+        )));
+    }
+    let history = starts(&p.entries.epochs);
+    Ok(pb::CompareReply { epoch: p.core.epoch().0, history, last: commit.0 })
+}

@@ -1,0 +1,211 @@
+//! Throttles the copies to one follower, from the log and from snapshots, so that they do not delay its live traffic.
+//!
+//! The bandwidth limit is not enough, because the link may be slower than the limit. Data would then queue in the
+//! sockets and in the network, and every record and permit request would wait behind it. A congestion window therefore
+//! bounds the copied bytes in flight.
+//!
+//! Each chunk is followed by a read permit request on the replication stream, which crosses the same bottleneck even if
+//! the chunk used another connection. Its grant acknowledges the chunk and measures the queueing delay. Followers of
+//! every version grant permits.
+//!
+//! [Exempt](stela_shard::backlog) entries bypass the limit and the window, but have a bound of their own.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use stela_common::clock::Millis;
+use stela_replica::message::Conn;
+use stela_shard::outbox::FollowerOutbox;
+use stela_types::schema::Ack;
+use tokio::sync::Notify;
+
+use super::ByteRateLimiter;
+use crate::admission::batch_queue::BatchQueue;
+use crate::admission::{PERIOD_MS, Window};
+
+/// The smallest chunk of a copy, which is also its smallest window.
+pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
+/// The largest chunk of a copy.
+pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
+/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger window allows twice its size.
+const MIN_EXEMPT_BYTES: usize = 256 << 10;
+
+/// The bytes of a copy, by the limits that apply to them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CopiedBytes {
+    pub(crate) throttled: usize,
+    pub(crate) exempt: usize,
+}
+
+/// A chunk whose permit request has not been granted yet.
+#[derive(Clone, Copy)]
+struct Chunk {
+    requested_at: Millis,
+    sent_at: Instant,
+    bytes: CopiedBytes,
+}
+
+struct ThrottleState {
+    /// The replication stream to the follower. Without one, only the bandwidth limit applies.
+    stream: Option<(Conn, BatchQueue<FollowerOutbox>)>,
+    window: Window,
+    in_flight: VecDeque<Chunk>,
+    bytes_in_flight: CopiedBytes,
+}
+
+impl Default for ThrottleState {
+    fn default() -> Self {
+        Self {
+            stream: None,
+            window: Window::with_minimum(MIN_CHUNK_BYTES),
+            in_flight: VecDeque::new(),
+            bytes_in_flight: CopiedBytes::default(),
+        }
+    }
+}
+
+impl ThrottleState {
+    fn available_bytes(&self) -> usize {
+        match self.stream {
+            Some(_) => self.window.limit().saturating_sub(self.bytes_in_flight.throttled),
+            None => MAX_CHUNK_BYTES,
+        }
+    }
+}
+
+/// The throttle of the copies to one follower.
+pub(crate) struct CopyThrottle {
+    /// The bandwidth limit, which all followers share.
+    limiter: Arc<ByteRateLimiter>,
+    state: Mutex<ThrottleState>,
+    window_opened: Notify,
+}
+
+impl CopyThrottle {
+    pub(super) fn new(limiter: Arc<ByteRateLimiter>) -> Self {
+        Self { limiter, state: Mutex::default(), window_opened: Notify::new() }
+    }
+
+    /// Starts to measure a new replication stream, whose permit requests are sent through `queue`.
+    pub(crate) fn attach(&self, conn: Conn, queue: BatchQueue<FollowerOutbox>) {
+        *self.state.lock() =
+            ThrottleState { stream: Some((conn, queue)), ..ThrottleState::default() };
+        self.window_opened.notify_waiters();
+    }
+
+    /// Forgets a closed stream, unless another one has replaced it.
+    pub(crate) fn detach(&self, conn: Conn) {
+        let mut state = self.state.lock();
+        if state.stream.as_ref().is_some_and(|(current, _)| *current == conn) {
+            *state = ThrottleState::default();
+            self.window_opened.notify_waiters();
+        }
+    }
+
+    /// Waits until the next chunk may be sent, and returns its maximum size.
+    pub(crate) async fn next_chunk_size(&self) -> usize {
+        self.limiter.take(0).await;
+        let opened = self.window_opened.notified();
+        if self.state.lock().available_bytes() == 0 {
+            // Every waiter sends one chunk when the window opens, so that no copy starves another.
+            opened.await;
+        }
+        self.state.lock().available_bytes().clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES)
+    }
+
+    /// Records a chunk, and requests the permit that acknowledges it.
+    pub(crate) fn on_sent(&self, bytes: CopiedBytes) {
+        if bytes.throttled + bytes.exempt == 0 {
+            return;
+        }
+        self.limiter.charge(bytes.throttled);
+        let mut state = self.state.lock();
+        let Some((_, queue)) = &state.stream else { return };
+        let (requested_at, sent_at) = (Millis::now(), Instant::now());
+        queue.fill(|outbox| outbox.asked_at = requested_at.0);
+        state.window.enter_period(requested_at.0 / PERIOD_MS, sent_at);
+        state.in_flight.push_back(Chunk { requested_at, sent_at, bytes });
+        state.bytes_in_flight.throttled += bytes.throttled;
+        state.bytes_in_flight.exempt += bytes.exempt;
+        // A chunk ends at a record, so it rarely fills the window exactly.
+        if 2 * state.bytes_in_flight.throttled >= state.window.limit() {
+            state.window.mark_full();
+        }
+    }
+
+    /// Acknowledges the chunks that were sent before the permit request of `requested_at`.
+    pub(crate) fn on_granted(&self, requested_at: Millis) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        while let Some(&chunk) = state.in_flight.front()
+            && chunk.requested_at <= requested_at
+        {
+            state.in_flight.pop_front();
+            state.bytes_in_flight.throttled -= chunk.bytes.throttled;
+            state.bytes_in_flight.exempt -= chunk.bytes.exempt;
+            if chunk.bytes.throttled > 0 {
+                state.window.on_acknowledged(Ack::All, chunk.sent_at, now);
+            }
+        }
+        if state.available_bytes() > 0 {
+            self.window_opened.notify_waiters();
+        }
+    }
+
+    /// Returns how many exempt bytes may be sent now.
+    pub(crate) fn exempt_allowance(&self) -> usize {
+        let state = self.state.lock();
+        let bound = MIN_EXEMPT_BYTES.max(2 * state.window.limit());
+        bound.saturating_sub(state.bytes_in_flight.exempt).min(MAX_CHUNK_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+
+    use super::*;
+
+    fn attached() -> (CopyThrottle, BatchQueue<FollowerOutbox>) {
+        let throttle = CopyThrottle::new(Arc::new(ByteRateLimiter::new(0)));
+        let queue = BatchQueue::default();
+        throttle.attach(Conn(1), queue.clone());
+        (throttle, queue)
+    }
+
+    #[test]
+    fn a_full_window_opens_with_the_grant_of_its_permit_request() {
+        let (throttle, queue) = attached();
+        let throttled = throttle.next_chunk_size().now_or_never().unwrap();
+        throttle.on_sent(CopiedBytes { throttled, exempt: 0 });
+        let requested_at = queue.stream().next().now_or_never().flatten().unwrap().asked_at;
+        let mut next = std::pin::pin!(throttle.next_chunk_size());
+        assert_eq!(next.as_mut().now_or_never(), None);
+        throttle.on_granted(Millis(requested_at - 1));
+        assert_eq!(next.as_mut().now_or_never(), None, "an earlier request acknowledges nothing");
+        throttle.on_granted(Millis(requested_at));
+        assert_eq!(next.now_or_never(), Some(MIN_CHUNK_BYTES));
+    }
+
+    #[test]
+    fn a_copy_continues_when_the_stream_closes() {
+        let (throttle, _queue) = attached();
+        throttle.on_sent(CopiedBytes { throttled: MIN_CHUNK_BYTES, exempt: 0 });
+        let mut next = std::pin::pin!(throttle.next_chunk_size());
+        throttle.detach(Conn(0));
+        assert_eq!(next.as_mut().now_or_never(), None, "an earlier stream has closed");
+        throttle.detach(Conn(1));
+        assert_eq!(next.now_or_never(), Some(MAX_CHUNK_BYTES));
+    }
+
+    #[test]
+    fn exempt_bytes_are_bounded_without_closing_the_window() {
+        let (throttle, _queue) = attached();
+        throttle.on_sent(CopiedBytes { throttled: 0, exempt: throttle.exempt_allowance() });
+        assert_eq!(throttle.exempt_allowance(), 0);
+        assert_eq!(throttle.next_chunk_size().now_or_never(), Some(MIN_CHUNK_BYTES));
+        throttle.on_granted(Millis::now());
+        assert_eq!(throttle.exempt_allowance(), MIN_EXEMPT_BYTES);
+    }
+}

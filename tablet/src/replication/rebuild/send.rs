@@ -1,0 +1,231 @@
+//! The leader's side: sends a snapshot file, and each of its runs on request. A new snapshot is made first if the log no
+//! longer continues from the last one.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::Stream;
+use stela_common::clock::Millis;
+use stela_engine::snapshot::{MappedFile, Snapshot};
+use stela_proto::replication as pb;
+use stela_shard::restart::quarantine;
+use stela_types::ids::{Offset, PartitionKey, TabletId};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
+
+use super::fetch::FileRequest;
+use crate::node::Node;
+use crate::node::pins::Pin;
+use crate::node::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
+
+/// Streams the requested snapshot or run, starting at the byte offset that the follower already has.
+///
+/// # Errors
+/// Fails if the request is meant for another tablet, this tablet does not lead the partition, or too many transfers are
+/// running.
+pub async fn serve(
+    node: Arc<Node>,
+    request: pb::FetchRequest,
+) -> Result<impl Stream<Item = Result<pb::FetchChunk, Status>> + Send + 'static, Status> {
+    check(&node, &request)?;
+    let permit = node.transfers.sending.clone().try_acquire_owned().map_err(|_| {
+        Status::resource_exhausted(format!(
+            "{MAX_CONCURRENT_TRANSFERS} snapshot transfers are already running: retry later"
+        ))
+    })?;
+    let key = PartitionKey::new(request.tid, request.pid);
+    let peer = TabletId(request.tablet);
+    let pb::FetchRequest { snapshot_id, run_id, offset, .. } = request;
+    let wanted = FileRequest { snapshot_id, run_id, offset };
+    let file = OutgoingFile::open(node, key, peer, wanted, Offset(0), permit).await?;
+    Ok(futures::stream::try_unfold(file, async |mut file| {
+        if file.is_finished() {
+            return Ok(None);
+        }
+        let throttle = file.node.transfers.throttle(file.peer);
+        let chunk = file.read_chunk(throttle.next_chunk_size().await).await?;
+        throttle.on_sent(CopiedBytes { throttled: chunk.data.len(), exempt: 0 });
+        Ok(Some((chunk, file)))
+    }))
+}
+
+/// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
+/// (R37).
+fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
+    let refuse = |reason: String| Err(Status::failed_precondition(reason));
+    if request.cluster != node.config.cluster {
+        return refuse(format!("this is cluster {}", node.config.cluster));
+    }
+    if (request.to_tablet, request.to_incarnation) != (node.tablet().0, node.incarnation.0) {
+        return refuse("meant for another tablet or incarnation".into());
+    }
+    let key = PartitionKey::new(request.tid, request.pid);
+    let shard = node.shard(key);
+    let Some(p) = shard.partitions.get(&key) else {
+        return refuse(format!("partition {key} is not here"));
+    };
+    let created = p.store.table().created_index;
+    if created != request.created_index {
+        return refuse(format!(
+            "partition {key} here is of the table that was created at {created}, not of that of {}",
+            request.created_index
+        ));
+    }
+    let peer = TabletId(request.tablet);
+    let follows = p.core.view().is_some_and(|v| v.replicas.contains(&peer));
+    if !p.core.leads() || p.health.is_suspended() || !follows {
+        return refuse(format!("partition {key} is not led here, or not followed by {peer}"));
+    }
+    Ok(())
+}
+
+/// Verifies a file before it is sent, and quarantines the replica if one of its active files is corrupt.
+async fn verify(node: &Node, key: PartitionKey, file: &Arc<MappedFile>) -> Result<(), Status> {
+    let verified = file.clone();
+    let Err(error) = blocking(move || verified.verify()).await else { return Ok(()) };
+    node.with_section(key, |section| {
+        let active = section.shard.partitions.get(&key).and_then(|p| p.store.snapshot());
+        if active.is_some_and(|snapshot| snapshot.files().any(|own| Arc::ptr_eq(own, file))) {
+            quarantine(section, key, format!("its snapshot is corrupt: {error}"));
+        }
+    });
+    Err(Status::not_found(error.to_string()))
+}
+
+/// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29).
+async fn start_transfer(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    peer: TabletId,
+    reaching: Offset,
+) -> Result<SnapshotSource, Status> {
+    let (snapshot, pin) = newest_usable_snapshot(node, key, reaching).await?;
+    verify(node, key, snapshot.file()).await?;
+    let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
+    let total = snapshot.total_bytes().max(row_bytes);
+    let source = SnapshotSource { id: snapshot.header().id, total, snapshot };
+    let (end, now) = (node.log.end(), Millis::now());
+    let retained_until_caught_up =
+        node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
+    if retained_until_caught_up {
+        tracing::warn!(
+            %key, %peer,
+            "the log grew faster than a follower fetched its snapshot: it is kept until the follower has caught up or the disk is full"
+        );
+    }
+    Ok(source)
+}
+
+/// Returns the newest snapshot that includes `reaching` and from which the log continues, and a pin that retains that
+/// log. Makes a snapshot if necessary.
+async fn newest_usable_snapshot(
+    node: &Arc<Node>,
+    key: PartitionKey,
+    reaching: Offset,
+) -> Result<(Arc<Snapshot>, Pin), Status> {
+    let usable = || {
+        let (snapshot, log_from) = {
+            let shard = node.shard(key);
+            let p = shard.partitions.get(&key)?;
+            let snapshot = p
+                .store
+                .snapshot()
+                .filter(|s| s.header().offset >= p.entries.last_trimmed().max(reaching))?;
+            (snapshot.clone(), p.needs_log_from().unwrap_or_else(|| node.log.end()))
+        };
+        let pin = node.pin(log_from);
+        // The log may have been trimmed just before it was pinned.
+        (log_from >= node.log.start()).then_some((snapshot, pin))
+    };
+    for _ in 0..2 {
+        if let Some(found) = usable() {
+            return Ok(found);
+        }
+        let made = node.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
+        if made == Offset(0) {
+            return Err(Status::unavailable(format!(
+                "nothing of partition {key} is committed yet"
+            )));
+        }
+    }
+    Err(Status::unavailable(format!(
+        "the log after the snapshot of partition {key} has been trimmed"
+    )))
+}
+
+/// A snapshot file or a run that is being sent.
+pub(crate) struct OutgoingFile {
+    node: Arc<Node>,
+    key: PartitionKey,
+    peer: TabletId,
+    /// The ID of the snapshot or run.
+    id: u64,
+    file: Arc<MappedFile>,
+    next: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl OutgoingFile {
+    /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot that
+    /// includes `reaching`.
+    pub(crate) async fn open(
+        node: Arc<Node>,
+        key: PartitionKey,
+        peer: TabletId,
+        request: FileRequest,
+        reaching: Offset,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, Status> {
+        let known =
+            node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
+        let (id, file, from) = match known {
+            known if request.run_id != 0 => {
+                let snapshot = known.map(|source| source.snapshot);
+                let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
+                let Some(run) = runs.find(|run| run.id() == request.run_id) else {
+                    return Err(Status::not_found("the snapshot has been replaced"));
+                };
+                verify(&node, key, run.file()).await?;
+                (run.id(), run.file().clone(), request.offset)
+            }
+            known => {
+                let source = match known {
+                    Some(source) => source,
+                    None => start_transfer(&node, key, peer, reaching).await?,
+                };
+                let from = if source.id == request.snapshot_id { request.offset } else { 0 };
+                tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
+                (source.id, source.snapshot.file().clone(), from)
+            }
+        };
+        Ok(Self { node, key, peer, id, file, next: from, _permit: permit })
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.next >= self.file.bytes()
+    }
+
+    /// Reads the next chunk, of at most `max_bytes`.
+    pub(crate) async fn read_chunk(&mut self, max_bytes: usize) -> Result<pb::FetchChunk, Status> {
+        let (snapshot_id, total, offset) = (self.id, self.file.bytes(), self.next);
+        let len =
+            max_bytes.min(usize::try_from(total.saturating_sub(offset)).unwrap_or(usize::MAX));
+        self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
+        let file = self.file.clone();
+        let read = blocking(move || {
+            let data = file.copy_range(offset, len)?;
+            Ok((crc32c::crc32c(&data), Bytes::from(data)))
+        });
+        let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
+        self.next += len as u64;
+        Ok(pb::FetchChunk { snapshot_id, total, offset, data, crc32c })
+    }
+}
+
+/// Runs disk I/O on a blocking thread, so that it does not stall the async runtime.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

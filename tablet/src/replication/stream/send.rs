@@ -1,0 +1,314 @@
+//! The leader's side of the replication streams, with one task per follower tablet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::Stream;
+use stela_client::secure::{self, Security, Wire};
+use stela_common::clock::Millis;
+use stela_proto::replication as pb;
+use stela_proto::replication::replication_client::ReplicationClient;
+use stela_replica::message::Conn;
+use stela_shard::outbox::FollowerOutbox;
+use stela_shard::streams::{connected, disconnected, handle_follower_messages};
+use stela_shard::wire;
+use stela_types::ids::TabletId;
+use stela_types::level::Level;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::StreamExt;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use super::frames::FrameStream;
+use super::link::Link;
+use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT};
+use crate::admission::batch_queue::BatchQueue;
+use crate::node::transfer::CopyThrottle;
+use crate::node::{Address, Node, Outgoing};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for opening a link to a nearby tablet, including mutual authentication.
+const LINK_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// How long a commit offset may wait to be piggybacked on records.
+const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(5);
+/// The stream to an offline follower is closed after this much silence, which removes the follower from its in-sync sets
+/// (R18b). An offline follower that still responds has only lost the nameservers, and stays.
+const OFFLINE_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
+/// The first format level at which tablets replicate over links.
+const LINK_LEVEL: Level = Level(3);
+
+/// Maintains a stream to every tablet that follows a partition led by this one, until the node stops.
+pub async fn maintain_follower_streams(node: Arc<Node>) {
+    let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
+    loop {
+        let wanted = followers_wanted(&node);
+        tasks.retain(|_, t| !t.is_finished());
+        for peer in wanted {
+            tasks
+                .entry(peer)
+                .or_insert_with(|| tokio::spawn(maintain_follower_stream(node.clone(), peer)));
+        }
+        tokio::select! {
+            () = node.stop.cancelled() => break,
+            () = node.peers.notified() => {}
+            // A task that ended because it was not needed may be needed again by now.
+            () = tokio::time::sleep(Duration::from_millis(500)) => {}
+        }
+    }
+    for task in tasks.into_values() {
+        task.abort();
+    }
+}
+
+/// The other tablets with replicas of partitions that this one leads.
+fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
+    let mut wanted = BTreeSet::new();
+    node.shards().for_each(|shard| wanted.extend(shard.followers_wanted()));
+    wanted.remove(&node.tablet());
+    wanted
+}
+
+async fn maintain_follower_stream(node: Arc<Node>, peer: TabletId) {
+    loop {
+        if !followers_wanted(&node).contains(&peer) {
+            return;
+        }
+        let address = node.addresses.read().get(&peer).cloned();
+        if let Some(address) = address
+            && let Err(e) = run_stream(&node, peer, &address).await
+        {
+            tracing::debug!(%peer, endpoint = %address.endpoint, error = %e, "stream to a follower ended");
+        }
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = tokio::time::sleep(RECONNECT_DELAY) => {}
+        }
+    }
+}
+
+/// Unregisters a connection when its task ends for any reason.
+struct ConnectionGuard<'a> {
+    node: &'a Node,
+    conn: Conn,
+    throttle: &'a CopyThrottle,
+}
+
+impl Drop for ConnectionGuard<'_> {
+    fn drop(&mut self) {
+        self.throttle.detach(self.conn);
+        self.node.with_each_section(|section| {
+            if let Some(outgoing) = disconnected(section, self.conn) {
+                outgoing.queue.close();
+            }
+        });
+    }
+}
+
+/// Opens a stream to a follower and runs it until it breaks.
+async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
+    let wire = if node.level() >= LINK_LEVEL {
+        open_link(node, peer, address).await?
+    } else {
+        // The gRPC stream continues until the link is open. A gap of 100 ms would cause a failover (R20b).
+        let link_after_raise = async {
+            loop {
+                sleep(RECONNECT_DELAY).await;
+                if node.level() >= LINK_LEVEL
+                    && let Ok(wire) = open_link(node, peer, address).await
+                {
+                    break wire;
+                }
+            }
+        };
+        tokio::select! {
+            ended = replicate(node, peer, address, None) => return ended,
+            wire = link_after_raise => wire,
+        }
+    };
+    replicate(node, peer, address, Some(wire)).await
+}
+
+async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wire, Status> {
+    let security = Security::process_default();
+    let on_connected = |round_trip: Duration| record_distance(node, peer, round_trip);
+    let mut opening = Box::pin(security.open_timed_link(&address.endpoint, &on_connected));
+    let timed_out =
+        match secure::timeout(&address.endpoint, LINK_HANDSHAKE_TIMEOUT, &mut opening).await {
+            Ok(opened) => return Ok(opened?),
+            Err(error) => error,
+        };
+
+    // Starting over would cost a distant follower its place in the in-sync sets.
+    let allowance = node.with_section_at(0, |section| section.shard.paces.join_allowance(peer));
+    Ok(timeout(allowance, opening).await.map_err(|_| timed_out)??)
+}
+
+/// Reports a round trip that was measured while connecting to a follower.
+fn record_distance(node: &Node, peer: TabletId, round_trip: Duration) {
+    node.with_each_section(|section| section.shard.paces.record_distance(peer, round_trip));
+}
+
+/// Replicates over a link, or over gRPC if there is none.
+async fn replicate(
+    node: &Arc<Node>,
+    peer: TabletId,
+    address: &Address,
+    link: Option<Wire>,
+) -> Result<(), Status> {
+    let conn = node.next_conn_id();
+    let queues: Vec<BatchQueue<FollowerOutbox>> =
+        (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
+    // Messages that belong to no partition use the first shard's queue.
+    queues[0].fill(|b| {
+        b.open = Some(pb::Open {
+            cluster: node.config.cluster.clone(),
+            tablet: node.tablet().0,
+            incarnation: node.incarnation.0,
+            to_tablet: peer.0,
+            to_incarnation: address.incarnation.0,
+        });
+    });
+    let frames = FrameStream::new(node, conn, &queues, node.transfers.throttle(peer));
+    let stream = LeaderStream { node, peer, address, conn, queues: &queues };
+    match link {
+        Some(wire) => stream.run(Link::new(wire, frames)).await,
+        None => {
+            stream.run(client(&address.endpoint).await?.stream(frames).await?.into_inner()).await
+        }
+    }
+}
+
+/// Connects a gRPC client to a follower of an older version.
+async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|e| Status::invalid_argument(e.to_string()))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .initial_stream_window_size(4 << 20)
+        .initial_connection_window_size(8 << 20)
+        .http2_keep_alive_interval(STREAM_IDLE_TIMEOUT / 2)
+        .keep_alive_timeout(STREAM_IDLE_TIMEOUT / 2)
+        .keep_alive_while_idle(true);
+    let channel = secure::connect(&endpoint).await;
+    let channel = channel.map_err(|e| Status::unavailable(e.to_string()))?;
+    Ok(ReplicationClient::new(channel)
+        .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES))
+}
+
+/// A stream to a follower.
+struct LeaderStream<'a> {
+    node: &'a Arc<Node>,
+    peer: TabletId,
+    address: &'a Address,
+    conn: Conn,
+    queues: &'a [BatchQueue<FollowerOutbox>],
+}
+
+impl LeaderStream<'_> {
+    /// Registers the stream and handles the follower's replies until it ends.
+    async fn run(
+        &self,
+        mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
+    ) -> Result<(), Status> {
+        let Self { node, conn, .. } = *self;
+        let started_at = Instant::now();
+        let first = timeout(STREAM_IDLE_TIMEOUT, answers.next()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
+        let first = first.ok_or_else(|| {
+            Status::unavailable("the follower closed the stream before the handshake")
+        })??;
+        let open = first.open.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
+        if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
+            return Err(Status::failed_precondition("a different tablet or incarnation answered"));
+        }
+
+        // Unlike the TCP handshake, this exchange also covers the path beyond a proxy.
+        record_distance(node, self.peer, started_at.elapsed());
+
+        let throttle = node.transfers.throttle(self.peer);
+        throttle.attach(conn, self.queues[0].clone());
+        let _open = ConnectionGuard { node, conn, throttle: &throttle };
+        for (at, queue) in self.queues.iter().enumerate() {
+            let (queue, ships) = (queue.clone(), BTreeMap::new());
+            let (peer, incarnation) = (self.peer, self.address.incarnation);
+            let outgoing = Outgoing { peer, incarnation, queue, ships };
+            node.with_section_at(at, |section| connected(section, conn, outgoing));
+        }
+
+        let mut keep_alive = tokio::time::interval(node.config.keep_alive);
+        keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
+        let silence = node.silence_timers.start(self.peer, self.address.incarnation);
+        let mut commits_wait = false;
+        let mut piggyback_timer = std::pin::pin!(sleep(COMMIT_PIGGYBACK_DELAY));
+        let mut stop = std::pin::pin!(node.stop.cancelled());
+        loop {
+            tokio::select! {
+                // A follower that replies continuously must not starve the read permit requests.
+                biased;
+                () = &mut stop => return Ok(()),
+                _ = keep_alive.tick() => {
+                    if self.has_timed_out(silence.advance(node.config.keep_alive)) {
+                        return Err(Status::deadline_exceeded("the follower stopped responding"));
+                    }
+                    self.queues[0].fill(|b| b.asked_at = Millis::now().0);
+                }
+                () = &mut piggyback_timer, if commits_wait => {
+                    commits_wait = false;
+                    self.set_defer_commits(false);
+                }
+                answer = answers.next() => {
+                    let Some(answer) = answer.transpose()? else { return Ok(()) };
+                    silence.reset();
+                    if !commits_wait && !answer.acks.is_empty() {
+                        commits_wait = true;
+                        piggyback_timer.as_mut().reset(Instant::now() + COMMIT_PIGGYBACK_DELAY);
+                        self.set_defer_commits(true);
+                    }
+                    if answer.granted != 0 {
+                        throttle.on_granted(Millis(answer.granted));
+                    }
+                    handle_follower_message(node, conn, answer)?;
+                }
+            }
+        }
+    }
+
+    fn has_timed_out(&self, silence: Duration) -> bool {
+        let is_offline =
+            || self.node.addresses.read().get(&self.peer).is_some_and(|a| a.is_offline);
+        silence > STREAM_IDLE_TIMEOUT || (silence > OFFLINE_SILENCE_TIMEOUT && is_offline())
+    }
+
+    /// Sets whether commit offsets wait for records. An acknowledgement advances the commit offset, and under load more
+    /// records follow immediately, so the offset can be sent with them.
+    fn set_defer_commits(&self, wait: bool) {
+        self.queues.iter().for_each(|queue| queue.fill(|b| b.commits_wait = wait));
+    }
+}
+
+/// Handles a follower's message.
+fn handle_follower_message(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
+    // An empty message reports that a large one is still arriving.
+    if message == pb::ToLeader::default() {
+        node.with_each_section(|section| section.shard.permits.note_receiving(conn, Millis::now()));
+        return Ok(());
+    }
+    let inputs = wire::from_follower(&message);
+    let inputs = inputs.ok_or_else(|| Status::invalid_argument("malformed history"))?;
+    for (at, inputs) in node.by_shard(inputs.into_iter()).into_iter().enumerate() {
+        if inputs.is_empty() && message.granted == 0 {
+            continue;
+        }
+        node.with_section_at(at, |section| {
+            handle_follower_messages(section, conn, inputs, message.granted);
+            if message.granted != 0 {
+                section.shard.permitted.notify_waiters();
+            }
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,236 @@
+//! The tablet's metrics for monitoring systems.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_common::fs;
+use stela_common::metrics::{Histogram, Labels, MetricsText};
+use stela_replica::message::Refusal;
+
+use super::read_latency::READ_KIND_NAMES;
+use crate::node::Node;
+
+/// Values aggregated over all replicas.
+#[derive(Default)]
+struct ReplicaTotals {
+    replicas: BTreeMap<&'static str, u64>,
+    under_replicated: u64,
+    lag: u64,
+    rows: u64,
+    index: u64,
+    files: u64,
+    reclaimable: u64,
+    runs: usize,
+    waiting: u64,
+    /// The age of the oldest write that has not been acknowledged.
+    oldest_write: Duration,
+    /// The leaders that cannot acknowledge writes because the lease has expired.
+    without_lease: u64,
+    writes: Histogram,
+    waits: Histogram,
+    holds: Histogram,
+    /// The longest time for which writes wait for a slow follower, by its endpoint.
+    slow: BTreeMap<String, Duration>,
+}
+
+impl ReplicaTotals {
+    fn collect_from(node: &Node) -> Self {
+        let mut sums = Self::default();
+        for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
+            sums.replicas.insert(state, 0);
+        }
+        for shard in node.shards() {
+            let now = Millis::now();
+            sums.waits.merge(&shard.lock_waits);
+            sums.holds.merge(&shard.lock_holds);
+            sums.writes.merge(&shard.writes);
+            for (follower, waits) in shard.paces.slow(now, &node.config.timing) {
+                let endpoint = node.addresses.read().get(&follower).map(|a| a.endpoint.clone());
+                let longest = sums.slow.entry(endpoint.unwrap_or_default()).or_default();
+                *longest = waits.max(*longest);
+            }
+            for p in shard.partitions.values() {
+                let state = if p.loading().is_some() {
+                    "loading"
+                } else if !p.health.is_intact() {
+                    "damaged"
+                } else if p.health.quarantine().is_some() {
+                    "set_aside"
+                } else if p.health.is_suspended() {
+                    "suspended"
+                } else if p.core.leads() {
+                    "leading"
+                } else {
+                    "following"
+                };
+                *sums.replicas.entry(state).or_default() += 1;
+                if p.core.leads() {
+                    let in_sync = p.core.view().map_or(0, |view| view.in_sync.len());
+                    let wanted = p.store.table().replica_num as usize;
+                    sums.under_replicated += u64::from(in_sync < wanted);
+                    sums.lag = sums.lag.max(p.last().0.saturating_sub(p.core.commit().0));
+                    sums.waiting += p.waiting.len() as u64;
+
+                    let waited = p.waiting.oldest().map(|waiter| waiter.admitted_at.elapsed());
+                    sums.oldest_write = sums.oldest_write.max(waited.unwrap_or_default());
+                    let permission = p.core.may_acknowledge(now).and(p.core.may_wait(now));
+                    sums.without_lease +=
+                        u64::from(matches!(permission, Err(Refusal::LeaseExpired)));
+                }
+                sums.rows += p.store.records();
+                sums.index += p.store.memory();
+                sums.files += p.store.disk();
+                sums.reclaimable += p.store.reclaimable_bytes();
+                sums.runs += p.store.runs().iter().map(|runs| runs.layers().len()).sum::<usize>();
+            }
+        }
+        sums
+    }
+}
+
+impl Node {
+    /// Appends the tablet's metrics to `text`.
+    pub fn metrics(&self, text: &mut MetricsText) {
+        text.add_server_metrics("tablet", &self.config.guard);
+        let sums = ReplicaTotals::collect_from(self);
+        let reads =
+            READ_KIND_NAMES.into_iter().zip(self.reads.0.iter().map(|kind| kind.lock().clone()));
+        let calls = reads.chain([("write", sums.writes)]);
+        let help = "How long calls for rows took, by kind; writes until they are acknowledged.";
+        text.histograms("stela_tablet_call_seconds", help, "kind", calls);
+        let label: Vec<_> =
+            sums.replicas.iter().map(|(state, n)| ([("state", *state)], *n)).collect();
+        let replicas = label.iter().map(|(labels, n)| (&labels[..] as Labels<'_>, *n as f64));
+        text.gauges("stela_tablet_replicas", "The replicas here, by state.", replicas);
+        let now = Millis::now();
+        let slow = sums.slow.iter().map(|(follower, waits)| ([("follower", &**follower)], *waits));
+        let slow: Vec<_> = slow.collect();
+        let slow =
+            slow.iter().map(|(labels, waits)| (&labels[..] as Labels<'_>, waits.as_secs_f64()));
+        let help = "How long writes wait for a follower whose disk is slow; none if all are well.";
+        text.gauges("stela_tablet_slow_follower_seconds", help, slow);
+        let syncing = self.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
+        let fs::DiskSpace { available: free, total: size } =
+            fs::free_bytes(self.files.log_dir()).unwrap_or_default();
+        let flag = |flag: &std::sync::atomic::AtomicBool| {
+            f64::from(u8::from(flag.load(Ordering::Relaxed)))
+        };
+        for (name, help, value) in [
+            (
+                "registered",
+                "1 while the nameservers know this tablet.",
+                f64::from(u8::from(self.tablet().0 != 0)),
+            ),
+            (
+                "under_replicated",
+                "Partitions led here whose in-sync set lacks replicas.",
+                sums.under_replicated as f64,
+            ),
+            (
+                "commit_lag_entries",
+                "The most entries of a partition led here that are not committed.",
+                sums.lag as f64,
+            ),
+            (
+                "lost_files",
+                "Files with entries that were taken back (stela lost list).",
+                crate::directory::lost_found::directory::count(&self.files).unwrap_or(0) as f64,
+            ),
+            ("waiting_writes", "Writes that wait for their acknowledgement.", sums.waiting as f64),
+            (
+                "oldest_write_seconds",
+                "The age of the oldest write that waits for its acknowledgement.",
+                sums.oldest_write.as_secs_f64(),
+            ),
+            (
+                "leaders_without_lease",
+                "Partitions led here that acknowledge no writes because the lease has expired.",
+                sums.without_lease as f64,
+            ),
+            (
+                "log_failing",
+                "1 for a few seconds after an append to the log has failed.",
+                f64::from(u8::from(now.0 < self.log_failing_until.load(Ordering::Relaxed))),
+            ),
+            ("rows", "The rows of all replicas.", sums.rows as f64),
+            ("index_bytes", "The memory of all indexes.", sums.index as f64),
+            (
+                "index_limit_bytes",
+                "The most that they may take; 0: no limit.",
+                self.config.max_memory as f64,
+            ),
+            (
+                "data_bytes",
+                "The files that replicas read from: snapshots, and the log behind them.",
+                sums.files as f64,
+            ),
+            (
+                "reclaimable_bytes",
+                "The estimated size of the removed and expired rows that runs still hold.",
+                sums.reclaimable as f64,
+            ),
+            ("runs", "The sorted runs of all indexes.", sums.runs as f64),
+            (
+                "running_merges",
+                "Merges of runs that are in progress.",
+                self.merges.running.load(Ordering::Relaxed) as f64,
+            ),
+            (
+                "write_pause_ratio",
+                "The share of the time for which writes pause because flushes, merges or indexing are behind.",
+                self.backpressure.share(),
+            ),
+            ("log_bytes", "The files of the log.", self.log.size().bytes as f64),
+            ("disk_free_bytes", "The free space of the disk.", free as f64),
+            ("disk_bytes", "The size of the disk.", size as f64),
+            (
+                "refuses_for_memory",
+                "1 while puts are refused for lack of memory.",
+                flag(&self.memory_full),
+            ),
+            (
+                "refuses_for_disk",
+                "1 while puts are refused for lack of disk space.",
+                flag(&self.disk_low),
+            ),
+            (
+                "transfers",
+                "Snapshots that are being received from other tablets.",
+                self.transfers.running() as f64,
+            ),
+            (
+                "sync_running_seconds",
+                "How long the running sync of the log has taken; 0: none runs.",
+                syncing.as_secs_f64(),
+            ),
+        ] {
+            text.gauge(&format!("stela_tablet_{name}"), help, value);
+        }
+        let merged = self.merges.written_bytes.load(Ordering::Relaxed) as f64;
+        text.counter(
+            "stela_tablet_merged_bytes_total",
+            "The size of the runs that merges have written.",
+            merged,
+        );
+        let rejections = self.quotas.lock().rejections;
+        let help = "Puts rejected because their database has reached its storage quota.";
+        text.counter(
+            "stela_tablet_storage_quota_rejections_total",
+            help,
+            rejections.storage as f64,
+        );
+        let help = "Puts rejected because their database exceeds its write rate quota.";
+        text.counter("stela_tablet_rate_quota_rejections_total", help, rejections.rate as f64);
+        let delays = self.delays.lock().clone();
+        for (name, help, histogram) in [
+            ("sync", "How long syncs of the log took.", self.log.sync_times()),
+            ("lock_wait", "Waits for the lock of a shard that another thread held.", sums.waits),
+            ("lock_hold", "How long the lock of a shard was held.", sums.holds),
+            ("task_delay", "How late the periodic tasks of the tablet ran.", delays),
+        ] {
+            text.histogram(&format!("stela_tablet_{name}_seconds"), help, &histogram);
+        }
+    }
+}

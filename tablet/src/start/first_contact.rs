@@ -1,0 +1,135 @@
+//! Asks the nameservers for the name of their cluster, before a tablet writes to its directory.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::get;
+use stela_client::secure;
+use stela_common::clock::Millis;
+use stela_common::credential_problems::{CredentialProblems, root_cause};
+use stela_common::{http, listen};
+use stela_proto::nameserver as ns;
+use stela_proto::nameserver::nameserver_client::NameserverClient;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::transport::{Endpoint, Server};
+
+use super::error::{JoinError, StartError};
+use crate::config::Config;
+use crate::nameserver::heartbeat;
+
+/// During a normal start, connections simply wait until the tablet serves. After this delay, health probes are answered
+/// in the meantime.
+const PROBE_SERVER_DELAY: Duration = Duration::from_secs(3);
+/// The timeouts for a nearby nameserver.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
+pub(crate) async fn await_cluster(
+    config: &Config,
+    listener: &TcpListener,
+    stop: &CancellationToken,
+) -> Result<bool, StartError> {
+    let problems = CredentialProblems::default();
+    let send_request = async {
+        let mut warned = Millis::default();
+        while let Some(reason) = probe_and_record(config, &problems).await? {
+            if Millis::now().since(warned) > heartbeat::WARNING_INTERVAL {
+                warned = Millis::now();
+                let nameservers = config.nameservers.join(",");
+                let reason = problems.current(false).unwrap_or(reason);
+                tracing::warn!(nameservers, why = reason, "waits for a nameserver");
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(true)
+    };
+    tokio::select! {
+        confirmed = send_request => confirmed,
+        () = stop.cancelled() => Ok(false),
+        Err(source) = answer_probes(config, listener, problems.clone()) => {
+            Err(StartError::Listen { endpoint: config.listen().to_owned(), source })
+        }
+    }
+}
+
+/// Answers probes as live but not ready, so that a supervisor does not keep restarting the tablet. Dropping the future
+/// closes its connections.
+async fn answer_probes(
+    config: &Config,
+    listener: &TcpListener,
+    problems: CredentialProblems,
+) -> io::Result<Infallible> {
+    sleep(PROBE_SERVER_DELAY).await;
+    let listener = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
+    let probes =
+        Router::new().route("/livez", get(async || http::readiness(Ok(())))).fallback(move || {
+            let problem = problems.current(false);
+            let reason = problem.as_deref().unwrap_or("this tablet waits for a nameserver");
+            std::future::ready(http::readiness(Err(reason)))
+        });
+    let connections = listen::incoming(listener, config.guard.clone(), None);
+    let server = Server::builder().accept_http1(true).add_routes(probes.into());
+    let served = server.serve_with_incoming_shutdown(connections, std::future::pending()).await;
+    Err(served.map_or_else(io::Error::other, |()| io::Error::other("the server has ended")))
+}
+
+/// Checks the cluster name with the nameservers. Returns `None` if one confirms it, or otherwise the reason why none
+/// answered.
+pub(crate) async fn probe_nameservers(config: &Config) -> Result<Option<String>, StartError> {
+    probe_and_record(config, &CredentialProblems::default()).await
+}
+
+/// Like [`probe_nameservers`], and records the failures that credentials cause.
+async fn probe_and_record(
+    config: &Config,
+    problems: &CredentialProblems,
+) -> Result<Option<String>, StartError> {
+    let names = futures::future::join_all(
+        config.nameservers.iter().map(|endpoint| fetch_cluster_name(endpoint)),
+    )
+    .await;
+    let mut reason = String::new();
+    let mut answered = false;
+    for (endpoint, found) in config.nameservers.iter().zip(names) {
+        let found = match found {
+            Ok(found) if found.is_empty() => {
+                problems.record_success(endpoint);
+                reason = format!("{endpoint}: it has not joined a cluster yet");
+                continue;
+            }
+            Ok(found) => found,
+            Err(status) => {
+                problems.record_failure(endpoint, &status);
+                reason = format!("{endpoint}: {}", root_cause(&status));
+                continue;
+            }
+        };
+        if found != config.cluster {
+            let text = format!(
+                "nameserver {endpoint} is of cluster {found}, not {}; give --cluster={found} or other --nameservers",
+                config.cluster
+            );
+            return Err(JoinError::WrongCluster(text).into());
+        }
+        answered = true;
+    }
+    Ok((!answered).then_some(reason))
+}
+
+/// Returns the name of a nameserver's cluster, which is empty until it has joined one.
+async fn fetch_cluster_name(endpoint: &str) -> Result<String, Status> {
+    let to_status = |error: tonic::transport::Error| Status::from_error(error.into());
+    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(to_status)?;
+    let channel = secure::connect(&address.connect_timeout(CONNECT_TIMEOUT)).await;
+    let mut client = NameserverClient::new(channel.map_err(to_status)?);
+
+    let call = client.cluster(ns::ClusterRequest {});
+    Ok(secure::timeout(endpoint, REQUEST_TIMEOUT, call).await??.into_inner().cluster)
+}

@@ -1,0 +1,519 @@
+//! The write path: the writes that the inbox releases are validated, appended to the log and sent to the followers as
+//! one batch.
+//!
+//! One task per shard drains its part of the inbox after every session and stream has been polled once (a `yield_now`).
+//! Batches therefore form naturally on a busy tablet, while an idle one replies immediately. A write is fully validated
+//! before anything changes.
+
+pub(crate) mod expiry_rules;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use stela_common::clock::Millis;
+use stela_engine::entry::{Content, Entry, Expected, hash};
+use stela_engine::format::{CONDITIONAL_PUT_LEVEL, Format, SINGLE_REQUEST_LEVEL};
+use stela_engine::store::Store;
+use stela_proto::tablet as pb;
+use stela_replica::message;
+use stela_shard::batch::{PendingWork, Record};
+use stela_shard::dedup::RequestStatus;
+use stela_shard::replica::RequestId;
+use stela_shard::writes::{self, Admission};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
+use stela_types::level::Level;
+use stela_types::point::MERGE_LEVEL;
+use stela_types::route;
+use stela_types::schema::{Ack, Table};
+use tokio::sync::oneshot;
+
+use crate::admission::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
+use crate::admission::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
+use crate::admission::{QueuedWrite, WritePermit};
+use crate::node::{Node, Section};
+use crate::replica::LocalReplica;
+use crate::standby;
+
+pub use crate::admission::Inbox;
+
+/// The limit on a partition's writes waiting for acknowledgement.
+pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
+
+/// The first format level at which a deletion can carry a standalone request ID.
+const DELETE_ONCE_LEVEL: Level = Level(4);
+
+/// A write request from a client.
+pub enum Request {
+    /// An insertion of rows.
+    Put(pb::PutRequest),
+    /// An insertion that takes effect only if the newest row of its first key is the expected one.
+    PutIfNewest(pb::PutRequest, Expected),
+    /// The deletion of a key.
+    Delete(pb::DeleteRequest),
+}
+
+impl From<pb::PutRequest> for Request {
+    fn from(request: pb::PutRequest) -> Self {
+        Self::Put(request)
+    }
+}
+
+impl From<pb::DeleteRequest> for Request {
+    fn from(request: pb::DeleteRequest) -> Self {
+        Self::Delete(request)
+    }
+}
+
+impl From<pb::PutIfNewestRequest> for Request {
+    fn from(request: pb::PutIfNewestRequest) -> Self {
+        let row = |row: pb::ScanRow| Expected::Row { ts: row.ts, hash: hash(&row.value) };
+        let expected = request.newest.map_or(Expected::Nothing, row);
+        Self::PutIfNewest(request.put.unwrap_or_default(), expected)
+    }
+}
+
+impl Request {
+    /// Returns the put request, or `None` for a deletion.
+    fn put(&self) -> Option<&pb::PutRequest> {
+        match self {
+            Self::Put(put) | Self::PutIfNewest(put, _) => Some(put),
+            Self::Delete(_) => None,
+        }
+    }
+
+    /// Returns whether this is a put of points.
+    fn is_merge(&self) -> bool {
+        self.put().is_some_and(|put| put.merge.is_some())
+    }
+
+    /// Returns whether quotas apply. Deletions free space, and a backfill only indexes rows that are already stored.
+    fn is_subject_to_quotas(&self) -> bool {
+        match self {
+            Self::Put(put) => !put.filling,
+            Self::PutIfNewest(..) => true,
+            Self::Delete(_) => false,
+        }
+    }
+
+    pub(crate) fn target(&self) -> pb::Target {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.target.unwrap_or_default(),
+            Self::Delete(r) => r.target.unwrap_or_default(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> PartitionKey {
+        let target = self.target();
+        PartitionKey::new(target.tid, target.pid)
+    }
+
+    fn id(&self) -> RequestId {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => RequestId { session: r.session, seq: r.seq },
+            Self::Delete(r) => RequestId { session: r.session, seq: r.seq },
+        }
+    }
+
+    /// Rejects keys that belong to other partitions.
+    fn check_keys(&self, table: &Table) -> Result<(), Refusal> {
+        let pid = self.target().pid;
+        let check = |key: &[u8]| route::check(key, pid, table.partition_num);
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                r.rows.iter().flat_map(|row| &row.dimensions).try_for_each(|d| check(&d.key))
+            }
+            Self::Delete(r) => {
+                r.dimensions.iter().try_for_each(|d| check(&d.key))?;
+                r.rows.iter().try_for_each(|row| check(&row.key))
+            }
+        }
+    }
+
+    /// The version of the table that the client knows.
+    fn version(&self) -> u32 {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.table_version,
+            Self::Delete(r) => r.table_version,
+        }
+    }
+
+    /// Returns whether the client may have sent this request before.
+    fn is_retry(&self) -> bool {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
+            Self::Delete(r) => r.again,
+        }
+    }
+
+    /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
+    fn requested_ack(&self) -> Option<Ack> {
+        let asked = match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
+            Self::Delete(r) => r.ack(),
+        };
+        match asked {
+            pb::AckLevel::Table => None,
+            pb::AckLevel::All => Some(Ack::All),
+            pb::AckLevel::Leader => Some(Ack::Leader),
+        }
+    }
+
+    /// Returns the approximate size of the request.
+    pub(crate) fn bytes(&self) -> usize {
+        let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                let rows = r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16);
+                let merge = r
+                    .merge
+                    .iter()
+                    .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
+                rows.chain(merge).sum()
+            }
+            Self::Delete(r) => {
+                let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
+                dimensions(&r.dimensions) + rows.sum::<usize>()
+            }
+        }
+    }
+
+    /// Returns the memory that the decoded request takes besides its keys and values.
+    pub(crate) fn decoding_overhead(&self) -> usize {
+        fn allocated<T>(items: &Vec<T>) -> usize {
+            items.capacity() * size_of::<T>()
+        }
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                allocated(&r.rows)
+                    + r.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
+            }
+            Self::Delete(r) => allocated(&r.rows) + allocated(&r.dimensions),
+        }
+    }
+}
+
+/// Queues a write in the inbox. A retry of a write that is already in the log adds nothing to it, and skips the queue.
+pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: Caller) {
+    let bytes = request.bytes();
+    let is_large = bytes > MAX_SMALL_WRITE_BYTES;
+    let encoded = if is_large { EncodedWrite::take_from(node, &mut request) } else { None };
+
+    let (key, id) = (request.key(), request.id());
+    let is_in_log = |p: &LocalReplica| {
+        let status = p.dedup.lookup(id.session, id.seq, true);
+        matches!(status, RequestStatus::Pending(_) | RequestStatus::Committed(_))
+    };
+    let skips_queue =
+        request.is_retry() && node.shard(key).partitions.get(&key).is_some_and(is_in_log);
+    if !skips_queue {
+        return inbox.offer_encoded(request, encoded, bytes, caller);
+    }
+    let write = QueuedWrite { request, encoded, caller, bytes, permit: None };
+    node.with_section(key, |section| admit(section, write, &mut None));
+}
+
+/// Handles the writes to one shard until the node stops.
+pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = inbox.wait(at) => {}
+        }
+        node.backpressure.wait(&node.stop).await;
+        // Let other tasks queue their writes before this batch is taken.
+        tokio::task::yield_now().await;
+        let writes = inbox.take(&node, at);
+        if writes.len() > 0 {
+            node.with_section_at(at, |section| {
+                let mut last_table = None;
+                writes.for_each(|write| admit(section, write, &mut last_table));
+            });
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Validates a write, and either adds it to the section's batch or answers it. `last_table` is the table of the
+/// previous write that was added.
+fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
+    let QueuedWrite { request, encoded, caller, bytes, permit } = write;
+    admit_request(section, &request, encoded.as_deref(), bytes, caller, permit, last_table);
+
+    // Freeing a million rows would double the time for which the shard is locked.
+    if bytes > MAX_SMALL_WRITE_BYTES && encoded.is_none() {
+        tokio::task::spawn_blocking(move || drop(request));
+    }
+}
+
+fn admit_request(
+    section: &mut Section<'_>,
+    request: &Request,
+    encoded: Option<&EncodedWrite>,
+    bytes: usize,
+    caller: Caller,
+    permit: Option<WritePermit>,
+    last_table: &mut Option<TableId>,
+) {
+    let Section { node, shard, work } = &mut *section;
+    let node = *node;
+    let since = shard.section_start;
+    let (target, key) = (request.target(), request.key());
+    // The leader hint is only needed if the caller has the wrong tablet or epoch.
+    let is_target_leader =
+        |p: &LocalReplica| p.core.leads() && [0, p.core.epoch().0].contains(&target.epoch);
+    let hint = match shard.partitions.get(&key) {
+        Some(p) if is_target_leader(p) => String::new(),
+        _ => node.leader_hint(shard, key),
+    };
+    let id = request.id();
+    let Some(p) = shard.partitions.get_mut(&key).filter(|p| p.is_table_visible()) else {
+        return caller.answer(&rejected_write_reply(&Code::TableNotFound.into(), "", Epoch(0)));
+    };
+    let refuse = |caller: Caller, refusal: &Refusal, epoch: Epoch| {
+        let leader = if needs_leader_hint(refusal.code) { hint.as_str() } else { "" };
+        caller.answer(&rejected_write_reply(refusal, leader, epoch));
+    };
+    let epoch = p.core.epoch();
+    if let Some(loading) = p.loading() {
+        return refuse(caller, &loading.refusal(), epoch);
+    }
+    if p.health.is_suspended() {
+        return refuse(caller, &Code::NotServing.into(), epoch);
+    }
+    if !p.core.leads() {
+        return refuse(caller, &Code::TableIsFollower.into(), epoch);
+    }
+    if p.waiting.len() >= MAX_WAITING_WRITES {
+        return refuse(caller, &Code::Busy.into(), epoch);
+    }
+    if target.epoch != 0 && target.epoch != epoch.0 {
+        return refuse(caller, &Code::StaleEpoch.into(), epoch);
+    }
+    if let Err(refusal) = standby::admit_write(node, p, key, work) {
+        return refuse(caller, &refusal, epoch);
+    }
+    let (known, version) = (request.version(), p.store.table().version());
+    if known > version && known != u32::MAX {
+        // The client knows a newer table version, which this tablet will receive soon.
+        return refuse(caller, &Code::NotServing.into(), epoch);
+    }
+    if let Request::Put(r) = request
+        && r.filling
+        && !r.rows.iter().all(|row| targets_only_filling_index(p.store.table(), row))
+    {
+        let text = "the index is not being filled any more";
+        return refuse(caller, &Refusal::new(Code::AddIndexFailed, text), epoch);
+    }
+    if request.put().is_some_and(|put| put.once) && node.level() < SINGLE_REQUEST_LEVEL {
+        return refuse(caller, &level_too_low(node.level()), epoch);
+    }
+    if matches!(request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE_LEVEL
+    {
+        // The client learned of the new format level before this tablet did.
+        return refuse(caller, &Code::NotServing.into(), epoch);
+    }
+    p.work.add_write(bytes);
+    let checked = match encoded {
+        Some(encoded) => encoded.body_for(&p.store, node.level()),
+        None => encode(node, &p.store, request, node.level()),
+    };
+    let body = match checked {
+        Ok(body) => body,
+        Err(refusal) => return refuse(caller, &refusal, epoch),
+    };
+    let level = p.core.ack_level(request.requested_ack());
+    let verdict = p.dedup.lookup(id.session, id.seq, request.is_retry());
+    // A retry adds nothing to the log, and its latency says nothing about the pipeline.
+    let permit = permit.filter(|_| verdict == RequestStatus::New);
+    let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since, permit };
+    match verdict {
+        RequestStatus::Pending(_) | RequestStatus::Committed(_)
+            if !standby::may_answer_retry(node, p) =>
+        {
+            return refuse(waiter.caller, &Code::NotServing.into(), epoch);
+        }
+        RequestStatus::New if matches!(request, Request::Delete(delete) if delete.probe) => {
+            return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
+        }
+        RequestStatus::New if known < version => {
+            return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
+        }
+        // Deletions are admitted: they free memory.
+        RequestStatus::New if node.disk_low.load(Ordering::Relaxed) && request.put().is_some() => {
+            return refuse(waiter.caller, &Code::DiskFull.into(), epoch);
+        }
+        RequestStatus::New if node.is_out_of_memory(key.tid) && request.put().is_some() => {
+            return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
+        }
+        _ => {}
+    }
+    let is_metered = node.has_quotas.load(Ordering::Relaxed)
+        && verdict == RequestStatus::New
+        && request.is_subject_to_quotas();
+    let metered_table = is_metered.then(|| p.store.table().clone());
+    if let Some(table) = &metered_table {
+        // The request ID has not been recorded yet, so the client can send the put again.
+        let is_continuation = request.put().is_some_and(|put| put.continuation);
+        let checked = node.quotas.lock().check(&table.db, bytes, is_continuation, since);
+        if let Err(refusal) = checked {
+            return refuse(waiter.caller, &refusal, epoch);
+        }
+    }
+    if verdict == RequestStatus::New
+        && let Err(code) = expiry_rules::lift_before_write(node, p, key, work)
+    {
+        return refuse(waiter.caller, &code.into(), epoch);
+    }
+    match writes::admit(section, key, (id, verdict), body, waiter) {
+        Admission::Waits => {
+            if let Some(table) = metered_table {
+                node.quotas.lock().charge(&table.db, bytes, since);
+            }
+            if last_table.replace(key.tid) != Some(key.tid) {
+                node.write_activity.lock().record(key.tid, since);
+            }
+        }
+        Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
+        Admission::Unknown(waiter) => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
+        Admission::Refused(refusal, waiter) => {
+            refuse(waiter.caller, &code_of(refusal).into(), epoch);
+        }
+        Admission::Done(offset, waiter) => {
+            let Some(p) = section.shard.partitions.get(&key) else { return };
+            // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
+            let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {
+                if request.is_merge() {
+                    return None;
+                }
+                let sure = !matches!(request, Request::PutIfNewest(..));
+                (sure || has_stored(node, p, key, offset)).then_some(false)
+            });
+            let answer = pb::PutReply {
+                offset: offset.0,
+                skipped_rows: p.skipped_puts.bounds_of_skipped_rows(offset),
+                ..p.ack_reply()
+            };
+            match ignored {
+                Some(true) => waiter.caller.answer(&condition_unmet_reply(&answer)),
+                Some(false) => waiter.caller.answer(&answer),
+                None => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
+            }
+        }
+    }
+}
+
+/// Validates a write against the definition of its table, and returns the body of its entry.
+pub(crate) fn encode(
+    node: &Node,
+    store: &Store,
+    request: &Request,
+    level: Level,
+) -> Result<Bytes, Refusal> {
+    request.check_keys(store.table())?;
+
+    let format = node.config.data_format;
+    let now = node.time.now();
+    match request {
+        // The client learned of the new format level before this tablet did.
+        _ if request.is_merge() && level < MERGE_LEVEL => Err(Code::NotServing.into()),
+        Request::Put(put) => store.put(put, None, format, now, level),
+        Request::PutIfNewest(..) if level < CONDITIONAL_PUT_LEVEL => Err(level_too_low(level)),
+        Request::PutIfNewest(put, expected) => store.put(put, Some(expected), format, now, level),
+        Request::Delete(delete) => store.delete(delete, format, now, level),
+    }
+}
+
+/// Returns whether the entry at `offset` stored its first row, and that row still exists.
+fn has_stored(node: &Node, p: &LocalReplica, key: PartitionKey, offset: Offset) -> bool {
+    let at = p.entries.position_of(&node.log, key, offset).ok();
+    let Some(record) = at.and_then(|at| node.log.read(at).ok()) else { return false };
+    let Ok(Content::Rows(mut rows)) = Entry::parse(record.body()).map(|entry| entry.content())
+    else {
+        return false;
+    };
+    let row = rows.next().and_then(|row| Some((row, row.dimensions.clone().next()?)));
+    row.is_some_and(|(row, first)| p.store.contains_row_of_record(record.position(), &first, &row))
+}
+
+fn level_too_low(level: Level) -> Refusal {
+    let text = format!(
+        "this needs format level 2, and {level} is active: it rises once every server runs this version"
+    );
+    Refusal::new(Code::LevelTooLow, text)
+}
+
+/// Whether a row goes into the index that is being filled, and into no other.
+fn targets_only_filling_index(table: &Table, row: &pb::Row) -> bool {
+    let filling = table.filling().map(|(at, _)| at);
+    row.dimensions.iter().all(|d| Some(d.index as usize) == filling)
+}
+
+/// Removes the rows of dropped indexes in the partitions that this tablet leads. The removal is a log entry, because
+/// earlier deletions depend on these rows, on every replica and on every replay.
+pub fn clear_dropped_indexes(section: &mut Section<'_>) {
+    let Section { node, shard, work } = section;
+    // Earlier versions cannot read such an entry, so the rows are kept.
+    if node.config.data_format == Format::Plain {
+        return;
+    }
+    for (key, p) in &mut shard.partitions {
+        if !p.core.serving() || p.health.is_suspended() || p.last_own_entry > p.applied {
+            continue;
+        }
+        let Some(body) = p.store.purge_deleted_indexes_entry(node.time.now()) else { continue };
+        write_internal_entry(node, p, *key, work, body);
+    }
+}
+
+/// Writes an entry that the leader generates itself, without a client request. A standby gets these from its primary.
+pub fn write_internal_entry(
+    node: &Node,
+    p: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+    body: Bytes,
+) {
+    if standby::admit_write(node, p, key, work).is_ok()
+        && let Ok(offset) =
+            append_without_caller(p, key, work, RequestId { session: 0, seq: 0 }, body)
+    {
+        p.last_own_entry = offset;
+    }
+}
+
+/// Appends an entry for which no client waits at this tablet, and returns its offset.
+pub(crate) fn append_without_caller(
+    p: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+    request: RequestId,
+    body: Bytes,
+) -> Result<Offset, Code> {
+    let level = p.store.table().options.ack;
+    let admitted = p.core.admit(level, Millis::now()).map_err(code_of)?;
+    p.dedup.appended(admitted.offset, request.session, request.seq);
+    p.note_appended_entry(&body);
+    let (caller, admitted_at) = (Caller::Unary(oneshot::channel().0), Instant::now());
+    let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
+    work.write(key, Record::New { admitted, body, waiter });
+    Ok(admitted.offset)
+}
+
+fn needs_leader_hint(code: Code) -> bool {
+    matches!(code, Code::TableIsFollower | Code::StaleEpoch)
+}
+
+/// Maps a core's rejection to the status code for the client.
+#[must_use]
+pub fn code_of(refusal: message::Refusal) -> Code {
+    match refusal {
+        message::Refusal::NotLeader => Code::TableIsFollower,
+        message::Refusal::NotServing => Code::NotServing,
+        message::Refusal::LeaseExpired => Code::LeaseExpired,
+        message::Refusal::NotEnoughInSync => Code::NotEnoughInSync,
+        message::Refusal::Quarantined => Code::Quarantined,
+    }
+}
