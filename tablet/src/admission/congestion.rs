@@ -61,7 +61,7 @@ impl MedianLatency {
 
 /// A window that adapts to the latency of acknowledged writes.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct CongestionLimit {
     bytes: usize,
     min_bytes: usize,
     period: u64,
@@ -89,13 +89,13 @@ struct Round {
     was_full: bool,
 }
 
-impl Default for Window {
+impl Default for CongestionLimit {
     fn default() -> Self {
         Self::with_minimum(MIN_WINDOW_BYTES)
     }
 }
 
-impl Window {
+impl CongestionLimit {
     /// Creates a window that starts at `min_bytes`, and never shrinks below that.
     pub(crate) fn with_minimum(min_bytes: usize) -> Self {
         Self {
@@ -189,7 +189,7 @@ mod tests {
     /// Sends one window per round trip for ten minutes, through a pipeline that takes `latency` for a window of the
     /// given bytes. Returns the largest window of the last period.
     fn settled_window(is_full: bool, latency: impl Fn(usize) -> Duration) -> usize {
-        let (mut window, start) = (Window::default(), Instant::now());
+        let (mut window, start) = (CongestionLimit::default(), Instant::now());
         let (mut elapsed, mut largest) = (Duration::ZERO, 0);
         while elapsed < ms(60 * PERIOD_MS) {
             let (period, admitted_at) = (elapsed.as_millis() as u64 / PERIOD_MS, start + elapsed);
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_backlog_from_before_the_window_does_not_raise_the_base_latency() {
-        let (mut window, start) = (Window::default(), Instant::now());
+        let (mut window, start) = (CongestionLimit::default(), Instant::now());
         let mut now = start;
         while window.drain_rounds > 0 {
             let admitted_at = now;

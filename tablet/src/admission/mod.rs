@@ -27,7 +27,7 @@ mod quota;
 mod token_bucket;
 pub mod waiters;
 
-pub(crate) use self::congestion::{PERIOD_MS, Window};
+pub(crate) use self::congestion::{CongestionLimit, PERIOD_MS};
 pub(crate) use activity::WriteActivity;
 pub use inbox::Inbox;
 #[cfg(test)]

@@ -18,7 +18,7 @@ use stela_engine::write::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use stela_shard::batch::PendingWork;
 use stela_types::ids::{Offset, PartitionKey};
 
-use crate::node::{Node, Section};
+use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
 use crate::write::{expiry_rules, write_internal_entry};
 
@@ -76,9 +76,9 @@ pub(crate) async fn scan_step(
     at: ExpiryCursor,
 ) -> Option<ExpiryCursor> {
     let now = node.time.now();
-    let scan = node.with_section(key, |section| {
+    let scan = node.with_shard(key, |context| {
         // A standby receives the primary's expiry entries.
-        let p = section.shard.partitions.get_mut(&key).filter(|p| !node.sites.is_standby_of(p))?;
+        let p = context.shard.partitions.get_mut(&key).filter(|p| !node.sites.is_standby_of(p))?;
         // Do not start a new scan until the expiry entries of the previous scan have been applied.
         if expiry_mode(node, p) == ExpiryMode::Leader
             && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
@@ -87,7 +87,7 @@ pub(crate) async fn scan_step(
         }
         let step = p.store.find_expired(at, now);
         if let ExpiryStep::Scanned(range, _) = &step {
-            remove(node, p, key, &mut section.work, range.as_slice(), now);
+            remove(node, p, key, &mut context.work, range.as_slice(), now);
         }
         Some(step)
     });
@@ -114,12 +114,12 @@ async fn scan_runs(
         }
     };
     let Some(range) = range else { return Some(next) };
-    node.with_section(key, |section| {
-        let p = section.shard.partitions.get_mut(&key)?;
+    node.with_shard(key, |context| {
+        let p = context.shard.partitions.get_mut(&key)?;
         // The TTL may have been raised or disabled during the step.
         let index = p.store.table().indexes.get(usize::from(range.index))?;
         let is_current = p.store.expires() && index.retention() == range.ttl;
-        is_current.then(|| remove(node, p, key, &mut section.work, &[range], now))
+        is_current.then(|| remove(node, p, key, &mut context.work, &[range], now))
     })?;
     let deadline = Instant::now() + APPLY_WAIT_TIMEOUT;
     while !has_applied_own_entries(node.shard(key).partitions.get(&key)?) {
@@ -136,8 +136,8 @@ pub(crate) fn has_applied_own_entries(p: &LocalReplica) -> bool {
 }
 
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
-pub fn remove_surplus(section: &mut Section<'_>) {
-    let Section { node, shard, work } = section;
+pub fn remove_surplus(context: &mut ShardContext<'_>) {
+    let ShardContext { node, shard, work } = context;
     for (key, p) in &mut shard.partitions {
         let parts = p.store.take_overfull_keys();
         if parts.is_empty() {

@@ -216,8 +216,8 @@ impl Node {
     ) -> Result<PeerLog, SnapshotError> {
         let until = Millis::now().plus(ACCEPT_TIMEOUT);
         loop {
-            let leader_log = self.with_section(key, |section| {
-                let replica = section.shard.partitions.get(&key);
+            let leader_log = self.with_shard(key, |context| {
+                let replica = context.shard.partitions.get(&key);
                 let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
                 if p.core.leads() && !p.health.is_suspended() {
                     return Err(Refusal::from(Code::TableIsLeader));
@@ -236,7 +236,7 @@ impl Node {
                         own_runs: Vec::new(),
                     },
                 };
-                suspend(section, key, SUSPEND_INDEFINITELY);
+                suspend(context, key, SUSPEND_INDEFINITELY);
                 Ok(Some(leader_log))
             })?;
             if let Some(leader_log) = leader_log {

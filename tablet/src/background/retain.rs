@@ -230,15 +230,15 @@ impl Node {
 
     /// Tells the cores where their logs now start, so that followers that need deleted entries rejoin (R29).
     fn notify_log_floors(&self) {
-        self.with_each_section(|section| {
-            let floors: Vec<_> = section
+        self.with_each_shard(|context| {
+            let floors: Vec<_> = context
                 .shard
                 .partitions
                 .iter()
                 .map(|(k, p)| (*k, p.entries.last_trimmed()))
                 .collect();
             for (key, below) in floors {
-                step(section, key, Input::Floor(below), &[]);
+                step(context, key, Input::Floor(below), &[]);
             }
         });
     }

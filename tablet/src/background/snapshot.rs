@@ -39,7 +39,7 @@ use stela_types::schema::Table;
 use super::merge::MergeOutput;
 use super::snapshot_priority::SnapshotPriority;
 use crate::node::workers::Priority;
-use crate::node::{Node, SECTION_TIME_LIMIT, Shard};
+use crate::node::{LOCK_TIME_LIMIT, Node, Shard};
 use crate::replica::LocalReplica;
 
 /// How long one flush continues the passes over a replica's runs. Other flushes wait meanwhile.
@@ -262,7 +262,7 @@ impl Node {
             return Err(reason);
         }
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
-        self.with_section(key, |section| step(section, key, Input::Snapshot(offset), &[]));
+        self.with_shard(key, |context| step(context, key, Input::Snapshot(offset), &[]));
         self.remove_obsolete_snapshots(key);
         if !kind.keeps_offset() {
             tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
@@ -601,7 +601,7 @@ impl Node {
                 // The live table definition has every index that the applied entries refer to.
                 store.set_table(p.store.table().clone());
                 // Apply the last entries under the lock, unless that takes too long.
-                let until = Instant::now() + SECTION_TIME_LIMIT;
+                let until = Instant::now() + LOCK_TIME_LIMIT;
                 while have < p.applied && Instant::now() < until {
                     let next = have.next();
                     let at = p

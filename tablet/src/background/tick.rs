@@ -73,17 +73,17 @@ pub async fn tick(node: Arc<Node>) {
             backpressure::update(&node);
         }
         let mut slow_now = BTreeMap::new();
-        node.with_each_section(|section| {
-            slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
-            section.shard.stragglers.set_level(node.level());
-            step::tick(section, TICK_INTERVAL);
+        node.with_each_shard(|context| {
+            slow_now.extend(context.shard.paces.slow(now, &node.config.timing));
+            context.shard.stragglers.set_level(node.level());
+            step::tick(context, TICK_INTERVAL);
             if check_replicas {
-                resume_expired(section);
-                expiry::remove_surplus(section);
+                resume_expired(context);
+                expiry::remove_surplus(context);
             }
             if retry_purges {
-                retry_pending_purges(section);
-                write::clear_dropped_indexes(section);
+                retry_pending_purges(context);
+                write::clear_dropped_indexes(context);
             }
         });
         log_slow_followers(&node, &mut slow, slow_now);

@@ -39,16 +39,16 @@ impl LogRestore {
         may_restore: fn(&LocalReplica) -> bool,
     ) -> Result<Arc<Self>, Refusal> {
         let progress = Arc::new(LoadingProgress::new(1));
-        node.with_section(key, |section| {
-            let p = section.shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+        node.with_shard(key, |context| {
+            let p = context.shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
             if let Some(loading) = p.loading() {
                 return Err(loading.refusal());
             }
             if !may_restore(p) {
                 return Err(not_restoring_error());
             }
-            suspend(section, key, Duration::MAX);
-            if let Some(p) = section.shard.partitions.get_mut(&key) {
+            suspend(context, key, Duration::MAX);
+            if let Some(p) = context.shard.partitions.get_mut(&key) {
                 p.begin_loading(progress.clone());
             }
             Ok(())

@@ -20,10 +20,10 @@ use stela_types::schema::{Hidden, Table};
 use stela_types::wire::{Member, View};
 
 use super::directives::{DrainOrder, DropOrder, NameserverUpdate};
-use super::pacing::{PARTITIONS_PER_SECTION, Pacing};
+use super::pacing::{PARTITIONS_PER_LOCK, Pacing};
 use super::removal;
 use crate::directory::files::HostedTable;
-use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Section, discard_replica};
+use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, ShardContext, discard_replica};
 use crate::standby;
 use crate::write::expiry_rules;
 
@@ -66,10 +66,10 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
     for (at, mut views) in views.into_iter().enumerate() {
         while !views.is_empty() {
-            let count = views.len().min(PARTITIONS_PER_SECTION);
-            node.with_section_at(at, |section| {
+            let count = views.len().min(PARTITIONS_PER_LOCK);
+            node.with_shard_at(at, |context| {
                 for (_, view) in views.drain(..count) {
-                    activated |= apply_partition_view(node, section, view);
+                    activated |= apply_partition_view(node, context, view);
                 }
             });
             pacing.pause_after(node, count);
@@ -82,7 +82,7 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     update.removals.into_iter().for_each(|removal| removal::handle_removal_order(node, removal));
     for DrainOrder { key, epoch, timeout } in update.drains {
         let deadline = Millis::now().plus(timeout.min(MAX_DRAIN_TIMEOUT));
-        node.with_section(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
+        node.with_shard(key, |context| step(context, key, Input::Drain { epoch, deadline }, &[]));
     }
     drop(files);
     if moved {
@@ -129,11 +129,11 @@ fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(
         // The leader of the new table has no data that could replace this replica.
         let reason =
             "it is of another table that had this number before; it is kept, and not served";
-        node.with_section(key, |section| {
-            let known = section.shard.partitions.get_mut(&key);
+        node.with_shard(key, |context| {
+            let known = context.shard.partitions.get_mut(&key);
             if known.is_some_and(|p| p.health.mark_permanently_diverged(reason)) {
                 tracing::error!(%key, why = %reason, "replica has diverged");
-                suspend(section, key, Duration::ZERO);
+                suspend(context, key, Duration::ZERO);
                 node.report.notify_one();
             } else {
                 tracing::warn!(%key, "replica not created: data of an earlier table with the same ID exists");
@@ -181,38 +181,42 @@ fn tables_to_persist(
 fn update_table_definition(node: &Node, table: &Arc<Table>) {
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).keys_of_table(table.tid);
-        for batch in here.chunks(PARTITIONS_PER_SECTION) {
-            node.with_section_at(at, |section| {
-                batch.iter().for_each(|key| update_replica_definition(section, *key, table));
+        for batch in here.chunks(PARTITIONS_PER_LOCK) {
+            node.with_shard_at(at, |context| {
+                batch.iter().for_each(|key| update_replica_definition(context, *key, table));
             });
         }
     }
 }
 
 /// Updates the definition of a table for one replica.
-fn update_replica_definition(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
+fn update_replica_definition(
+    context: &mut ShardContext<'_>,
+    key: PartitionKey,
+    table: &Arc<Table>,
+) {
     let same = |known: &Table| known.created_index == table.created_index && known != &**table;
-    let known = section.shard.partitions.get_mut(&key);
+    let known = context.shard.partitions.get_mut(&key);
     let Some(p) = known.filter(|p| same(p.store.table())) else { return };
-    expiry_rules::before_definition_change(section.node, p, key, &mut section.work, table);
+    expiry_rules::before_definition_change(context.node, p, key, &mut context.work, table);
     p.store.set_table(table.clone());
     // The commit offset of an invalid core may be beyond the end of the log.
     let committed = (!p.health.is_suspended()).then(|| p.core.commit());
-    step(section, key, Input::Options(table.options), &[]);
+    step(context, key, Input::Options(table.options), &[]);
     // An entry may have waited for the definition of its index.
-    committed.into_iter().for_each(|to| commit(section, key, to));
-    apply_if_leader_ack(section, key);
-    section.shard.mark_report_changed(key);
+    committed.into_iter().for_each(|to| commit(context, key, to));
+    apply_if_leader_ack(context, key);
+    context.shard.mark_report_changed(key);
 }
 
 /// Applies the view of one partition. Returns whether this tablet becomes its leader.
 fn apply_partition_view(
     node: &Arc<Node>,
-    section: &mut Section<'_>,
+    context: &mut ShardContext<'_>,
     (table, view): (Arc<Table>, View),
 ) -> bool {
     let key = view.key;
-    let shard = &mut *section.shard;
+    let shard = &mut *context.shard;
     let is_untrusted_self = |m: &Member| m.tablet == node.tablet() && m.untrusted;
     if view.replicas.contains(&node.tablet()) && shard.leaving.remove(&key).is_some() {
         tracing::warn!(%key, "removal cancelled: the replica was added back");
@@ -229,7 +233,7 @@ fn apply_partition_view(
             p.reported.last = None;
             shard.mark_report_changed(key);
         }
-        update_replica_definition(section, key, &table);
+        update_replica_definition(context, key, &table);
     } else if view.replicas.contains(&node.tablet()) {
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
         tracing::info!(%key, offset = %loaded.last, "replica is created");
@@ -241,8 +245,8 @@ fn apply_partition_view(
     } else {
         return false;
     }
-    standby::on_view(section, &view);
-    apply_view(section, view)
+    standby::on_view(context, &view);
+    apply_view(context, view)
 }
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
@@ -266,9 +270,9 @@ fn drop_table(node: &Node, tid: TableId, created: u64, pacing: &mut Pacing) {
     }
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).keys_of_table(tid);
-        for batch in here.chunks(PARTITIONS_PER_SECTION) {
-            node.with_section_at(at, |section| {
-                batch.iter().for_each(|key| discard_replica(section, *key, DeletionProof::Dropped));
+        for batch in here.chunks(PARTITIONS_PER_LOCK) {
+            node.with_shard_at(at, |context| {
+                batch.iter().for_each(|key| discard_replica(context, *key, DeletionProof::Dropped));
             });
             pacing.pause_after(node, batch.len());
         }

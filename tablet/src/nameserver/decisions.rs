@@ -191,7 +191,7 @@ fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
 
 /// Extends the lease of the partitions selected by `which`.
 pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
-    node.with_each_section(|section| stela_shard::step::renew(section, until, &which));
+    node.with_each_shard(|context| stela_shard::step::renew(context, until, &which));
 }
 
 /// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the

@@ -19,7 +19,7 @@ use super::directives::{DropOrder, NameserverUpdate};
 use crate::node::Node;
 
 /// How many partitions are changed in one critical section.
-pub(crate) const PARTITIONS_PER_SECTION: usize = 32;
+pub(crate) const PARTITIONS_PER_LOCK: usize = 32;
 /// The time that is allotted to one replica, unless the message would take too long.
 const TIME_PER_REPLICA: Duration = Duration::from_micros(1250);
 /// This is half of the time that the nameserver gives a new leader to start serving (R23).
@@ -38,7 +38,7 @@ pub(crate) struct Pacing {
     /// The time that is allotted to each replica, which is zero if the message is not paced.
     time_per_replica: Duration,
     /// The time before which the next critical section must not start.
-    next_section_at: Instant,
+    next_lock_at: Instant,
 }
 
 impl Pacing {
@@ -52,10 +52,10 @@ impl Pacing {
 
     fn for_replicas(replicas: usize, max_duration: Duration, now: Instant) -> Self {
         let time_per_replica = match replicas {
-            ..=PARTITIONS_PER_SECTION => Duration::ZERO,
+            ..=PARTITIONS_PER_LOCK => Duration::ZERO,
             _ => TIME_PER_REPLICA.min(max_duration.div_f64(replicas as f64)),
         };
-        Self { time_per_replica, next_section_at: now }
+        Self { time_per_replica, next_lock_at: now }
     }
 
     /// Blocks the thread after a critical section that has changed this many replicas.
@@ -68,8 +68,8 @@ impl Pacing {
 
     /// Returns how much of the time for these replicas is left.
     fn advance(&mut self, replicas: usize, now: Instant) -> Duration {
-        self.next_section_at += self.time_per_replica.mul_f64(replicas as f64);
-        self.next_section_at.saturating_duration_since(now)
+        self.next_lock_at += self.time_per_replica.mul_f64(replicas as f64);
+        self.next_lock_at.saturating_duration_since(now)
     }
 }
 
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn a_small_table_is_not_paced() {
         let now = Instant::now();
-        let mut pacing = Pacing::for_replicas(PARTITIONS_PER_SECTION, MAX_DURATION, now);
-        assert_eq!(pacing.advance(PARTITIONS_PER_SECTION, now), Duration::ZERO);
+        let mut pacing = Pacing::for_replicas(PARTITIONS_PER_LOCK, MAX_DURATION, now);
+        assert_eq!(pacing.advance(PARTITIONS_PER_LOCK, now), Duration::ZERO);
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub(crate) async fn run(node: Arc<Node>, mut leader: watch::Receiver<Option<Lead
                 // Requests to the former leader are not waited for, but queued for the next one.
                 requests.abort_all();
                 for key in std::mem::take(&mut unanswered) {
-                    node.with_section(key, |section| step(section, key, Input::NameserverChanged, &[]));
+                    node.with_shard(key, |context| step(context, key, Input::NameserverChanged, &[]));
                 }
             }
         }
@@ -106,7 +106,7 @@ async fn send_batch(node: Arc<Node>, mut leader: LeaderClient, batch: Batch) -> 
         };
         let input =
             Input::Verdict { expected: proposal.expected, in_sync: proposal.in_sync, applied };
-        node.with_section(key, |section| step(section, key, input, &[]));
+        node.with_shard(key, |context| step(context, key, input, &[]));
         answered.push(key);
     }
     answered

@@ -66,17 +66,17 @@ pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
         }
         control.removed.remove(&key);
     }
-    let is_deferred = node.with_section(key, |section| {
-        match section.shard.last(key) {
+    let is_deferred = node.with_shard(key, |context| {
+        match context.shard.last(key) {
             None => return false,
             Some(Offset(0)) => {
-                discard_replica(section, key, DeletionProof::PreservedUpTo(Offset(0)));
+                discard_replica(context, key, DeletionProof::PreservedUpTo(Offset(0)));
                 return false;
             }
             Some(_) => {}
         }
-        if section.shard.leaving.insert(key, removal).is_none() {
-            suspend(section, key, Duration::MAX);
+        if context.shard.leaving.insert(key, removal).is_none() {
+            suspend(context, key, Duration::MAX);
         }
         true
     });
@@ -130,12 +130,12 @@ async fn save_and_delete(node: &Arc<Node>, removal: RemovalOrder) -> Result<(), 
     let save = move || (saving.save_divergent_data(key, &leader_log), lock);
     let (saved, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
     let saved = saved?;
-    let gone = node.with_section(key, |section| {
-        let shard = &section.shard;
+    let gone = node.with_shard(key, |context| {
+        let shard = &context.shard;
         // The replica may have been added back, or the order may name a different leader by now.
         let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
         if leaves {
-            discard_replica(section, key, DeletionProof::PreservedUpTo(saved));
+            discard_replica(context, key, DeletionProof::PreservedUpTo(saved));
         }
         leaves
     });

@@ -27,7 +27,7 @@ use crate::replica::LocalReplica;
 const MAX_APPEND_BYTES: usize = 8 << 20;
 
 /// A critical section.
-pub struct Section<'a> {
+pub struct ShardContext<'a> {
     /// The tablet.
     pub node: &'a Node,
     /// The shard, whose lock is held.
@@ -66,7 +66,7 @@ fn record_len(record: &Record<LocalReplica>) -> usize {
     }
 }
 
-impl Section<'_> {
+impl ShardContext<'_> {
     /// Returns the longest prefix of `records` that fits into one append, and at least one record.
     fn batch<'r>(&self, records: &'r [PendingRecord]) -> &'r [PendingRecord] {
         // Stay well below the size of a segment.
@@ -158,7 +158,7 @@ impl Section<'_> {
     }
 }
 
-impl Host for Section<'_> {
+impl Host for ShardContext<'_> {
     type Replica = LocalReplica;
 
     fn shard(&mut self) -> &mut common::Shard<LocalReplica> {
@@ -247,7 +247,7 @@ impl Host for Section<'_> {
     }
 
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
-        let until = self.shard.section_deadline;
+        let until = self.shard.lock_deadline;
         let Some(p) = self.shard.partitions.get_mut(&key) else { return Ok(()) };
         let applied = p.apply(&self.node.log, key, until);
         let read = p.disk_wait.take_request();

@@ -13,7 +13,7 @@ use stela_shard::batch::Record;
 use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::{Node, Section, Shard};
+use super::{Node, Shard, ShardContext};
 use crate::admission::waiters::fail_waiters;
 
 /// The evidence that a replica's data may be deleted.
@@ -38,8 +38,12 @@ impl DeletionProof {
 
 /// Deletes a replica: stops serving it and writes a purge record that invalidates its log records. Its snapshots are
 /// removed once that record is synced.
-pub(crate) fn discard_replica(section: &mut Section<'_>, key: PartitionKey, proof: DeletionProof) {
-    let shard = &mut *section.shard;
+pub(crate) fn discard_replica(
+    context: &mut ShardContext<'_>,
+    key: PartitionKey,
+    proof: DeletionProof,
+) {
+    let shard = &mut *context.shard;
     proof.check(shard, key);
     shard.leaving.remove(&key);
     shard.proposals.remove(&key);
@@ -51,14 +55,14 @@ pub(crate) fn discard_replica(section: &mut Section<'_>, key: PartitionKey, proo
     }
     shard.stop_shipping(key);
     shard.purging.insert(key, None);
-    section.work.write(key, Record::Purge);
+    context.work.write(key, Record::Purge);
     tracing::info!(%key, "replica is dropped");
 }
 
 /// Retries the purge records that could not be appended earlier.
-pub(crate) fn retry_pending_purges(section: &mut Section<'_>) {
-    let left = section.shard.purging.iter().filter(|(_, end)| end.is_none());
-    left.for_each(|(key, _)| section.work.write(*key, Record::Purge));
+pub(crate) fn retry_pending_purges(context: &mut ShardContext<'_>) {
+    let left = context.shard.purging.iter().filter(|(_, end)| end.is_none());
+    left.for_each(|(key, _)| context.work.write(*key, Record::Purge));
 }
 
 impl Node {

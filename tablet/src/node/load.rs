@@ -108,8 +108,8 @@ impl Node {
         ready: LoadedStore,
     ) {
         let is_same_load = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
-        self.with_section(key, |section| {
-            let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
+        self.with_shard(key, |context| {
+            let Some(p) = context.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
                 return;
             };
             let was_intact = p.health.is_intact();
@@ -118,9 +118,9 @@ impl Node {
                 tracing::error!(%key, why = %reason, "replica is quarantined");
             }
             if !p.health.is_suspended() {
-                suspend(section, key, Duration::ZERO);
+                suspend(context, key, Duration::ZERO);
             }
-            resume(section, key);
+            resume(context, key);
         });
         self.report.notify_one();
     }

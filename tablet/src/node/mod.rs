@@ -74,14 +74,14 @@ use crate::service::LargeKeys;
 use crate::service::read_latency::ReadLatencies;
 use crate::standby::Sites;
 
-pub use self::context::Section;
+pub use self::context::ShardContext;
 pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
 pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
-pub(crate) const SECTION_TIME_LIMIT: Duration = Duration::from_millis(1);
+pub(crate) const LOCK_TIME_LIMIT: Duration = Duration::from_millis(1);
 
 /// The shared state of a running tablet.
 pub struct Node {
@@ -417,22 +417,27 @@ impl Node {
     }
 
     /// Runs `f` in a critical section of the shard that owns `key`.
-    pub fn with_section<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
-        self.with_section_at(self.shard_of(key), f)
+    pub fn with_shard<R>(
+        &self,
+        key: PartitionKey,
+        f: impl FnOnce(&mut ShardContext<'_>) -> R,
+    ) -> R {
+        self.with_shard_at(self.shard_of(key), f)
     }
 
     /// Runs `f` in a critical section of the shard with index `at`.
-    pub fn with_section_at<R>(&self, at: usize, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
+    pub fn with_shard_at<R>(&self, at: usize, f: impl FnOnce(&mut ShardContext<'_>) -> R) -> R {
         let mut guard = self.shard_at(at);
-        guard.section_start = Instant::now();
-        guard.section_deadline = guard.section_start + SECTION_TIME_LIMIT;
-        let mut section = Section { node: self, shard: &mut guard, work: PendingWork::default() };
-        let result = f(&mut section);
-        finish(&mut section);
-        for key in section.shard.needs_rebuild.clone() {
+        guard.locked_at = Instant::now();
+        guard.lock_deadline = guard.locked_at + LOCK_TIME_LIMIT;
+        let mut context =
+            ShardContext { node: self, shard: &mut guard, work: PendingWork::default() };
+        let result = f(&mut context);
+        finish(&mut context);
+        for key in context.shard.needs_rebuild.clone() {
             // Its core is rebuilt when the store is filled.
-            if !section.shard.is_suspended(key) {
-                suspend(&mut section, key, Duration::MAX);
+            if !context.shard.is_suspended(key) {
+                suspend(&mut context, key, Duration::MAX);
             }
         }
         let Shard { common, needs_rebuild, pending_reads, .. } = &*guard;
@@ -463,14 +468,14 @@ impl Node {
                 tokio::task::spawn_blocking(move || node.rebuild_store(key));
             }
             for key in behind {
-                let left = self.with_section_at(at, |section| {
-                    commit(section, key, Offset(0));
-                    section.shard.mark_report_changed(key);
-                    section.shard.behind.contains(&key)
+                let left = self.with_shard_at(at, |context| {
+                    commit(context, key, Offset(0));
+                    context.shard.mark_report_changed(key);
+                    context.shard.behind.contains(&key)
                 });
                 if left {
                     // Sleep so that long-running work holds the lock at most half of the time.
-                    tokio::time::sleep(SECTION_TIME_LIMIT).await;
+                    tokio::time::sleep(LOCK_TIME_LIMIT).await;
                 }
             }
         }
@@ -479,11 +484,11 @@ impl Node {
     /// Performs the disk read for which a replica is waiting, and continues to apply its entries.
     fn read_and_resume(&self, key: PartitionKey, read: &PendingRead) {
         read.load();
-        self.with_section(key, |section| {
-            let Some(p) = section.shard.partitions.get_mut(&key) else { return };
+        self.with_shard(key, |context| {
+            let Some(p) = context.shard.partitions.get_mut(&key) else { return };
             p.disk_wait.finish();
-            commit(section, key, Offset(0));
-            section.shard.mark_report_changed(key);
+            commit(context, key, Offset(0));
+            context.shard.mark_report_changed(key);
         });
     }
 
@@ -494,17 +499,17 @@ impl Node {
         rebuilt: u64,
         reason: String,
     ) {
-        self.with_section(key, |section| {
-            let p = section.shard.partitions.get(&key);
+        self.with_shard(key, |context| {
+            let p = context.shard.partitions.get(&key);
             if p.is_some_and(|p| p.rebuild_count == rebuilt && p.health.is_intact()) {
-                quarantine(section, key, reason);
+                quarantine(context, key, reason);
             }
         });
     }
 
     /// Runs `f` in a critical section of each shard in turn.
-    pub fn with_each_section(&self, mut f: impl FnMut(&mut Section<'_>)) {
-        (0..self.shards.len()).for_each(|at| self.with_section_at(at, &mut f));
+    pub fn with_each_shard(&self, mut f: impl FnMut(&mut ShardContext<'_>)) {
+        (0..self.shards.len()).for_each(|at| self.with_shard_at(at, &mut f));
     }
 
     /// The identity of a replica's core.

@@ -61,9 +61,9 @@ pub struct Shard {
     /// Write latency from admission to acknowledgement.
     pub(crate) writes: Histogram,
     /// When the current critical section should end.
-    pub(crate) section_deadline: Instant,
+    pub(crate) lock_deadline: Instant,
     /// When the current critical section started.
-    pub(crate) section_start: Instant,
+    pub(crate) locked_at: Instant,
     /// Whether the last append to the log failed.
     pub(crate) append_failing: bool,
 }
@@ -139,8 +139,8 @@ impl Shard {
             lock_waits: Histogram::default(),
             lock_holds: Histogram::default(),
             writes: Histogram::default(),
-            section_deadline: Instant::now(),
-            section_start: Instant::now(),
+            lock_deadline: Instant::now(),
+            locked_at: Instant::now(),
             append_failing: false,
         }
     }

@@ -468,15 +468,15 @@ fn confirm_read<R: Read>(
             let reason = error.to_string();
             let refusal = quarantined(&reason);
             // After a snapshot, the log of the view may have been deleted. Otherwise the replica is corrupt (R30).
-            let is_current = node.with_section(key, |section| {
-                let p = section
+            let is_current = node.with_shard(key, |context| {
+                let p = context
                     .shard
                     .partitions
                     .get(&key)
                     .filter(|p| generation(p) == found.generation);
                 let is_current = p.is_some();
                 if p.is_some_and(|p| p.health.is_intact()) {
-                    quarantine(section, key, reason);
+                    quarantine(context, key, reason);
                 }
                 is_current
             });

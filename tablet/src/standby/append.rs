@@ -25,7 +25,7 @@ use stela_types::wire::{self, Malformed};
 use super::leader::Leader;
 use super::reset::{self, Goal};
 use super::source::ttl_hash;
-use crate::node::{Node, Section};
+use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
 
 /// The delay after a failed request.
@@ -50,7 +50,7 @@ pub(super) fn with_leader<T>(
     key: PartitionKey,
     work: impl FnOnce(&mut Leader<'_>, &mut PendingWork<LocalReplica>) -> T,
 ) -> Option<T> {
-    node.with_section(key, |Section { shard, work: pending, .. }| {
+    node.with_shard(key, |ShardContext { shard, work: pending, .. }| {
         let replica = shard.partitions.get_mut(&key)?;
         let mut leader =
             Leader::new(node, replica, key, node.sites.role()?).filter(Leader::is_copying)?;

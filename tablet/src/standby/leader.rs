@@ -189,7 +189,7 @@ fn view(node: &Node, role: Role, epoch: Epoch, consent: Consent) -> LeaderView {
 ///
 /// # Errors
 /// Fails on a standby, during a switchover or a repair, or if the leader cannot append yet.
-pub(crate) fn admit_write(
+pub(crate) fn prepare_write(
     node: &Node,
     replica: &mut LocalReplica,
     key: PartitionKey,

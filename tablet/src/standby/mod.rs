@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-pub(crate) use self::leader::{RemoteState, admit_write, may_answer_retry};
+pub(crate) use self::leader::{RemoteState, may_answer_retry, prepare_write};
 pub(crate) use self::reset::on_view;
 pub(crate) use self::sites::Sites;
 pub(crate) use self::source::source_service;

@@ -37,7 +37,7 @@ use super::leader::Leader;
 use super::repair;
 use crate::background::lost_found::PeerLog;
 use crate::background::snapshot::SnapshotError;
-use crate::node::{Node, Section};
+use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
 use crate::replication::rebuild::{
     self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
@@ -123,21 +123,21 @@ fn set_stage(node: &Node, key: PartitionKey, stage: Option<Reset>) -> Option<Res
 }
 
 /// Suspends a replica before it receives the view with the epoch that it has requested.
-pub(crate) fn on_view(section: &mut Section<'_>, view: &View) {
-    let Some(replica) = section.shard.partitions.get_mut(&view.key) else { return };
+pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
+    let Some(replica) = context.shard.partitions.get_mut(&view.key) else { return };
     let Some(Reset::Requested(epoch, last)) = replica.remote.reset else { return };
     if view.epoch <= epoch {
         return;
     }
-    let me = section.node.tablet();
+    let me = context.node.tablet();
     let is_granted = (view.epoch, view.last_unclean) == (epoch.next().next(), view.epoch)
-        && (view.leader, view.leader_incarnation, view.surrendered) == (me, section.node.incarnation, Some(me))
+        && (view.leader, view.leader_incarnation, view.surrendered) == (me, context.node.incarnation, Some(me))
         // After a failover, the leader may have accepted writes.
         && (replica.core.epoch(), replica.core.last()) == (epoch, last)
         && !replica.health.is_suspended();
     replica.remote.reset = Some(if is_granted { Reset::Granted } else { Reset::Canceled });
     if is_granted {
-        suspend(section, view.key, Duration::MAX);
+        suspend(context, view.key, Duration::MAX);
     }
 }
 
@@ -229,13 +229,13 @@ fn rewind(node: &Node, key: PartitionKey, common: Offset) -> Result<(), Snapshot
         return Err(SnapshotError::Aborted("a snapshot has been made of the entries to remove"));
     }
     let last = node.save_divergent_data(key, &PeerLog { common, ..PeerLog::default() })?;
-    node.with_section(key, |section| {
+    node.with_shard(key, |context| {
         // The next core continues the write numbers of the suspended one.
-        let unsynced = section.shard.unsynced.iter().rfind(|unsynced| unsynced.key == key);
+        let unsynced = context.shard.unsynced.iter().rfind(|unsynced| unsynced.key == key);
         let write = unsynced.map_or(Write(0), |unsynced| unsynced.write);
-        section.work.write(key, Record::Truncate { to: common, write });
-        flush(section);
-        if section.shard.last(key) != Some(common) {
+        context.work.write(key, Record::Truncate { to: common, write });
+        flush(context);
+        if context.shard.last(key) != Some(common) {
             return Err(SnapshotError::Aborted("the log has rejected the truncation"));
         }
         tracing::warn!(%key, from = %common.next(), to = %last, "removed entries that the primary lacks; they are in lost+found");

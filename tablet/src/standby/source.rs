@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 use super::compression::{MAX_MESSAGE_BYTES, compress};
 use super::leader::Leader;
 use super::verify;
-use crate::node::{Node, Section, Shard};
+use crate::node::{Node, Shard, ShardContext};
 use crate::replication::rebuild::{FileRequest, OutgoingFile};
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
@@ -227,8 +227,7 @@ fn read_partition(
     request: &pb::PartitionFetch,
     budget: usize,
 ) -> Result<pb::PartitionData, Refusal> {
-    let (mut data, located) =
-        node.with_section(key, |section| offer(section, role, key, request))?;
+    let (mut data, located) = node.with_shard(key, |context| offer(context, role, key, request))?;
     // A standby that needs no old entries has caught up after its copy, if it had one.
     if matches!(
         (&data.offer, &located),
@@ -279,12 +278,12 @@ fn complete_until(node: &Node, shard: &Shard, key: PartitionKey) -> Option<u64> 
 
 /// Decides what a standby gets, and locates the entries.
 fn offer(
-    section: &mut Section<'_>,
+    context: &mut ShardContext<'_>,
     role: Role,
     key: PartitionKey,
     request: &pb::PartitionFetch,
 ) -> Result<(pb::PartitionData, Option<Located>), Refusal> {
-    let Section { node, shard, work } = section;
+    let ShardContext { node, shard, work } = context;
     let complete_until = complete_until(node, shard, key);
     let replica = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
     let leader = Leader::new(node, replica, key, role)

@@ -412,7 +412,7 @@ pub(crate) async fn forward_sync_notifications(node: Arc<Node>, at: usize) {
     let mut end = node.log.watch_synced();
     loop {
         let to = *end.borrow_and_update();
-        node.with_section_at(at, |section| synced(section, to));
+        node.with_shard_at(at, |context| synced(context, to));
         tokio::select! {
             () = node.stop.cancelled() => return,
             changed = end.changed() => if changed.is_err() { return },

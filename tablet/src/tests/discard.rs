@@ -24,8 +24,8 @@ async fn replica_with_unsaved_entries_is_not_deleted() {
     }
     let before = observe(&run.node, KEY, &["k"]);
     let delete = |upto| {
-        run.node.with_section(KEY, |section| {
-            crate::node::discard_replica(section, KEY, DeletionProof::PreservedUpTo(Offset(upto)))
+        run.node.with_shard(KEY, |context| {
+            crate::node::discard_replica(context, KEY, DeletionProof::PreservedUpTo(Offset(upto)))
         });
     };
     assert!(catch_unwind(AssertUnwindSafe(|| delete(2))).is_err(), "entry 3 would be lost");
@@ -84,7 +84,7 @@ async fn saving_divergent_data_is_idempotent() {
 async fn corrupt_replica_saves_everything_the_leader_may_lack() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
-    run.node.with_section(KEY, |section| quarantine(section, KEY, "for a test".into()));
+    run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
     run.node.save_divergent_data(KEY, &leader(1, 40)).unwrap();
     assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
     run.node.save_divergent_data(KEY, &leader(1, 39)).unwrap();

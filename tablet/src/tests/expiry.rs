@@ -69,7 +69,7 @@ async fn a_follower_keeps_what_its_leader_has_not_removed() {
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
     for _ in 0..3 {
         assert_eq!(expiry::scan_step(&running.node, KEY, Default::default()).await, None);
-        running.node.with_section(KEY, expiry::remove_surplus);
+        running.node.with_shard(KEY, expiry::remove_surplus);
     }
     assert_eq!(records(&running.node), 3);
 }

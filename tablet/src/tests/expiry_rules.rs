@@ -337,7 +337,7 @@ async fn the_runs_of_a_dropped_index_are_deleted_although_the_table_is_idle() {
     let mut dropped = table(minutes(0));
     dropped.indexes[0].deleted = true;
     running.redefine(dropped).await;
-    running.node.with_section(KEY, crate::write::clear_dropped_indexes);
+    running.node.with_shard(KEY, crate::write::clear_dropped_indexes);
     running.maintain().await;
 
     assert!(run_files(dir.path()).is_empty());

@@ -89,7 +89,7 @@ async fn leader_snapshot_repairs_corrupt_replica() {
     let leader = leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
     diverged_follower(&run, 7).await;
-    run.node.with_section(KEY, |section| quarantine(section, KEY, "for a test".into()));
+    run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
     run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     let expected = ObservedState { applied: Offset(20), ..leader };
     assert_eq!(observe(&run.node, KEY, &["k"]), expected);
@@ -251,7 +251,7 @@ async fn replica_of_an_older_table_is_not_rebuilt() {
     let (conn, peer, incarnation) = (Conn(77), LEADER, Incarnation(9));
     let message = ToFollower::Lead { epoch: Epoch(5) };
     let lead = Input::FromLeader { conn, peer, incarnation, message };
-    run.node.with_section(KEY, |section| step(section, KEY, lead, &[]));
+    run.node.with_shard(KEY, |context| step(context, KEY, lead, &[]));
     // It does not even store the epoch to ask for a snapshot.
     assert_eq!(run.node.shard(KEY).partitions[&KEY].core.epoch(), Epoch(1));
 }

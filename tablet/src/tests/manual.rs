@@ -92,7 +92,7 @@ async fn load_table_accepts_only_existing_replicas() {
     );
     assert_eq!(desk.drop_replica(OTHER).await.0, 0);
 
-    run.node.with_section(KEY, |section| quarantine(section, KEY, "a test says so".into()));
+    run.node.with_shard(KEY, |context| quarantine(context, KEY, "a test says so".into()));
     assert_eq!(
         desk.load_table(load(1, "t")).await,
         is(176, "replica is quarantined: its copy cannot be proven whole: a test says so")

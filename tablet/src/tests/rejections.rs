@@ -146,13 +146,13 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"v").await;
-    run.node.with_section(KEY, |section| {
-        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+    run.node.with_shard(KEY, |context| {
+        let p = context.shard.partitions.get_mut(&KEY).unwrap();
         write::write_internal_entry(
             &run.node,
             p,
             KEY,
-            &mut section.work,
+            &mut context.work,
             Bytes::from_static(b"of a later version"),
         );
     });

@@ -116,7 +116,7 @@ async fn corrupt_replica_does_not_pin_the_log() {
     for n in 1..=5 {
         run.request(OTHER, (0, 0), vec![row("rare", n, b"one")]).await;
     }
-    run.node.with_section(OTHER, |section| quarantine(section, OTHER, "for a test".into()));
+    run.node.with_shard(OTHER, |context| quarantine(context, OTHER, "for a test".into()));
     for round in 0..4 {
         write(&run, 800, round * 1000).await;
         keep_short(&run).await;
@@ -204,7 +204,7 @@ async fn partly_trimmed_truncated_entries_are_not_corruption() {
     run.put("k", 1, b"kept").await;
     run.node.make_snapshot(KEY).await.unwrap();
     write(&run, 300, 10).await;
-    run.node.with_section(KEY, |section| {
+    run.node.with_shard(KEY, |context| {
         let node = &run.node;
         let append = |kind, offset| {
             let record = stela_common::log::NewRecord {
@@ -218,7 +218,7 @@ async fn partly_trimmed_truncated_entries_are_not_corruption() {
             node.log.append(&[record]).unwrap().positions[0]
         };
         let cut = append(stela_common::log::Kind::Truncate, 1);
-        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+        let p = context.shard.partitions.get_mut(&KEY).unwrap();
         p.truncated(&node.log, KEY, Offset(1), cut);
     });
     run.lead(OTHER, 1).await;

@@ -141,11 +141,11 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
     for n in 1..=10 {
         running.put("k0", n, &[b'x'; 1000]).await;
     }
-    running.node.with_section(KEY, |section| {
-        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+    running.node.with_shard(KEY, |context| {
+        let p = context.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
         writer.expiry_range(&expired_ranges(&p.store, 0)[0]);
-        write_internal_entry(&running.node, p, KEY, &mut section.work, writer.finish());
+        write_internal_entry(&running.node, p, KEY, &mut context.work, writer.finish());
     });
     until("expired rows are removed", || {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3
@@ -266,11 +266,11 @@ async fn truncation_below_commit_offset_reloads_large_store() {
     running.request(KEY, (5, 2), vec![row("kept", 1, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("void", 1, b"c")]).await;
     let node = &running.node;
-    node.with_section(KEY, |section| {
-        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+    node.with_shard(KEY, |context| {
+        let p = context.shard.partitions.get_mut(&KEY).unwrap();
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
         assert!(p.loading().is_some(), "it is not done here");
-        section.shard.needs_rebuild.insert(KEY);
+        context.shard.needs_rebuild.insert(KEY);
     });
     until("it is loaded", || node.shard(KEY).partitions[&KEY].loading().is_none()).await;
     running.lead(KEY, 2).await;

@@ -108,7 +108,7 @@ fn append(
     work: &mut PendingWork<LocalReplica>,
     by_index: &[ExpiryRules],
 ) -> Result<(), Code> {
-    standby::admit_write(node, replica, key, work).map_err(|refusal| refusal.code)?;
+    standby::prepare_write(node, replica, key, work).map_err(|refusal| refusal.code)?;
     let body = Writer::expiry_rules(node.time.now(), by_index);
     let no_request = RequestId { session: 0, seq: 0 };
     replica.last_own_entry = append_without_caller(replica, key, work, no_request, body)?;
@@ -193,14 +193,14 @@ pub(crate) fn trim_overfull_keys(
 /// Logs the current rules if the replica leads, and if they may remove any row.
 pub(crate) fn log_now(node: &Node, key: PartitionKey) {
     let now = node.time.now();
-    node.with_section(key, |section| {
-        let Some(replica) = section.shard.partitions.get_mut(&key) else { return };
+    node.with_shard(key, |context| {
+        let Some(replica) = context.shard.partitions.get_mut(&key) else { return };
         let may_remove_rows = |index: usize| {
             replica.store.may_have_expired_rows(index, &rules_to_log(&replica.store, index, now))
         };
         if may_log(node, replica) && (0..replica.store.runs().len()).any(may_remove_rows) {
             // Without the entry, the earlier rules still apply.
-            let _ = log_current_rules(node, replica, key, &mut section.work);
+            let _ = log_current_rules(node, replica, key, &mut context.work);
         }
     });
 }
@@ -223,8 +223,8 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
         tokio::task::yield_now().await;
     }
 
-    node.with_section(key, |section| {
-        let Some(replica) = section.shard.partitions.get_mut(&key) else { return };
+    node.with_shard(key, |context| {
+        let Some(replica) = context.shard.partitions.get_mut(&key) else { return };
         if !may_log(node, replica) || !has_applied_own_entries(replica) {
             return;
         }
@@ -238,7 +238,7 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
         let has_unlogged_rules = due_unlogged_rules(replica).is_some();
         if is_useful || has_unlogged_rules || must_lift(node, replica) == Ok(true) {
             // The next sweep tries again.
-            let _ = log_current_rules(node, replica, key, &mut section.work);
+            let _ = log_current_rules(node, replica, key, &mut context.work);
         }
     });
     locked_time

@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 use crate::admission::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
 use crate::admission::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
 use crate::admission::{QueuedWrite, WritePermit};
-use crate::node::{Node, Section};
+use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
 use crate::standby;
 
@@ -212,7 +212,7 @@ pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: C
         return inbox.offer_encoded(request, encoded, bytes, caller);
     }
     let write = QueuedWrite { request, encoded, caller, bytes, permit: None };
-    node.with_section(key, |section| admit(section, write, &mut None));
+    node.with_shard(key, |context| admit(context, write, &mut None));
 }
 
 /// Handles the writes to one shard until the node stops.
@@ -227,9 +227,9 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
         tokio::task::yield_now().await;
         let writes = inbox.take(&node, at);
         if writes.len() > 0 {
-            node.with_section_at(at, |section| {
+            node.with_shard_at(at, |context| {
                 let mut last_table = None;
-                writes.for_each(|write| admit(section, write, &mut last_table));
+                writes.for_each(|write| admit(context, write, &mut last_table));
             });
             tokio::task::yield_now().await;
         }
@@ -238,9 +238,9 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 
 /// Validates a write, and either adds it to the section's batch or answers it. `last_table` is the table of the
 /// previous write that was added.
-fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
+fn admit(context: &mut ShardContext<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
     let QueuedWrite { request, encoded, caller, bytes, permit } = write;
-    admit_request(section, &request, encoded.as_deref(), bytes, caller, permit, last_table);
+    admit_request(context, &request, encoded.as_deref(), bytes, caller, permit, last_table);
 
     // Freeing a million rows would double the time for which the shard is locked.
     if bytes > MAX_SMALL_WRITE_BYTES && encoded.is_none() {
@@ -249,7 +249,7 @@ fn admit(section: &mut Section<'_>, write: QueuedWrite, last_table: &mut Option<
 }
 
 fn admit_request(
-    section: &mut Section<'_>,
+    context: &mut ShardContext<'_>,
     request: &Request,
     encoded: Option<&EncodedWrite>,
     bytes: usize,
@@ -257,9 +257,9 @@ fn admit_request(
     permit: Option<WritePermit>,
     last_table: &mut Option<TableId>,
 ) {
-    let Section { node, shard, work } = &mut *section;
+    let ShardContext { node, shard, work } = &mut *context;
     let node = *node;
-    let since = shard.section_start;
+    let since = shard.locked_at;
     let (target, key) = (request.target(), request.key());
     // The leader hint is only needed if the caller has the wrong tablet or epoch.
     let is_target_leader =
@@ -292,7 +292,7 @@ fn admit_request(
     if target.epoch != 0 && target.epoch != epoch.0 {
         return refuse(caller, &Code::StaleEpoch.into(), epoch);
     }
-    if let Err(refusal) = standby::admit_write(node, p, key, work) {
+    if let Err(refusal) = standby::prepare_write(node, p, key, work) {
         return refuse(caller, &refusal, epoch);
     }
     let (known, version) = (request.version(), p.store.table().version());
@@ -367,7 +367,7 @@ fn admit_request(
     {
         return refuse(waiter.caller, &code.into(), epoch);
     }
-    match writes::admit(section, key, (id, verdict), body, waiter) {
+    match writes::admit(context, key, (id, verdict), body, waiter) {
         Admission::Waits => {
             if let Some(table) = metered_table {
                 node.quotas.lock().charge(&table.db, bytes, since);
@@ -382,7 +382,7 @@ fn admit_request(
             refuse(waiter.caller, &code_of(refusal).into(), epoch);
         }
         Admission::Done(offset, waiter) => {
-            let Some(p) = section.shard.partitions.get(&key) else { return };
+            let Some(p) = context.shard.partitions.get(&key) else { return };
             // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
             let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {
                 if request.is_merge() {
@@ -453,8 +453,8 @@ fn targets_only_filling_index(table: &Table, row: &pb::Row) -> bool {
 
 /// Removes the rows of dropped indexes in the partitions that this tablet leads. The removal is a log entry, because
 /// earlier deletions depend on these rows, on every replica and on every replay.
-pub fn clear_dropped_indexes(section: &mut Section<'_>) {
-    let Section { node, shard, work } = section;
+pub fn clear_dropped_indexes(context: &mut ShardContext<'_>) {
+    let ShardContext { node, shard, work } = context;
     // Earlier versions cannot read such an entry, so the rows are kept.
     if node.config.data_format == Format::Plain {
         return;
@@ -476,7 +476,7 @@ pub fn write_internal_entry(
     work: &mut PendingWork<LocalReplica>,
     body: Bytes,
 ) {
-    if standby::admit_write(node, p, key, work).is_ok()
+    if standby::prepare_write(node, p, key, work).is_ok()
         && let Ok(offset) =
             append_without_caller(p, key, work, RequestId { session: 0, seq: 0 }, body)
     {

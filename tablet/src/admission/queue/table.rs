@@ -11,7 +11,7 @@ use stela_types::schema::Ack;
 
 use super::partition::{PartitionQueue, Progress};
 use super::{Batch, Conditions, Flight, Size};
-use crate::admission::congestion::Window;
+use crate::admission::congestion::CongestionLimit;
 
 /// The bytes that a table may take per turn. A larger write is paid for by skipping turns.
 const QUANTUM_BYTES: isize = 64 << 10;
@@ -26,7 +26,7 @@ pub(super) struct TableQueue<T> {
     ready: VecDeque<PartitionId>,
     /// The bytes left of the current turn, which are negative after a large write.
     credit: isize,
-    window: Window,
+    window: CongestionLimit,
     window_usage: usize,
     last_progress_check: Option<Instant>,
     /// Whether a write has left since the last call of [`Self::advancing`].
@@ -39,7 +39,7 @@ impl<T> Default for TableQueue<T> {
             partitions: BTreeMap::new(),
             ready: VecDeque::new(),
             credit: 0,
-            window: Window::default(),
+            window: CongestionLimit::default(),
             window_usage: 0,
             last_progress_check: None,
             has_advanced: false,

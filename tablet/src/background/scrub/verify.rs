@@ -223,12 +223,12 @@ fn quarantine_if_affected(
     reason: &str,
     is_affected: impl Fn(&LocalReplica) -> bool,
 ) -> bool {
-    node.with_section(key, |section| {
-        let replica = section.shard.partitions.get(&key);
+    node.with_shard(key, |context| {
+        let replica = context.shard.partitions.get(&key);
         let is_corrupt =
             replica.is_some_and(|replica| replica.health.is_intact() && is_affected(replica));
         if is_corrupt {
-            quarantine(section, key, format!("found by the scrub: {reason}"));
+            quarantine(context, key, format!("found by the scrub: {reason}"));
         }
         is_corrupt
     })

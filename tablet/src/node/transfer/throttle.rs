@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use super::ByteRateLimiter;
 use crate::admission::batch_queue::BatchQueue;
-use crate::admission::{PERIOD_MS, Window};
+use crate::admission::{CongestionLimit, PERIOD_MS};
 
 /// The smallest chunk of a copy, which is also its smallest window.
 pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
@@ -50,7 +50,7 @@ struct Chunk {
 struct ThrottleState {
     /// The replication stream to the follower. Without one, only the bandwidth limit applies.
     stream: Option<(Conn, BatchQueue<FollowerOutbox>)>,
-    window: Window,
+    window: CongestionLimit,
     in_flight: VecDeque<Chunk>,
     bytes_in_flight: CopiedBytes,
 }
@@ -59,7 +59,7 @@ impl Default for ThrottleState {
     fn default() -> Self {
         Self {
             stream: None,
-            window: Window::with_minimum(MIN_CHUNK_BYTES),
+            window: CongestionLimit::with_minimum(MIN_CHUNK_BYTES),
             in_flight: VecDeque::new(),
             bytes_in_flight: CopiedBytes::default(),
         }

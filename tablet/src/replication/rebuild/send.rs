@@ -84,10 +84,10 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
 async fn verify(node: &Node, key: PartitionKey, file: &Arc<MappedFile>) -> Result<(), Status> {
     let verified = file.clone();
     let Err(error) = blocking(move || verified.verify()).await else { return Ok(()) };
-    node.with_section(key, |section| {
-        let active = section.shard.partitions.get(&key).and_then(|p| p.store.snapshot());
+    node.with_shard(key, |context| {
+        let active = context.shard.partitions.get(&key).and_then(|p| p.store.snapshot());
         if active.is_some_and(|snapshot| snapshot.files().any(|own| Arc::ptr_eq(own, file))) {
-            quarantine(section, key, format!("its snapshot is corrupt: {error}"));
+            quarantine(context, key, format!("its snapshot is corrupt: {error}"));
         }
     });
     Err(Status::not_found(error.to_string()))

@@ -182,7 +182,7 @@ fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
                 let reason = format!("entries needed by a follower cannot be read: {e}");
-                node.with_section(key, |section| quarantine(section, key, reason));
+                node.with_shard(key, |context| quarantine(context, key, reason));
             }
         }
     }

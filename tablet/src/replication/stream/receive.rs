@@ -167,7 +167,7 @@ struct ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.node.with_each_section(|section| leader_disconnected(section, self.conn, self.peer));
+        self.node.with_each_shard(|context| leader_disconnected(context, self.conn, self.peer));
     }
 }
 
@@ -244,7 +244,7 @@ fn handle_frame(
     for (at, heard) in node.by_shard(heard).into_iter().enumerate() {
         if !heard.is_empty() {
             let heard = heard.into_iter().map(|(_, heard)| heard);
-            node.with_section_at(at, |section| handle_leader_messages(section, conn, heard));
+            node.with_shard_at(at, |context| handle_leader_messages(context, conn, heard));
         }
     }
     if frame.asked_at != 0 {

@@ -98,8 +98,8 @@ struct ConnectionGuard<'a> {
 impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         self.throttle.detach(self.conn);
-        self.node.with_each_section(|section| {
-            if let Some(outgoing) = disconnected(section, self.conn) {
+        self.node.with_each_shard(|context| {
+            if let Some(outgoing) = disconnected(context, self.conn) {
                 outgoing.queue.close();
             }
         });
@@ -141,13 +141,13 @@ async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wir
         };
 
     // Starting over would cost a distant follower its place in the in-sync sets.
-    let allowance = node.with_section_at(0, |section| section.shard.paces.join_allowance(peer));
+    let allowance = node.with_shard_at(0, |context| context.shard.paces.join_allowance(peer));
     Ok(timeout(allowance, opening).await.map_err(|_| timed_out)??)
 }
 
 /// Reports a round trip that was measured while connecting to a follower.
 fn record_distance(node: &Node, peer: TabletId, round_trip: Duration) {
-    node.with_each_section(|section| section.shard.paces.record_distance(peer, round_trip));
+    node.with_each_shard(|context| context.shard.paces.record_distance(peer, round_trip));
 }
 
 /// Replicates over a link, or over gRPC if there is none.
@@ -235,7 +235,7 @@ impl LeaderStream<'_> {
             let (queue, ships) = (queue.clone(), BTreeMap::new());
             let (peer, incarnation) = (self.peer, self.address.incarnation);
             let outgoing = Outgoing { peer, incarnation, queue, ships };
-            node.with_section_at(at, |section| connected(section, conn, outgoing));
+            node.with_shard_at(at, |context| connected(context, conn, outgoing));
         }
 
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
@@ -294,7 +294,7 @@ impl LeaderStream<'_> {
 fn handle_follower_message(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
     // An empty message reports that a large one is still arriving.
     if message == pb::ToLeader::default() {
-        node.with_each_section(|section| section.shard.permits.note_receiving(conn, Millis::now()));
+        node.with_each_shard(|context| context.shard.permits.note_receiving(conn, Millis::now()));
         return Ok(());
     }
     let inputs = wire::from_follower(&message);
@@ -303,10 +303,10 @@ fn handle_follower_message(node: &Node, conn: Conn, message: pb::ToLeader) -> Re
         if inputs.is_empty() && message.granted == 0 {
             continue;
         }
-        node.with_section_at(at, |section| {
-            handle_follower_messages(section, conn, inputs, message.granted);
+        node.with_shard_at(at, |context| {
+            handle_follower_messages(context, conn, inputs, message.granted);
             if message.granted != 0 {
-                section.shard.permitted.notify_waiters();
+                context.shard.permitted.notify_waiters();
             }
         });
     }
