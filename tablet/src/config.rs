@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::guard::Guard;
-pub use stela_engine::format::Format;
 use stela_replica::message::Timing;
+use stela_types::ids::PartitionKey;
 use stela_types::locality::Locality;
+
+pub use stela_engine::format::Format;
 
 /// The settings of a tablet process.
 #[derive(Clone, Debug)]
@@ -137,4 +139,11 @@ impl Config {
             guard: Arc::default(),
         }
     }
+}
+
+/// Returns the index of the shard that owns a partition.
+#[must_use]
+pub fn shard_of(key: PartitionKey, shards: usize) -> usize {
+    // Summing spreads both the partitions of one table and consecutive single-partition tables evenly.
+    key.tid.0.wrapping_add(key.pid.0) as usize % shards
 }

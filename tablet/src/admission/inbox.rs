@@ -17,9 +17,10 @@ use super::congestion::PERIOD_MS;
 use super::eviction::choose_victim;
 use super::large_write::EncodedWrite;
 use super::queue::{Conditions, FairQueue, Flight, Size};
+use super::request::Request;
 use super::waiters::{Caller, rejected_write_reply};
-use crate::node::{Node, shard_of};
-use crate::write::Request;
+use crate::config::shard_of;
+use crate::node::Node;
 
 /// The limit on the total size of writes waiting for admission.
 pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;

@@ -8,41 +8,18 @@ use stela_engine::store::Store;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
-use crate::node::Node;
-use crate::write::{Request, encode};
-
 /// A larger write is encoded in advance. Its message is large enough to be handled on the bulk threads.
 pub(crate) const MAX_SMALL_WRITE_BYTES: usize = 2 << 20;
 
 /// The outcome of validating a write.
 pub(crate) struct EncodedWrite {
     /// An empty store with the definition by which the write was validated.
-    definition: Store,
-    level: Level,
-    body: Result<Bytes, Refusal>,
+    pub(crate) definition: Store,
+    pub(crate) level: Level,
+    pub(crate) body: Result<Bytes, Refusal>,
 }
 
 impl EncodedWrite {
-    /// Encodes a request, and removes its rows. Returns `None` if the tablet lacks the replica, or if admission needs the rows.
-    pub(crate) fn take_from(node: &Node, request: &mut Request) -> Option<Box<Self>> {
-        if matches!(request, Request::Put(put) if put.filling) {
-            return None;
-        }
-        let key = request.key();
-        let definition = node.shard(key).partitions.get(&key)?.store.without_rows();
-
-        let level = node.level();
-        let body = encode(node, &definition, request, level);
-        match request {
-            Request::Put(put) | Request::PutIfNewest(put, _) => put.rows = Vec::new(),
-            Request::Delete(delete) => {
-                delete.rows = Vec::new();
-                delete.dimensions = Vec::new();
-            }
-        }
-        Some(Box::new(Self { definition, level, body }))
-    }
-
     /// Returns the body of the entry.
     ///
     /// # Errors

@@ -24,6 +24,7 @@ pub(crate) mod large_write;
 mod memory;
 mod queue;
 mod quota;
+pub mod request;
 mod token_bucket;
 pub mod waiters;
 

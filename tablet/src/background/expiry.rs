@@ -16,11 +16,12 @@ use stela_engine::entry::{ExpiryRange, Writer};
 use stela_engine::format::{EXPIRY_RULES_LEVEL, Format, LOGGED_EXPIRY_LEVEL};
 use stela_engine::write::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
 use stela_shard::batch::PendingWork;
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::PartitionKey;
 
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
-use crate::write::{expiry_rules, write_internal_entry};
+use crate::write::expiry_rules::{self, has_applied_own_entries};
+use crate::write::write_internal_entry;
 
 /// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
 const SCAN_PAUSE_FACTOR: u32 = 20;
@@ -129,10 +130,6 @@ async fn scan_runs(
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
     Some(next)
-}
-
-pub(crate) fn has_applied_own_entries(p: &LocalReplica) -> bool {
-    p.last_own_entry == Offset(0) || p.last_own_entry <= p.applied
 }
 
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.

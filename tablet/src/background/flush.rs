@@ -5,7 +5,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::SyncReason;
-use stela_engine::format::{Format, RUNS_LEVEL};
 use stela_engine::rows::key_rows::MAX_RUNS;
 use stela_engine::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
 use stela_engine::store::Store;
@@ -13,7 +12,6 @@ use stela_engine::store::Store;
 use super::snapshot::SnapshotError;
 use super::snapshot_priority::MustStop;
 use crate::node::Node;
-use crate::replica::LocalReplica;
 
 /// A flush checks whether it may continue whenever it has written this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
@@ -21,12 +19,6 @@ const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 const MAX_SLICES: u64 = 8;
 
 impl Node {
-    /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
-    pub(crate) fn uses_runs(&self, p: &LocalReplica) -> bool {
-        (self.level() >= RUNS_LEVEL && self.config.data_format != Format::Plain)
-            || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
-    }
-
     /// Returns the size at which a flush of a replica writes the rows that it has rebuilt so far, or `None` if it must
     /// write them all at once. Slices include rows that later entries delete, so they need more disk space.
     pub(crate) fn flush_slice_bytes(&self, store: &Store, free_bytes: u64) -> Option<u64> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{self, SyncReason};
-use stela_engine::entry::{Content, Entry, hash};
+use stela_common::log::{Kind, Position};
 use stela_engine::recovery::offset_index::{OffsetIndex, read_entries};
 use stela_engine::snapshot::skipped_puts::SkippedPuts;
 use stela_engine::snapshot::{Snapshot, SnapshotFile, files};
@@ -17,14 +17,11 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Table;
 
-use crate::directory::lost_found::{ORIGIN_LEVEL, Origin, SavedName, SharedPut};
+use crate::directory::lost_found::{ORIGIN_LEVEL, Origin, SavedName};
 use crate::node::Node;
-use crate::replica::LocalReplica;
 
 /// Approximate size of one file of saved records.
 pub(crate) const SAVED_FILE_BYTES: usize = 16 << 20;
-/// The number of entries before a divergence that are searched for a put.
-const MAX_SHARED_PUT_DISTANCE: usize = 64;
 
 /// A summary of the entries that another replica has.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +65,14 @@ impl IntactReplica {
     }
 }
 
+/// A batch of records that is saved as one file.
+struct RecordBatch {
+    first: Offset,
+    last: Offset,
+    epoch: Epoch,
+    raw: Vec<u8>,
+}
+
 impl Node {
     /// Saves the local entries that the other replica lacks, and returns the last local offset. The caller must hold
     /// [`Node::snapshots`], and nothing may write to the replica.
@@ -105,50 +110,6 @@ impl Node {
             None => self.save_corrupt_replica(key, peer, origin.as_ref())?,
         }
         Ok(last)
-    }
-
-    /// Returns the origin for the files that a replica is about to save, or `None` below format level 5.
-    pub(crate) fn origin_of(&self, replica: &LocalReplica) -> Option<Origin> {
-        (self.level() >= ORIGIN_LEVEL).then(|| Origin {
-            save_id: rand::random::<u64>().max(1),
-            saved_at: stela_common::clock::wall_ms(),
-            table: replica.store.table().as_ref().clone(),
-            applied: replica.applied,
-            skipped_puts: replica.skipped_puts.clone(),
-            shares_no_rows: false,
-            shared_put: None,
-        })
-    }
-
-    /// Completes an origin for the entries after `common`, the last one that the other replica has too.
-    pub(crate) fn record_divergence(
-        &self,
-        origin: &mut Origin,
-        key: PartitionKey,
-        offset_index: &OffsetIndex,
-        common: Offset,
-    ) {
-        let put_at = |offset| {
-            let record =
-                read_entries(&self.log, offset_index, key, offset, offset, 0).ok()?.pop()?;
-            let Content::Rows(rows) = Entry::parse(record.body()).ok()?.content() else {
-                return None;
-            };
-            let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
-            let first = row.dimensions.find(|dimension| dimension.index == 0)?;
-            Some(SharedPut {
-                offset,
-                key_hash: hash(first.key),
-                ts: first.ts,
-                value_hash: hash(row.value),
-            })
-        };
-        if !origin.table.options.replace.is_nothing() {
-            let shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE);
-            origin.shared_put = shared.map(Offset).find_map(put_at);
-        }
-
-        origin.skipped_puts.forget_up_to(common);
     }
 
     /// Saves the entries of an intact replica after the last one that both replicas share.
@@ -218,6 +179,38 @@ impl Node {
         }
         let runs = runs.iter().filter(|run| !peer.own_runs.contains(run));
         self.save_snapshot_files(key, runs.chain(&unknown).map(PathBuf::as_path), origin)
+    }
+
+    /// Copies the entries of a partition that match `should_save` from the log to `lost+found`, and syncs them.
+    pub(crate) fn save_matching_entries(
+        &self,
+        key: PartitionKey,
+        from: Position,
+        origin: Option<&Origin>,
+        should_save: impl Fn(Offset, Epoch) -> bool,
+    ) -> io::Result<()> {
+        let mut walk = self.log.walk(from.max(self.log.start()));
+        let mut batch: Option<RecordBatch> = None;
+        loop {
+            let record = walk.next();
+            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= SAVED_FILE_BYTES);
+            if let Some(g) = batch.take_if(|_| record.is_none() || full) {
+                self.save_records(key, g.epoch, (g.first, g.last), &g.raw, origin)?;
+            }
+            let Some(record) = record else { return Ok(()) };
+            if (record.partition, record.kind) == (key, Kind::Entry)
+                && should_save(record.offset, record.epoch)
+            {
+                let g = batch.get_or_insert_with(|| RecordBatch {
+                    first: record.offset,
+                    last: record.offset,
+                    epoch: record.epoch,
+                    raw: Vec::new(),
+                });
+                (g.last, g.epoch) = (record.offset, record.epoch);
+                g.raw.extend_from_slice(record.raw);
+            }
+        }
     }
 
     /// Saves the raw records from offset `first` to `last` as one file.

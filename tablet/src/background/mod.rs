@@ -1,9 +1,11 @@
 //! The work that no request waits for: flushes, merges, log retention, expiry and scrubbing.
 
+pub mod backlog;
 pub(crate) mod budget;
 pub mod expiry;
 pub(crate) mod flush;
 pub(crate) mod install;
+pub mod log_compaction;
 pub(crate) mod lost_found;
 pub(crate) mod merge;
 pub(crate) mod merge_now;

@@ -12,24 +12,14 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use stela_common::log::{Kind, Position};
+use stela_common::log::Position;
 use stela_replica::message::Input;
 use stela_shard::step::step;
-use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 
-use super::lost_found::SAVED_FILE_BYTES;
 use super::snapshot::{SnapshotError, SnapshotKind};
-use crate::directory::lost_found::Origin;
 use crate::node::Node;
 use crate::node::pins::Pin;
-
-/// A batch of records that is saved as one file.
-struct RecordBatch {
-    first: Offset,
-    last: Offset,
-    epoch: Epoch,
-    raw: Vec<u8>,
-}
 
 impl Node {
     /// Retains the log from `from` until the pin is dropped. The log may have been trimmed just before, so check its
@@ -123,38 +113,6 @@ impl Node {
             loaded.release();
         }
         Ok(())
-    }
-
-    /// Copies the entries of a partition that match `should_save` from the log to `lost+found`, and syncs them.
-    pub(crate) fn save_matching_entries(
-        &self,
-        key: PartitionKey,
-        from: Position,
-        origin: Option<&Origin>,
-        should_save: impl Fn(Offset, Epoch) -> bool,
-    ) -> io::Result<()> {
-        let mut walk = self.log.walk(from.max(self.log.start()));
-        let mut batch: Option<RecordBatch> = None;
-        loop {
-            let record = walk.next();
-            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= SAVED_FILE_BYTES);
-            if let Some(g) = batch.take_if(|_| record.is_none() || full) {
-                self.save_records(key, g.epoch, (g.first, g.last), &g.raw, origin)?;
-            }
-            let Some(record) = record else { return Ok(()) };
-            if (record.partition, record.kind) == (key, Kind::Entry)
-                && should_save(record.offset, record.epoch)
-            {
-                let g = batch.get_or_insert_with(|| RecordBatch {
-                    first: record.offset,
-                    last: record.offset,
-                    epoch: record.epoch,
-                    raw: Vec::new(),
-                });
-                (g.last, g.epoch) = (record.offset, record.epoch);
-                g.raw.extend_from_slice(record.raw);
-            }
-        }
     }
 
     /// Returns whether the log exceeds its target size.

@@ -351,11 +351,6 @@ impl Node {
         move || self.free_disk_bytes().saturating_sub(kept)
     }
 
-    /// Returns the free disk space in bytes.
-    pub(crate) fn free_disk_bytes(&self) -> u64 {
-        fs::free_bytes(self.files.dir()).map_or(u64::MAX, |space| space.available)
-    }
-
     fn plan_snapshot(
         &self,
         key: PartitionKey,

@@ -15,8 +15,8 @@ use stela_engine::snapshot::{IndexRuns, Layer};
 use stela_runs::MAX_DEAD_SHARE;
 use stela_types::ids::PartitionKey;
 
+use super::backlog::Backlog;
 use super::flush::max_flush_bytes;
-use crate::admission::backpressure::Backlog;
 use crate::node::Node;
 use crate::node::workers::Priority;
 use crate::replica::LocalReplica;

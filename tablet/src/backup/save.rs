@@ -33,7 +33,6 @@ use super::{backup_failed, open_location, run_with_progress, unreadable_error};
 use crate::node::Node;
 use crate::node::pins::Pin;
 use crate::node::transfer::ByteRateLimiter;
-use crate::service::leader_read_position;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
 const READ_BATCH_BYTES: usize = 1 << 20;
@@ -42,13 +41,15 @@ const MAX_LOG_CHUNK_BYTES: u64 = 64 << 30;
 /// How far this tablet's clock may lag behind the backup's end time.
 const MAX_CLOCK_LAG: Duration = Duration::from_secs(10);
 
+/// `read_position` yields the leader's read position, and is first polled once the time of the backup has passed.
 pub(crate) fn serve(
     node: Arc<Node>,
     request: pb::BackupRequest,
+    read_position: impl Future<Output = Result<ReadPosition, Refusal>> + Send + 'static,
 ) -> BoxStream<'static, Result<pb::BackupReply, Status>> {
     run_with_progress(
         node,
-        |node, done| save(node, request, done),
+        |node, done| save(node, request, read_position, done),
         |done| pb::BackupReply { status: wire::ok(), done, ..Default::default() },
         |refusal| pb::BackupReply { status: wire::refused(refusal), ..Default::default() },
     )
@@ -78,6 +79,7 @@ struct PartitionBackupTask {
 async fn save(
     node: Arc<Node>,
     request: pb::BackupRequest,
+    read_position: impl Future<Output = Result<ReadPosition, Refusal>> + Send + 'static,
     done: Arc<AtomicU64>,
 ) -> Result<pb::BackupReply, Refusal> {
     let target = request.target.unwrap_or_default();
@@ -98,8 +100,7 @@ async fn save(
         }
     }
     await_time(&node, request.until).await?;
-    let ReadPosition { offset: to, unclean_elections: uncleans } =
-        leader_read_position(&node, target).await?;
+    let ReadPosition { offset: to, unclean_elections: uncleans } = read_position.await?;
     let saving = PartitionBackupTask {
         node,
         key,

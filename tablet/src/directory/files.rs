@@ -33,7 +33,7 @@ use stela_types::schema::Table;
 
 use super::ballast;
 use super::lost_found::{Origin, SavedName, TailFile, TailFileName};
-use crate::background::scrub::ScrubPass;
+use super::scrub_pass::ScrubPass;
 
 /// The owner of a directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,3 +5,4 @@ pub mod files;
 pub mod inspect;
 pub mod level;
 pub mod lost_found;
+pub mod scrub_pass;

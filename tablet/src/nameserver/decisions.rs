@@ -20,10 +20,10 @@ use tokio::task::JoinHandle;
 
 use super::assignments;
 use super::directives::NameserverUpdate;
+use super::error::{HeartbeatEnd, JoinError};
 use crate::directory::files::Fences;
 use crate::directory::level::RaiseError;
 use crate::node::Node;
-use crate::start::error::{HeartbeatEnd, JoinError};
 
 /// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
 const MAX_QUEUED_MESSAGES: usize = 32;

@@ -9,13 +9,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_proto::common;
-use stela_proto::heartbeat as pb;
+use stela_proto::{common, heartbeat as pb};
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
 use stela_types::schema::Table;
 use stela_types::wire::{Malformed, View};
 
-use crate::node::Address;
+use crate::node::{Address, RemovalOrder};
 
 /// An order to delete all replicas of a dropped table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,21 +51,6 @@ pub struct NameserverUpdate {
     pub addresses: Vec<(TabletId, Address)>,
     /// Partitions whose leader must surrender (R12).
     pub drains: Vec<DrainOrder>,
-}
-
-/// An order to delete the local replica of one partition, after its removal from the replica set (R20).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RemovalOrder {
-    /// The partition.
-    pub key: PartitionKey,
-    /// The Raft index at which the table was created.
-    pub created: u64,
-    /// The Raft index of the removal.
-    pub index: u64,
-    /// The partition's leader, or `None` if an older nameserver omitted it.
-    pub leader: Option<TabletId>,
-    /// The leader's epoch.
-    pub epoch: Epoch,
 }
 
 /// The table definitions received on one stream.

@@ -32,9 +32,9 @@ use tonic::transport::Endpoint;
 
 use super::decisions::{DecisionQueue, set_fences};
 use super::directives::TableDefinitionCache;
+use super::error::{HeartbeatEnd, JoinError};
 use super::{proposals, report};
 use crate::node::Node;
-use crate::start::error::{HeartbeatEnd, JoinError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,6 +3,8 @@
 pub mod assignments;
 pub(crate) mod decisions;
 pub mod directives;
+pub mod drops;
+pub mod error;
 pub mod heartbeat;
 pub(crate) mod leaderless;
 pub(crate) mod pacing;

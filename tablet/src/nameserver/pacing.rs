@@ -17,20 +17,12 @@ use stela_types::ids::Epoch;
 
 use super::directives::{DropOrder, NameserverUpdate};
 use crate::node::Node;
+use crate::replica::creation::{TIME_PER_REPLICA, creation_time};
 
 /// How many partitions are changed in one critical section.
 pub(crate) const PARTITIONS_PER_LOCK: usize = 32;
-/// The time that is allotted to one replica, unless the message would take too long.
-const TIME_PER_REPLICA: Duration = Duration::from_micros(1250);
 /// This is half of the time that the nameserver gives a new leader to start serving (R23).
 const MAX_DURATION: Duration = Duration::from_secs(1);
-/// This is less than the 3 s for which the nameserver waits for a new large table, and extends R23 for its leaders.
-const MAX_CREATION_TIME: Duration = Duration::from_millis(2500);
-
-/// Returns the longest time over which a tablet spreads the creation of a table.
-pub(crate) fn creation_time(partitions: u32) -> Duration {
-    MAX_CREATION_TIME.min(TIME_PER_REPLICA * partitions)
-}
 
 /// The schedule on which one message of the nameserver is applied.
 #[derive(Debug)]

@@ -22,9 +22,8 @@ use stela_types::ids::{Offset, PartitionKey};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use super::directives::RemovalOrder;
 use crate::background::lost_found::PeerLog;
-use crate::node::{DeletionProof, Node, discard_replica};
+use crate::node::{DeletionProof, Node, RemovalOrder, discard_replica};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for the leader's reply.

@@ -18,10 +18,10 @@ use stela_types::schema::Sync;
 
 use super::discard::DeletionProof;
 use super::transfer::SnapshotRequest;
-use super::{Incoming, Node, ReceivedRecord, Shard};
+use super::{Incoming, Node, Shard};
 use crate::admission::batch_queue::{BatchQueue, Batchable};
 use crate::admission::waiters::{Waiter, condition_unmet_reply, fail_unwritten, fail_waiters};
-use crate::replica::LocalReplica;
+use crate::replica::{LocalReplica, ReceivedRecord};
 
 /// Maximum size of one append, unless a single record is larger.
 const MAX_APPEND_BYTES: usize = 8 << 20;

@@ -25,8 +25,10 @@ mod control;
 mod discard;
 pub(crate) mod lifecycle;
 mod load;
+pub mod origin;
 pub mod pins;
 mod shard;
+pub(crate) mod sites;
 pub mod time;
 pub mod transfer;
 pub(crate) mod workers;
@@ -36,27 +38,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use stela_common::clock::Millis;
+use stela_common::fs;
 use stela_common::log::Log;
 use stela_common::metrics::Histogram;
+use stela_engine::format::{Format, RUNS_LEVEL};
 use stela_engine::rows::error::PendingRead;
 use stela_proto::common::Resources;
 use stela_proto::heartbeat::PartitionLoad;
 use stela_replica::message::{Conn, Identity, Write};
 use stela_shard::batch::PendingWork;
 use stela_shard::outputs::commit;
-use stela_shard::replica::RequestId;
 use stela_shard::restart::{quarantine, suspend};
 use stela_shard::step::finish;
-use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Incarnation, Offset, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::lifecycle::Lifecycle;
 use self::pins::Pins;
+use self::sites::Sites;
 use self::time::ClusterTime;
 use self::transfer::Transfers;
 use self::workers::RecentWrites;
@@ -66,19 +69,19 @@ use crate::background::budget::SnapshotBudget;
 use crate::background::merge::Merges;
 use crate::background::snapshot_priority;
 use crate::background::sync_latency::SyncLatency;
-use crate::config::Config;
+use crate::config::{Config, shard_of};
 use crate::directory::files::Files;
 use crate::directory::level::{DirectoryLevel, RaiseError};
+use crate::replica::LocalReplica;
 use crate::replication::stream::SilenceTimers;
 use crate::service::LargeKeys;
 use crate::service::read_latency::ReadLatencies;
-use crate::standby::Sites;
 
 pub use self::context::ShardContext;
 pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
 pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
-pub use shard::{Incoming, LockedShard, Outgoing, Shard, shard_of};
+pub use shard::{Incoming, LockedShard, Outgoing, RemovalOrder, Shard};
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
 pub(crate) const LOCK_TIME_LIMIT: Duration = Duration::from_millis(1);
@@ -189,19 +192,6 @@ pub struct Node {
     decisions_applied: AtomicBool,
     /// The number of files written while applying nameserver decisions.
     progress: AtomicU64,
-}
-
-/// A record of a received frame.
-#[derive(Clone, Debug)]
-pub struct ReceivedRecord {
-    /// The encoded record.
-    pub raw: Bytes,
-    /// The entry's offset.
-    pub offset: Offset,
-    /// The entry's epoch.
-    pub epoch: Epoch,
-    /// The ID of the request that wrote the entry.
-    pub request: RequestId,
 }
 
 impl Node {
@@ -358,6 +348,17 @@ impl Node {
     /// Returns a counter that grows while nameserver decisions are being applied.
     pub(crate) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
+    pub(crate) fn uses_runs(&self, p: &LocalReplica) -> bool {
+        (self.level() >= RUNS_LEVEL && self.config.data_format != Format::Plain)
+            || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
+    }
+
+    /// Returns the free disk space in bytes.
+    pub(crate) fn free_disk_bytes(&self) -> u64 {
+        fs::free_bytes(self.files.dir()).map_or(u64::MAX, |space| space.available)
     }
 
     /// How many shards there are.
@@ -521,7 +522,7 @@ impl Node {
             incarnation: self.incarnation,
             options: table.options,
             timing: self.config.timing,
-            creation_time: crate::nameserver::pacing::creation_time(table.partition_num),
+            creation_time: crate::replica::creation::creation_time(table.partition_num),
         }
     }
 

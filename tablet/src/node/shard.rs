@@ -15,19 +15,11 @@ use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_engine::rows::error::PendingRead;
 use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 use stela_shard::shard as common;
-use stela_types::ids::{Offset, PartitionKey, TableId};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TableId, TabletId};
 use tokio::sync::Notify;
 
 use crate::admission::batch_queue::BatchQueue;
-use crate::nameserver::directives::RemovalOrder;
 use crate::replica::LocalReplica;
-
-/// Returns the index of the shard that owns a partition.
-#[must_use]
-pub fn shard_of(key: PartitionKey, shards: usize) -> usize {
-    // Summing spreads both the partitions of one table and consecutive single-partition tables evenly.
-    key.tid.0.wrapping_add(key.pid.0) as usize % shards
-}
 
 /// A stream to a follower.
 pub type Outgoing = common::Outgoing<BatchQueue<FollowerOutbox>>;
@@ -188,4 +180,19 @@ impl Shard {
             })
             .min()
     }
+}
+
+/// An order to delete the local replica of one partition, after its removal from the replica set (R20).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RemovalOrder {
+    /// The partition.
+    pub key: PartitionKey,
+    /// The Raft index at which the table was created.
+    pub created: u64,
+    /// The Raft index of the removal.
+    pub index: u64,
+    /// The partition's leader, or `None` if an older nameserver omitted it.
+    pub leader: Option<TabletId>,
+    /// The leader's epoch.
+    pub epoch: Epoch,
 }

@@ -8,8 +8,10 @@
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
 
 mod appended_rules;
+pub mod creation;
 pub mod disk_wait;
 pub(crate) mod partition_load;
+pub mod remote_state;
 pub mod snapshots;
 
 use std::cell::Cell;
@@ -31,7 +33,7 @@ use stela_proto::tablet as pb;
 use stela_replica::core::Replica;
 use stela_replica::message::{Identity, Stored, Write};
 use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
-use stela_shard::replica::{Applied, ApplyError, ReplicaState};
+use stela_shard::replica::{Applied, ApplyError, ReplicaState, RequestId};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
 use stela_types::schema::{Options, Table};
 use stela_types::wire::View;
@@ -40,11 +42,10 @@ use tokio::sync::Notify;
 use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
 use self::partition_load::WorkCounter;
+use self::remote_state::RemoteState;
 use self::snapshots::SnapshotState;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::waiters::Waiter;
-use crate::node::ReceivedRecord;
-use crate::standby::RemoteState;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
@@ -434,4 +435,17 @@ impl LocalReplica {
             ..pb::PutReply::default()
         }
     }
+}
+
+/// A record of a received frame.
+#[derive(Clone, Debug)]
+pub struct ReceivedRecord {
+    /// The encoded record.
+    pub raw: Bytes,
+    /// The entry's offset.
+    pub offset: Offset,
+    /// The entry's epoch.
+    pub epoch: Epoch,
+    /// The ID of the request that wrote the entry.
+    pub request: RequestId,
 }

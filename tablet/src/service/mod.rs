@@ -41,16 +41,16 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
+use self::read_position::leader_read_position;
 use crate::admission::waiters::{Caller, rejected_write_reply};
+use crate::admission::{Inbox, request};
 use crate::backup;
 use crate::directory::files::Files;
 use crate::nameserver::removal;
 use crate::node::Node;
 use crate::replication::{rebuild, stream};
-use crate::write::{self, Inbox};
 
 pub(crate) use self::large_reads::LargeKeys;
-pub(crate) use self::read_position::leader_read_position;
 
 /// The maximum size of a client message: one request plus others batched with it.
 const MAX_REQUEST_BYTES: usize = limits::REQUEST + (5 << 20);
@@ -207,7 +207,7 @@ impl Service {
         Ok(Response::new(reply))
     }
 
-    async fn write<R: Into<write::Request>>(
+    async fn write<R: Into<request::Request>>(
         &self,
         request: Request<R>,
     ) -> Result<Response<pb::PutReply>, Status> {
@@ -364,7 +364,9 @@ impl Tablet for Service {
         &self,
         request: Request<pb::BackupRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::BackupReply>>, Status> {
-        Ok(Response::new(backup::save(self.node.clone(), request.into_inner())))
+        let request = request.into_inner();
+        let position = leader_read_position(self.node.clone(), request.target.unwrap_or_default());
+        Ok(Response::new(backup::save(self.node.clone(), request, position)))
     }
 
     async fn restore(

@@ -20,10 +20,10 @@ struct ReadPositionRequest(pb::Target);
 
 /// Returns the last visible offset, and the number of unclean elections so far.
 pub(crate) async fn leader_read_position(
-    node: &Arc<Node>,
+    node: Arc<Node>,
     target: pb::Target,
 ) -> Result<ReadPosition, Refusal> {
-    read::serve_read(node, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
+    read::serve_read(&node, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
 }
 
 impl Read for ReadPositionRequest {

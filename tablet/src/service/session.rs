@@ -25,10 +25,12 @@ use super::large_reads::MAX_SMALL_REPLY_BYTES;
 use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
 use super::read_latency::{READ_KIND_COUNT, ReadKind};
 use super::{MAX_WATCHERS, watch_rows};
+use crate::admission::Inbox;
 use crate::admission::batch_queue::BatchQueue;
+use crate::admission::request::Request;
 use crate::admission::waiters::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
-use crate::write::{Inbox, Request, submit};
+use crate::write::submit;
 
 /// The memory that a waiting read takes besides its request.
 const TASK_BYTES: usize = 2 << 10;

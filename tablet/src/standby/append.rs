@@ -22,11 +22,11 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::wire::{self, Malformed};
 
-use super::leader::Leader;
 use super::reset::{self, Goal};
 use super::source::ttl_hash;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
+use crate::write::replicated_leader::Leader;
 
 /// The delay after a failed request.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);

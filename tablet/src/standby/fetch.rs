@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::append::{self, RETRY_DELAY, with_leader};
 use super::compression::{MAX_MESSAGE_BYTES, decompress};
-use super::leader::Leader;
 use crate::node::Node;
+use crate::write::replicated_leader::Leader;
 
 /// The minimum time between two requests while the standby keeps up. Batching saves CPU time on both sides.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

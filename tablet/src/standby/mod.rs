@@ -12,14 +12,11 @@
 mod append;
 mod compression;
 mod fetch;
-mod leader;
 mod progress;
 #[cfg(test)]
 mod released;
 mod repair;
 mod reset;
-mod retention;
-mod sites;
 mod source;
 mod verify;
 
@@ -29,14 +26,14 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-pub(crate) use self::leader::{RemoteState, may_answer_retry, prepare_write};
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
 pub(crate) use self::reset::on_view;
-pub(crate) use self::sites::Sites;
 pub(crate) use self::source::source_service;
 #[cfg(test)]
 pub(crate) use self::verify::checksums;
 pub(crate) use self::verify::verify;
-use crate::node::Node;
 
 /// The interval at which a standby's tablet collects the progress of its partitions.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +49,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         node.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
-        retention::release_after_demotion(&node);
+        release_after_demotion(&node);
         let sources = node.sites.sources();
         fetchers.retain(|endpoint, fetcher| {
             let is_needed = sources.endpoints.contains(endpoint);
@@ -67,5 +64,24 @@ pub(crate) async fn run(node: Arc<Node>) {
             fetchers.entry(endpoint.clone()).or_insert_with(start);
         }
         reporter.report(&node);
+    }
+}
+
+/// On a standby, releases the log once no replica ends with writes that this cluster has accepted as the primary. Until
+/// then, the log tells exactly which writes the new primary lacks.
+fn release_after_demotion(node: &Node) {
+    let Some(role) = node.sites.standby_role() else { return };
+    if node.sites.needed_log_position().is_none() {
+        return;
+    }
+
+    let may_have_own_writes = |replica: &LocalReplica| {
+        let Some(stream) = replica.store.table().stream else { return false };
+        let last = replica.store.markers().of(stream).last();
+        replica.loading().is_some()
+            || last.is_some_and(|(_, marker)| marker.generation.primary == role.cluster())
+    };
+    if !node.shards().any(|shard| shard.partitions.values().any(may_have_own_writes)) {
+        node.sites.release_log();
     }
 }

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use stela_proto::heartbeat as pb;
 
-use super::leader::Leader;
 use super::repair;
-use super::reset::{self, Goal, Reset};
+use super::reset::{self, Goal};
 use crate::node::Node;
+use crate::replica::remote_state::Reset;
+use crate::write::replicated_leader::Leader;
 
 /// Collects the reports, and triggers a heartbeat when the nameserver is waiting for one of them.
 #[derive(Default)]

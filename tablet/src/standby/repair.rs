@@ -7,10 +7,10 @@ use stela_types::ids::PartitionKey;
 
 use super::append::with_leader;
 use super::fetch::fetch_history;
-use super::leader::Leader;
 use super::reset::Goal;
 use crate::node::Node;
 use crate::replication::rebuild::RebuildError;
+use crate::write::replicated_leader::Leader;
 
 /// Returns the reset that a primary's leader has to start, once it knows the standby's leader.
 pub(super) fn pending_goal(node: &Node, leader: &Leader<'_>) -> Option<Goal> {

@@ -33,15 +33,16 @@ use tokio::time::{sleep, timeout};
 use super::append::{record_problem, with_leader};
 use super::compression::decompress;
 use super::fetch::connect;
-use super::leader::Leader;
 use super::repair;
 use crate::background::lost_found::PeerLog;
 use crate::background::snapshot::SnapshotError;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
+use crate::replica::remote_state::Reset;
 use crate::replication::rebuild::{
     self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
 };
+use crate::write::replicated_leader::Leader;
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,19 +60,6 @@ pub(super) enum Goal {
     Save,
     /// Installs the snapshot of the standby's tablet at `endpoint`, if it has entries that this primary lacks (X17).
     Repair { endpoint: String },
-}
-
-/// The stage of a partition's reset. The partition fetches no entries meanwhile.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reset {
-    /// The leader is fetching a snapshot or saving entries.
-    Preparing,
-    /// The leader of this epoch, whose log ends at this offset, is waiting for the nameserver.
-    Requested(Epoch, Offset),
-    /// The new epoch has started, and the replica is suspended.
-    Granted,
-    /// The partition has changed in another way.
-    Canceled,
 }
 
 /// What a leader knew when it requested a reset.

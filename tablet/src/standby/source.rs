@@ -24,10 +24,10 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::compression::{MAX_MESSAGE_BYTES, compress};
-use super::leader::Leader;
 use super::verify;
 use crate::node::{Node, Shard, ShardContext};
 use crate::replication::rebuild::{FileRequest, OutgoingFile};
+use crate::write::replicated_leader::Leader;
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
 const MAX_PARTITION_BYTES: usize = 1 << 20;

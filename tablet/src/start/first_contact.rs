@@ -19,8 +19,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Endpoint, Server};
 
-use super::error::{JoinError, StartError};
+use super::error::StartError;
 use crate::config::Config;
+use crate::nameserver::error::JoinError;
 use crate::nameserver::heartbeat;
 
 /// During a normal start, connections simply wait until the tablet serves. After this delay, health probes are answered

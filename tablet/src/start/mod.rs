@@ -32,19 +32,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use self::error::{JoinError, StartError};
+use self::error::StartError;
 use self::first_contact::{await_cluster, probe_nameservers};
+use crate::admission::Inbox;
 use crate::background::resource_limits::ResourceMonitor;
-use crate::background::{expiry, scrub, size_sampling, tick};
+use crate::background::{expiry, log_compaction, scrub, size_sampling, tick};
 use crate::config::Config;
 use crate::directory::files::{Files, Identity};
 use crate::directory::level::DirectoryLevel;
-use crate::nameserver::{heartbeat, leaderless, removal};
+use crate::nameserver::error::JoinError;
+use crate::nameserver::{drops, heartbeat, leaderless, removal};
 use crate::node::{Control, Node};
 use crate::replication::{rebuild, stream};
 use crate::service::{Service, http};
-use crate::standby;
-use crate::write::{self, Inbox};
+use crate::{standby, write};
 
 /// Runs a tablet until `stop` is cancelled; `ready` is called when it is registered and serves.
 ///
@@ -327,12 +328,13 @@ async fn serve(
     tasks.spawn(stream::maintain_follower_streams(node.clone()));
     tasks.spawn(stream::serve_links(node.clone(), opened));
     tasks.spawn(tick::tick(node.clone()));
+    tasks.spawn(drops::run(node.clone()));
     tasks.spawn(leaderless::run(node.clone()));
     tasks.spawn(expiry::run_expiry_scans(node.clone()));
     tasks.spawn(rebuild::run(node.clone()));
     tasks.spawn(removal::run(node.clone()));
     tasks.spawn(standby::run(node.clone()));
-    tasks.spawn(tick::run_log_compaction(node.clone()));
+    tasks.spawn(log_compaction::run_log_compaction(node.clone()));
     for lane in crate::background::merge_scheduler::LANES {
         tasks.spawn(crate::background::merge_scheduler::run(node.clone(), lane));
     }

@@ -397,8 +397,7 @@ async fn a_write_that_was_encoded_in_advance_is_not_used_for_another_ttl() {
     let running = leader(config(dir.path()), 1, latest(2)).await;
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
     let put = pb::PutRequest { target, rows: vec![row("k", 1, b"value")], ..Default::default() };
-    let encoded =
-        crate::admission::large_write::EncodedWrite::take_from(&running.node, &mut put.into());
+    let encoded = write::encode_in_advance(&running.node, &mut put.into());
     let encoded = encoded.unwrap();
     let body = || running.with_replica(|p| encoded.body_for(&p.store, EXPIRY_RULES_LEVEL));
     assert!(body().is_ok());

@@ -50,16 +50,17 @@ use stela_types::wire::{Member, View};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::Inbox;
+use crate::admission::request::Request;
 use crate::admission::waiters::Caller;
 use crate::background::tick;
 use crate::config::Config;
 use crate::directory::files::Files;
 use crate::nameserver::directives::NameserverUpdate;
-use crate::nameserver::{assignments, report};
+use crate::nameserver::{assignments, drops, report};
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::start;
-use crate::write::{self, Inbox, Request};
+use crate::{start, write};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(1) };
 const ME: TabletId = TabletId(1);
@@ -111,6 +112,7 @@ impl Running {
             tokio::spawn(node.clone().run_deferred_work(at));
         }
         tokio::spawn(tick::tick(node.clone()));
+        tokio::spawn(drops::run(node.clone()));
         Self { node, inbox }
     }
 

@@ -12,7 +12,7 @@ use stela_types::schema::TtlKind;
 use super::crash::check_every_crash_point;
 use super::install::diverged_follower;
 use super::*;
-use crate::background::{expiry, merge_scheduler, scrub, snapshot};
+use crate::background::{expiry, log_compaction, merge_scheduler, scrub, snapshot};
 use crate::directory::files::Identity;
 use crate::directory::inspect;
 
@@ -209,7 +209,7 @@ async fn full_snapshot_is_converted_to_runs_in_the_background() {
     assert_eq!((snapshots(dir.path()).len(), run_count(&running.node, 0)), (1, 0));
     let before = observe(&running.node, KEY, &KEYS);
     running.node.raise_level(RUNS_LEVEL).unwrap();
-    tokio::spawn(tick::run_log_compaction(running.node.clone()));
+    tokio::spawn(log_compaction::run_log_compaction(running.node.clone()));
     until("the rows are in a run", || run_count(&running.node, 0) == 1).await;
     until("the full snapshot is removed", || snapshots(dir.path()).len() == 2).await;
     assert_no_stray_files(dir.path(), &running.node, "after the conversion");
@@ -334,7 +334,7 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
     }
     assert_eq!(run_files(dir.path()).len(), 2);
     tokio::spawn(expiry::run_expiry_scans(running.node.clone()));
-    tokio::spawn(tick::run_log_compaction(running.node.clone()));
+    tokio::spawn(log_compaction::run_log_compaction(running.node.clone()));
     tokio::spawn(merge_scheduler::run(running.node.clone(), merge_scheduler::LANES[0]));
     until("the expired run is deleted", || run_files(dir.path()) == kept).await;
     let times: Vec<_> = observe(&running.node, KEY, &KEYS).rows.iter().map(|row| row.1).collect();

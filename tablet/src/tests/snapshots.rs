@@ -9,6 +9,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
+use crate::background::backlog;
 use crate::background::merge_scheduler::{LANES, next_merge};
 use crate::background::snapshot::SnapshotKind;
 use crate::node::workers::Priority;
@@ -591,7 +592,7 @@ async fn a_flush_yields_to_requests_unless_memory_is_short() {
         let mut config = config(dir.path());
         config.runs.memtable_bytes = memtable_bytes;
         let running = leader_with_large_key(config).await;
-        crate::admission::backpressure::update(&running.node);
+        backlog::update(&running.node);
         assert_eq!(running.node.snapshot_demand.is_urgent(), is_urgent);
     }
 }

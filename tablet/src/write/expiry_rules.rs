@@ -17,14 +17,12 @@ use stela_engine::write::expire::ExpiryCursor;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
 use stela_types::code::Code;
-use stela_types::ids::PartitionKey;
+use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Table, TtlKind};
 
-use crate::background::expiry::has_applied_own_entries;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::standby;
-use crate::write::append_without_caller;
+use crate::write::{append_without_caller, replicated_leader};
 
 /// Logged rules lag the cluster time by this many milliseconds. A delayed heartbeat sets that time back, and rules from
 /// the future must be lifted.
@@ -108,7 +106,7 @@ fn append(
     work: &mut PendingWork<LocalReplica>,
     by_index: &[ExpiryRules],
 ) -> Result<(), Code> {
-    standby::prepare_write(node, replica, key, work).map_err(|refusal| refusal.code)?;
+    replicated_leader::prepare_write(node, replica, key, work).map_err(|refusal| refusal.code)?;
     let body = Writer::expiry_rules(node.time.now(), by_index);
     let no_request = RequestId { session: 0, seq: 0 };
     replica.last_own_entry = append_without_caller(replica, key, work, no_request, body)?;
@@ -277,4 +275,9 @@ async fn sample_runs(node: &Node, key: PartitionKey, now: u64) {
         let _ = tokio::task::spawn_blocking(move || runs.iter().for_each(|run| run.sample_times()))
             .await;
     }
+}
+
+/// Returns whether a leader has applied all entries that it has generated itself.
+pub(crate) fn has_applied_own_entries(p: &LocalReplica) -> bool {
+    p.last_own_entry == Offset(0) || p.last_own_entry <= p.applied
 }

@@ -6,6 +6,7 @@
 //! before anything changes.
 
 pub(crate) mod expiry_rules;
+pub(crate) mod replicated_leader;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
-use stela_engine::entry::{Content, Entry, Expected, hash};
+use stela_engine::entry::{Content, Entry};
 use stela_engine::format::{CONDITIONAL_PUT_LEVEL, Format, SINGLE_REQUEST_LEVEL};
 use stela_engine::store::Store;
 use stela_proto::tablet as pb;
@@ -26,18 +27,15 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
 use stela_types::point::MERGE_LEVEL;
-use stela_types::route;
-use stela_types::schema::{Ack, Table};
+use stela_types::schema::Table;
 use tokio::sync::oneshot;
 
 use crate::admission::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
+use crate::admission::request::Request;
 use crate::admission::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
-use crate::admission::{QueuedWrite, WritePermit};
+use crate::admission::{Inbox, QueuedWrite, WritePermit};
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
-use crate::standby;
-
-pub use crate::admission::Inbox;
 
 /// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
@@ -45,161 +43,11 @@ pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
 /// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE_LEVEL: Level = Level(4);
 
-/// A write request from a client.
-pub enum Request {
-    /// An insertion of rows.
-    Put(pb::PutRequest),
-    /// An insertion that takes effect only if the newest row of its first key is the expected one.
-    PutIfNewest(pb::PutRequest, Expected),
-    /// The deletion of a key.
-    Delete(pb::DeleteRequest),
-}
-
-impl From<pb::PutRequest> for Request {
-    fn from(request: pb::PutRequest) -> Self {
-        Self::Put(request)
-    }
-}
-
-impl From<pb::DeleteRequest> for Request {
-    fn from(request: pb::DeleteRequest) -> Self {
-        Self::Delete(request)
-    }
-}
-
-impl From<pb::PutIfNewestRequest> for Request {
-    fn from(request: pb::PutIfNewestRequest) -> Self {
-        let row = |row: pb::ScanRow| Expected::Row { ts: row.ts, hash: hash(&row.value) };
-        let expected = request.newest.map_or(Expected::Nothing, row);
-        Self::PutIfNewest(request.put.unwrap_or_default(), expected)
-    }
-}
-
-impl Request {
-    /// Returns the put request, or `None` for a deletion.
-    fn put(&self) -> Option<&pb::PutRequest> {
-        match self {
-            Self::Put(put) | Self::PutIfNewest(put, _) => Some(put),
-            Self::Delete(_) => None,
-        }
-    }
-
-    /// Returns whether this is a put of points.
-    fn is_merge(&self) -> bool {
-        self.put().is_some_and(|put| put.merge.is_some())
-    }
-
-    /// Returns whether quotas apply. Deletions free space, and a backfill only indexes rows that are already stored.
-    fn is_subject_to_quotas(&self) -> bool {
-        match self {
-            Self::Put(put) => !put.filling,
-            Self::PutIfNewest(..) => true,
-            Self::Delete(_) => false,
-        }
-    }
-
-    pub(crate) fn target(&self) -> pb::Target {
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.target.unwrap_or_default(),
-            Self::Delete(r) => r.target.unwrap_or_default(),
-        }
-    }
-
-    pub(crate) fn key(&self) -> PartitionKey {
-        let target = self.target();
-        PartitionKey::new(target.tid, target.pid)
-    }
-
-    fn id(&self) -> RequestId {
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => RequestId { session: r.session, seq: r.seq },
-            Self::Delete(r) => RequestId { session: r.session, seq: r.seq },
-        }
-    }
-
-    /// Rejects keys that belong to other partitions.
-    fn check_keys(&self, table: &Table) -> Result<(), Refusal> {
-        let pid = self.target().pid;
-        let check = |key: &[u8]| route::check(key, pid, table.partition_num);
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                r.rows.iter().flat_map(|row| &row.dimensions).try_for_each(|d| check(&d.key))
-            }
-            Self::Delete(r) => {
-                r.dimensions.iter().try_for_each(|d| check(&d.key))?;
-                r.rows.iter().try_for_each(|row| check(&row.key))
-            }
-        }
-    }
-
-    /// The version of the table that the client knows.
-    fn version(&self) -> u32 {
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.table_version,
-            Self::Delete(r) => r.table_version,
-        }
-    }
-
-    /// Returns whether the client may have sent this request before.
-    fn is_retry(&self) -> bool {
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
-            Self::Delete(r) => r.again,
-        }
-    }
-
-    /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
-    fn requested_ack(&self) -> Option<Ack> {
-        let asked = match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
-            Self::Delete(r) => r.ack(),
-        };
-        match asked {
-            pb::AckLevel::Table => None,
-            pb::AckLevel::All => Some(Ack::All),
-            pb::AckLevel::Leader => Some(Ack::Leader),
-        }
-    }
-
-    /// Returns the approximate size of the request.
-    pub(crate) fn bytes(&self) -> usize {
-        let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                let rows = r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16);
-                let merge = r
-                    .merge
-                    .iter()
-                    .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
-                rows.chain(merge).sum()
-            }
-            Self::Delete(r) => {
-                let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
-                dimensions(&r.dimensions) + rows.sum::<usize>()
-            }
-        }
-    }
-
-    /// Returns the memory that the decoded request takes besides its keys and values.
-    pub(crate) fn decoding_overhead(&self) -> usize {
-        fn allocated<T>(items: &Vec<T>) -> usize {
-            items.capacity() * size_of::<T>()
-        }
-        match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                allocated(&r.rows)
-                    + r.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
-            }
-            Self::Delete(r) => allocated(&r.rows) + allocated(&r.dimensions),
-        }
-    }
-}
-
 /// Queues a write in the inbox. A retry of a write that is already in the log adds nothing to it, and skips the queue.
 pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: Caller) {
     let bytes = request.bytes();
     let is_large = bytes > MAX_SMALL_WRITE_BYTES;
-    let encoded = if is_large { EncodedWrite::take_from(node, &mut request) } else { None };
+    let encoded = if is_large { encode_in_advance(node, &mut request) } else { None };
 
     let (key, id) = (request.key(), request.id());
     let is_in_log = |p: &LocalReplica| {
@@ -292,7 +140,7 @@ fn admit_request(
     if target.epoch != 0 && target.epoch != epoch.0 {
         return refuse(caller, &Code::StaleEpoch.into(), epoch);
     }
-    if let Err(refusal) = standby::prepare_write(node, p, key, work) {
+    if let Err(refusal) = replicated_leader::prepare_write(node, p, key, work) {
         return refuse(caller, &refusal, epoch);
     }
     let (known, version) = (request.version(), p.store.table().version());
@@ -331,7 +179,7 @@ fn admit_request(
     let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since, permit };
     match verdict {
         RequestStatus::Pending(_) | RequestStatus::Committed(_)
-            if !standby::may_answer_retry(node, p) =>
+            if !replicated_leader::may_answer_retry(node, p) =>
         {
             return refuse(waiter.caller, &Code::NotServing.into(), epoch);
         }
@@ -476,7 +324,7 @@ pub fn write_internal_entry(
     work: &mut PendingWork<LocalReplica>,
     body: Bytes,
 ) {
-    if standby::prepare_write(node, p, key, work).is_ok()
+    if replicated_leader::prepare_write(node, p, key, work).is_ok()
         && let Ok(offset) =
             append_without_caller(p, key, work, RequestId { session: 0, seq: 0 }, body)
     {
@@ -516,4 +364,24 @@ pub fn code_of(refusal: message::Refusal) -> Code {
         message::Refusal::NotEnoughInSync => Code::NotEnoughInSync,
         message::Refusal::Quarantined => Code::Quarantined,
     }
+}
+
+/// Encodes a request, and removes its rows. Returns `None` if the tablet lacks the replica, or if admission needs the rows.
+pub(crate) fn encode_in_advance(node: &Node, request: &mut Request) -> Option<Box<EncodedWrite>> {
+    if matches!(request, Request::Put(put) if put.filling) {
+        return None;
+    }
+    let key = request.key();
+    let definition = node.shard(key).partitions.get(&key)?.store.without_rows();
+
+    let level = node.level();
+    let body = encode(node, &definition, request, level);
+    match request {
+        Request::Put(put) | Request::PutIfNewest(put, _) => put.rows = Vec::new(),
+        Request::Delete(delete) => {
+            delete.rows = Vec::new();
+            delete.dimensions = Vec::new();
+        }
+    }
+    Some(Box::new(EncodedWrite { definition, level, body }))
 }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use stela_types::level::Level;
 
-pub(crate) use self::pass::ScrubPass;
+use crate::directory::scrub_pass::ScrubPass;
 use crate::node::Node;
 
 /// About how many bytes are read between two pauses.

@@ -4,59 +4,17 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use stela_common::log::Position;
 use stela_engine::snapshot::checksummed_file::CHECKSUM_CHUNK_BYTES;
 use stela_engine::snapshot::{CHUNKS_PER_READ, MappedFile};
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::PartitionKey;
 
 use super::STEP_BYTES;
+use crate::directory::scrub_pass::{Cursor, ScrubPass};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
 /// The ID by which a pass refers to a replica's snapshot file, which it reads after the runs.
 const SNAPSHOT_FILE_ID: u64 = u64::MAX;
-
-/// The progress of one pass over all data.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ScrubPass {
-    /// The cluster time at which the pass began, in milliseconds.
-    began_at: u64,
-    pub(super) next: Cursor,
-    /// The number of bytes that have been verified.
-    pub(super) bytes: u64,
-    /// The number of corrupt records and files that have been found.
-    pub(super) corrupt: u64,
-}
-
-/// The data that a pass verifies next. Replicas are visited in the order of their keys, and runs in that of their IDs.
-/// A pass may miss files that are written meanwhile, but those are read back from disk before they are used.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Cursor {
-    /// The log from `next` up to `end`, which is where it ended when the pass began.
-    Log { next: Position, end: Position },
-    /// The first replica with at least this key.
-    Replica(PartitionKey),
-    /// A chunk of a replica's file, or the start of the next file if that one is gone.
-    File { key: PartitionKey, id: u64, chunk: usize },
-    /// The entries of a replica from `next` to `last`.
-    Entries { key: PartitionKey, next: Offset, last: Offset },
-    /// The identity, the fences and the table definitions.
-    StateFiles,
-    /// Nothing remains.
-    Finished,
-}
-
-impl Cursor {
-    /// Returns the cursor of the replica that follows `key`.
-    pub(super) fn after_replica(key: PartitionKey) -> Self {
-        match (key.pid.0.checked_add(1), key.tid.0.checked_add(1)) {
-            (Some(pid), _) => Self::Replica(PartitionKey::new(key.tid.0, pid)),
-            (None, Some(tid)) => Self::Replica(PartitionKey::new(tid, 0)),
-            (None, None) => Self::StateFiles,
-        }
-    }
-}
 
 /// Iterates over the files of a replica's active snapshot, with their IDs.
 pub(super) fn files_of(replica: &LocalReplica) -> impl Iterator<Item = (u64, &Arc<MappedFile>)> {

@@ -11,7 +11,8 @@ use stela_shard::restart::quarantine;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::STEP_BYTES;
-use super::pass::{Cursor, ScrubPass, files_of};
+use super::pass::files_of;
+use crate::directory::scrub_pass::{Cursor, ScrubPass};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 

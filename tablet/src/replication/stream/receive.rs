@@ -28,7 +28,8 @@ use super::fragments::Reassembler;
 use super::link::Link;
 use super::silence::SilenceTimer;
 use crate::admission::batch_queue::BatchQueue;
-use crate::node::{Incoming, Node, ReceivedRecord};
+use crate::node::{Incoming, Node};
+use crate::replica::ReceivedRecord;
 
 /// Serves a gRPC stream opened by a leader of an older version.
 ///

@@ -38,9 +38,9 @@ use stela_types::schema::{
 use stela_types::time_unit::Retention;
 use tempfile::tempdir;
 
-use crate::background::scrub::ScrubPass;
 use crate::directory::files::{Fences, Files, HostedTable, Identity};
 use crate::directory::lost_found::{Origin, SavedName, SharedPut, TailFileName};
+use crate::directory::scrub_pass::ScrubPass;
 
 pub(crate) const FILE: &str = "tablet.txt";
 pub(crate) const STREAM: StreamId = StreamId(u64::MAX - 2);

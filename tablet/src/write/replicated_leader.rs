@@ -4,7 +4,6 @@
 //! those in the store plus those that this leader has appended itself.
 
 use bytes::Bytes;
-use stela_common::clock::Millis;
 use stela_engine::entry::Writer;
 use stela_engine::entry::markers::{MarkerEntry, Markers};
 use stela_proto::heartbeat::RepairOrder;
@@ -14,64 +13,28 @@ use stela_standby::REPAIR_LEVEL;
 use stela_standby::history::{History, Marker};
 use stela_standby::leader::{Consent, LeaderView};
 use stela_standby::role::{Mode, Role};
-use stela_standby::watermark::Completeness;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
 
-use super::reset::Reset;
-use super::sites::Sources;
 use crate::node::Node;
+use crate::node::sites::Sources;
 use crate::replica::LocalReplica;
+use crate::replica::remote_state::FetchState;
 use crate::write::append_without_caller;
 
-/// The state of one replica in replication between clusters. None of it is stored.
-#[derive(Default)]
-pub(crate) struct RemoteState {
-    /// The epoch in which this replica last led, and the markers that it appended in it.
-    appended: (Epoch, Markers),
-    /// The state of a standby's leader in that epoch.
-    pub(super) fetch: FetchState,
-    /// The running rewind or copy, which continues into the next epoch.
-    pub(super) reset: Option<Reset>,
-    /// The ID of the last repair that this replica has finished, or 0.
-    pub(super) repaired: u64,
-}
-
-/// What a standby's leader has learned from the primary.
-#[derive(Default)]
-pub(super) struct FetchState {
-    pub(super) completeness: Completeness,
-    /// Whether the primary needs the entire history to find the common offset.
-    pub(super) sends_all_markers: bool,
-    /// The earliest time of the next request.
-    pub(super) next_request_at: Millis,
-    /// When entries last arrived.
-    pub(super) last_entries_at: Millis,
-    /// The primary's last known commit offset.
-    pub(super) source_last: Offset,
-    /// The average size of the last entries that arrived.
-    pub(super) entry_bytes: u32,
-    /// Why the last attempt failed, if it did.
-    pub(super) problem: Option<String>,
-    /// Whether the partition of an abandoned table has been saved to `lost+found`.
-    pub(super) is_saved: bool,
-    /// Whether the log has entries that the primary lacks, or `None` until the primary has answered (X15).
-    pub(super) is_diverged: Option<bool>,
-}
-
 /// A serving leader of a replicated table, which has applied all entries of its predecessors.
-pub(super) struct Leader<'a> {
-    pub(super) replica: &'a mut LocalReplica,
-    pub(super) key: PartitionKey,
-    pub(super) stream: StreamId,
-    pub(super) view: LeaderView,
+pub(crate) struct Leader<'a> {
+    pub(crate) replica: &'a mut LocalReplica,
+    pub(crate) key: PartitionKey,
+    pub(crate) stream: StreamId,
+    pub(crate) view: LeaderView,
     /// The order to repair the partition, unless this replica has finished it.
-    pub(super) repair: Option<RepairOrder>,
+    pub(crate) repair: Option<RepairOrder>,
 }
 
 impl<'a> Leader<'a> {
     /// Returns the replica as a leader, if it is one.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: &Node,
         replica: &'a mut LocalReplica,
         key: PartitionKey,
@@ -111,17 +74,17 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns whether this leader copies its partition from another cluster.
-    pub(super) fn is_copying(&self) -> bool {
+    pub(crate) fn is_copying(&self) -> bool {
         self.view.role.mode() == Mode::Standby || self.view.is_repairing()
     }
 
     /// Returns whether this leader only compares its log with the primary's, because its table has diverged (X15).
-    pub(super) fn is_paused(&self, sources: &Sources) -> bool {
+    pub(crate) fn is_paused(&self, sources: &Sources) -> bool {
         self.repair.is_none() && sources.paused.contains(&self.stream)
     }
 
     /// Records that the partition needs no further repair.
-    pub(super) fn finish_repair(&mut self) {
+    pub(crate) fn finish_repair(&mut self) {
         if let Some(order) = self.repair.take() {
             self.replica.remote.repaired = order.id;
         }
@@ -140,7 +103,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns the history of the entire log.
-    pub(super) fn log(&self) -> History {
+    pub(crate) fn log(&self) -> History {
         let applied = self.applied_markers();
         let is_later =
             |(at, _): &&(Offset, Marker)| applied.last().is_none_or(|(last, _)| at > last);
@@ -149,12 +112,12 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns the history of the entries that are committed and applied.
-    pub(super) fn committed(&self) -> History {
+    pub(crate) fn committed(&self) -> History {
         self.replica.store.markers().history(self.stream, self.replica.visible_position().offset)
     }
 
     /// Appends an entry. `marker` must be set if the entry is one.
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         work: &mut PendingWork<LocalReplica>,
         request: RequestId,
@@ -167,7 +130,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Appends the opening marker or the seal that the cluster's role requires, unless the log has it (X3, X9).
-    pub(super) fn append_own_marker(
+    pub(crate) fn append_own_marker(
         &mut self,
         node: &Node,
         work: &mut PendingWork<LocalReplica>,

@@ -7,9 +7,6 @@ use std::collections::VecDeque;
 
 use stela_common::log::Position;
 
-use crate::node::Node;
-use crate::replica::LocalReplica;
-
 /// The minimum time between two samples, in milliseconds.
 const SAMPLE_INTERVAL_MS: u64 = 1000;
 /// Entries that were appended this long before the announced time are kept, because they may have been committed later.
@@ -18,7 +15,7 @@ const COMMIT_DELAY_MS: u64 = 30_000;
 const MAX_SAMPLES: usize = 4096;
 
 /// The end of the log at earlier times, and the progress of the standbys.
-pub(super) struct LogRetention {
+pub(crate) struct LogRetention {
     /// Cluster times in milliseconds and the end of the log at each, in ascending order.
     samples: VecDeque<(u64, Position)>,
     /// The time before which all standbys have every write, or `None` if there are no standbys.
@@ -33,12 +30,12 @@ impl Default for LogRetention {
 }
 
 impl LogRetention {
-    pub(super) fn set_complete_until(&mut self, time_ms: Option<u64>) {
+    pub(crate) fn set_complete_until(&mut self, time_ms: Option<u64>) {
         self.complete_until_ms = time_ms;
     }
 
     /// Records where the log starts and ends at the cluster time `now_ms`.
-    pub(super) fn sample(&mut self, now_ms: u64, start: Position, end: Position) {
+    pub(crate) fn sample(&mut self, now_ms: u64, start: Position, end: Position) {
         self.samples.drain(..self.samples.partition_point(|(_, at)| *at < start));
         if self
             .samples
@@ -53,29 +50,10 @@ impl LogRetention {
     }
 
     /// Returns the position from which the standbys may need the log.
-    pub(super) fn needed(&self) -> Option<Position> {
+    pub(crate) fn needed(&self) -> Option<Position> {
         let safe_time = self.complete_until_ms?.saturating_sub(COMMIT_DELAY_MS);
         let earlier = self.samples.partition_point(|(time, _)| *time < safe_time);
         Some(earlier.checked_sub(1).map_or(Position(0), |last| self.samples[last].1))
-    }
-}
-
-/// On a standby, releases the log once no replica ends with writes that this cluster has accepted as the primary. Until
-/// then, the log tells exactly which writes the new primary lacks.
-pub(super) fn release_after_demotion(node: &Node) {
-    let Some(role) = node.sites.standby_role() else { return };
-    if node.sites.needed_log_position().is_none() {
-        return;
-    }
-
-    let may_have_own_writes = |replica: &LocalReplica| {
-        let Some(stream) = replica.store.table().stream else { return false };
-        let last = replica.store.markers().of(stream).last();
-        replica.loading().is_some()
-            || last.is_some_and(|(_, marker)| marker.generation.primary == role.cluster())
-    };
-    if !node.shards().any(|shard| shard.partitions.values().any(may_have_own_writes)) {
-        node.sites.release_log();
     }
 }
 

@@ -1,5 +1,7 @@
 //! What a tablet knows of replication between clusters. Its nameserver resends all of it on every heartbeat stream.
 
+pub(crate) mod retention;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -14,26 +16,26 @@ use stela_types::level::Level;
 use stela_types::wire::Malformed;
 use tokio::sync::Semaphore;
 
-use super::retention::LogRetention;
+use self::retention::LogRetention;
 use crate::node::transfer::{ByteRateLimiter, MAX_CONCURRENT_TRANSFERS};
 use crate::replica::LocalReplica;
 
 /// The primary's partitions that a standby fetches.
 #[derive(Default)]
-pub(super) struct Sources {
+pub(crate) struct Sources {
     /// The primary's tablets.
-    pub(super) endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     /// For each table and partition, a position in `endpoints`.
     leaders: BTreeMap<StreamId, Vec<u32>>,
     /// The tables that are saved to `lost+found` and then dropped (X13).
-    pub(super) abandoned: BTreeSet<StreamId>,
+    pub(crate) abandoned: BTreeSet<StreamId>,
     /// The tables that have a diverged partition. Their logs are only compared with the primary's (X15).
-    pub(super) paused: BTreeSet<StreamId>,
+    pub(crate) paused: BTreeSet<StreamId>,
 }
 
 impl Sources {
     /// Returns the address of a partition's leader in the primary.
-    pub(super) fn leader(&self, stream: StreamId, pid: PartitionId) -> Option<&str> {
+    pub(crate) fn leader(&self, stream: StreamId, pid: PartitionId) -> Option<&str> {
         let position = *self.leaders.get(&stream)?.get(pid.0 as usize)?;
         self.endpoints.get(position as usize).map(String::as_str)
     }
@@ -46,18 +48,18 @@ pub(crate) struct Sites {
     sources: RwLock<Arc<Sources>>,
     repairs: RwLock<BTreeMap<(StreamId, PartitionId), heartbeat::RepairOrder>>,
     /// The nonce of the markers that this process writes (X3).
-    pub(super) nonce: NonZeroU64,
+    pub(crate) nonce: NonZeroU64,
     retention: Mutex<LogRetention>,
     /// The reports for the next heartbeat.
-    pub(super) reports: Mutex<Option<heartbeat::StandbyReports>>,
+    pub(crate) reports: Mutex<Option<heartbeat::StandbyReports>>,
     /// Limits the compressed bytes that are sent to standbys.
-    pub(super) limiter: ByteRateLimiter,
+    pub(crate) limiter: ByteRateLimiter,
     /// Limits the snapshots that are sent to standbys, separately from those for this cluster's own followers.
-    pub(super) outgoing_copies: Arc<Semaphore>,
+    pub(crate) outgoing_copies: Arc<Semaphore>,
     /// Limits the snapshots that are fetched from the primary.
-    pub(super) incoming_copies: Semaphore,
+    pub(crate) incoming_copies: Semaphore,
     /// Limits the verifications, each of which holds a copy of a memtable.
-    pub(super) verifications: Arc<Semaphore>,
+    pub(crate) verifications: Arc<Semaphore>,
 }
 
 impl Sites {
@@ -105,21 +107,21 @@ impl Sites {
         Ok(())
     }
 
-    pub(super) fn role(&self) -> Option<Role> {
+    pub(crate) fn role(&self) -> Option<Role> {
         self.role.read().as_ref().map(|(role, _)| *role)
     }
 
     /// Returns the role, if the cluster is a standby.
-    pub(super) fn standby_role(&self) -> Option<Role> {
+    pub(crate) fn standby_role(&self) -> Option<Role> {
         self.role().filter(|role| role.mode() == Mode::Standby)
     }
 
-    pub(super) fn sources(&self) -> Arc<Sources> {
+    pub(crate) fn sources(&self) -> Arc<Sources> {
         self.sources.read().clone()
     }
 
     /// Returns the order to repair a partition, if there is one.
-    pub(super) fn repair(
+    pub(crate) fn repair(
         &self,
         stream: StreamId,
         pid: PartitionId,
@@ -128,12 +130,12 @@ impl Sites {
     }
 
     /// Returns the role, if this cluster copies any partition from another one.
-    pub(super) fn copying_role(&self) -> Option<Role> {
+    pub(crate) fn copying_role(&self) -> Option<Role> {
         self.role().filter(|role| role.mode() == Mode::Standby || !self.repairs.read().is_empty())
     }
 
     /// Returns the address of the other cluster's leader from which a partition is copied.
-    pub(super) fn source_of(&self, stream: StreamId, pid: PartitionId) -> Option<String> {
+    pub(crate) fn source_of(&self, stream: StreamId, pid: PartitionId) -> Option<String> {
         match self.standby_role() {
             Some(_) => self.sources().leader(stream, pid).map(str::to_owned),
             None => self
@@ -144,7 +146,7 @@ impl Sites {
     }
 
     /// Returns the role if the cluster accepts writes to replicated tables.
-    pub(super) fn writable_role(&self) -> Result<Role, Refusal> {
+    pub(crate) fn writable_role(&self) -> Result<Role, Refusal> {
         // Without a role, the tablet is about to learn that the table is no longer replicated.
         let known = self.role.read();
         let (role, message) = known.as_ref().ok_or(Code::NotServing)?;
@@ -152,14 +154,14 @@ impl Sites {
     }
 
     /// Returns how this tablet identifies its cluster, which is at `level`, to the primary.
-    pub(super) fn caller(&self, level: Level) -> Option<pb::Caller> {
+    pub(crate) fn caller(&self, level: Level) -> Option<pb::Caller> {
         let known = self.role.read();
         let (_, role) = known.as_ref()?;
         Some(pb::Caller { group: role.group, cluster: role.cluster, level: level.0 })
     }
 
     /// Returns whether a caller belongs to another cluster of this group.
-    pub(super) fn is_member(&self, caller: &pb::Caller) -> bool {
+    pub(crate) fn is_member(&self, caller: &pb::Caller) -> bool {
         let is_listed = |(_, role): &(Role, common::ReplicationRole)| {
             role.group == caller.group && role.members.contains(&caller.cluster)
         };
@@ -184,12 +186,12 @@ impl Sites {
     }
 
     /// Records where the log starts and ends at the cluster time `now`.
-    pub(super) fn sample_log(&self, now: u64, start: Position, end: Position) {
+    pub(crate) fn sample_log(&self, now: u64, start: Position, end: Position) {
         self.retention.lock().sample(now, start, end);
     }
 
     /// Stops retaining the log for other clusters.
-    pub(super) fn release_log(&self) {
+    pub(crate) fn release_log(&self) {
         self.retention.lock().set_complete_until(None);
     }
 

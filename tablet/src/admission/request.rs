@@ -1,0 +1,159 @@
+//! The write requests of clients, in the form in which they wait in the inbox.
+
+use stela_engine::entry::{Expected, hash};
+use stela_proto::tablet as pb;
+use stela_shard::replica::RequestId;
+use stela_types::code::Refusal;
+use stela_types::ids::PartitionKey;
+use stela_types::route;
+use stela_types::schema::{Ack, Table};
+
+/// A write request from a client.
+pub enum Request {
+    /// An insertion of rows.
+    Put(pb::PutRequest),
+    /// An insertion that takes effect only if the newest row of its first key is the expected one.
+    PutIfNewest(pb::PutRequest, Expected),
+    /// The deletion of a key.
+    Delete(pb::DeleteRequest),
+}
+
+impl From<pb::PutRequest> for Request {
+    fn from(request: pb::PutRequest) -> Self {
+        Self::Put(request)
+    }
+}
+
+impl From<pb::DeleteRequest> for Request {
+    fn from(request: pb::DeleteRequest) -> Self {
+        Self::Delete(request)
+    }
+}
+
+impl From<pb::PutIfNewestRequest> for Request {
+    fn from(request: pb::PutIfNewestRequest) -> Self {
+        let row = |row: pb::ScanRow| Expected::Row { ts: row.ts, hash: hash(&row.value) };
+        let expected = request.newest.map_or(Expected::Nothing, row);
+        Self::PutIfNewest(request.put.unwrap_or_default(), expected)
+    }
+}
+
+impl Request {
+    /// Returns the put request, or `None` for a deletion.
+    pub(crate) fn put(&self) -> Option<&pb::PutRequest> {
+        match self {
+            Self::Put(put) | Self::PutIfNewest(put, _) => Some(put),
+            Self::Delete(_) => None,
+        }
+    }
+
+    /// Returns whether this is a put of points.
+    pub(crate) fn is_merge(&self) -> bool {
+        self.put().is_some_and(|put| put.merge.is_some())
+    }
+
+    /// Returns whether quotas apply. Deletions free space, and a backfill only indexes rows that are already stored.
+    pub(crate) fn is_subject_to_quotas(&self) -> bool {
+        match self {
+            Self::Put(put) => !put.filling,
+            Self::PutIfNewest(..) => true,
+            Self::Delete(_) => false,
+        }
+    }
+
+    pub(crate) fn target(&self) -> pb::Target {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.target.unwrap_or_default(),
+            Self::Delete(r) => r.target.unwrap_or_default(),
+        }
+    }
+
+    pub(crate) fn key(&self) -> PartitionKey {
+        let target = self.target();
+        PartitionKey::new(target.tid, target.pid)
+    }
+
+    pub(crate) fn id(&self) -> RequestId {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => RequestId { session: r.session, seq: r.seq },
+            Self::Delete(r) => RequestId { session: r.session, seq: r.seq },
+        }
+    }
+
+    /// Rejects keys that belong to other partitions.
+    pub(crate) fn check_keys(&self, table: &Table) -> Result<(), Refusal> {
+        let pid = self.target().pid;
+        let check = |key: &[u8]| route::check(key, pid, table.partition_num);
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                r.rows.iter().flat_map(|row| &row.dimensions).try_for_each(|d| check(&d.key))
+            }
+            Self::Delete(r) => {
+                r.dimensions.iter().try_for_each(|d| check(&d.key))?;
+                r.rows.iter().try_for_each(|row| check(&row.key))
+            }
+        }
+    }
+
+    /// The version of the table that the client knows.
+    pub(crate) fn version(&self) -> u32 {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.table_version,
+            Self::Delete(r) => r.table_version,
+        }
+    }
+
+    /// Returns whether the client may have sent this request before.
+    pub(crate) fn is_retry(&self) -> bool {
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
+            Self::Delete(r) => r.again,
+        }
+    }
+
+    /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
+    pub(crate) fn requested_ack(&self) -> Option<Ack> {
+        let asked = match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
+            Self::Delete(r) => r.ack(),
+        };
+        match asked {
+            pb::AckLevel::Table => None,
+            pb::AckLevel::All => Some(Ack::All),
+            pb::AckLevel::Leader => Some(Ack::Leader),
+        }
+    }
+
+    /// Returns the approximate size of the request.
+    pub(crate) fn bytes(&self) -> usize {
+        let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                let rows = r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16);
+                let merge = r
+                    .merge
+                    .iter()
+                    .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
+                rows.chain(merge).sum()
+            }
+            Self::Delete(r) => {
+                let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
+                dimensions(&r.dimensions) + rows.sum::<usize>()
+            }
+        }
+    }
+
+    /// Returns the memory that the decoded request takes besides its keys and values.
+    pub(crate) fn decoding_overhead(&self) -> usize {
+        pub(crate) fn allocated<T>(items: &Vec<T>) -> usize {
+            items.capacity() * size_of::<T>()
+        }
+        match self {
+            Self::Put(r) | Self::PutIfNewest(r, _) => {
+                allocated(&r.rows)
+                    + r.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
+            }
+            Self::Delete(r) => allocated(&r.rows) + allocated(&r.dimensions),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The task that makes the snapshots that are due, and then deletes the log that they cover.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chrono::Timelike as _;
+use stela_common::clock::Millis;
+use stela_engine::expiry::index_expiry::IndexExpiry;
+use stela_types::ids::{Offset, PartitionKey};
+
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
+/// The delay before an automatic snapshot that made no progress is retried, since it is likely to fail again.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// A task that runs once a day, in a certain hour.
+struct DailySchedule {
+    hour: u32,
+    /// The day of the last run.
+    last_run: Option<chrono::NaiveDate>,
+}
+
+impl DailySchedule {
+    fn claim_run(&mut self, now: chrono::NaiveDateTime) -> bool {
+        now.hour() == self.hour && self.last_run.replace(now.date()) != Some(now.date())
+    }
+}
+
+/// The properties of a replica's active snapshot, at least one of which every useful snapshot changes.
+#[derive(PartialEq, Default)]
+struct SnapshotProgress {
+    offset: Offset,
+    is_manifest: bool,
+    runs: usize,
+    expiry: Vec<IndexExpiry>,
+}
+
+impl SnapshotProgress {
+    fn of(replica: &LocalReplica) -> Self {
+        replica.store.snapshot().map_or_else(Self::default, |snapshot| Self {
+            offset: snapshot.header().offset,
+            is_manifest: snapshot.is_manifest(),
+            runs: snapshot.run_files().count(),
+            expiry: snapshot.header().expiry.clone(),
+        })
+    }
+}
+
+/// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
+pub async fn run_log_compaction(node: Arc<Node>) {
+    let mut tried: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
+    let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
+            () = node.flush_needed.notified() => {}
+        }
+        if daily.claim_run(stela_query::zones::local_now().naive_local()) {
+            node.snapshot_all().await;
+        }
+        let mut may_try = |key: PartitionKey| {
+            let progress = node.shard(key).partitions.get(&key).map(SnapshotProgress::of);
+            let progress = progress.unwrap_or_default();
+            let now = Millis::now();
+            let is_repetition = |(before, at): &(SnapshotProgress, Millis)| {
+                *before == progress && now.since(*at) <= SNAPSHOT_RETRY_DELAY
+            };
+            if tried.get(&key).is_some_and(is_repetition) {
+                return false;
+            }
+            tried.insert(key, (progress, now));
+            true
+        };
+        node.compact_log(&mut may_try).await;
+        tried.retain(|key, _| {
+            let shard = node.shard(*key);
+            shard.partitions.contains_key(key) || shard.orphans.contains_key(key)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::NaiveDate;
+
+    use super::*;
+
+    #[test]
+    fn daily_schedule_fires_once_per_day_in_its_hour() {
+        let mut daily = DailySchedule { hour: 23, last_run: None };
+        let at = |day, hour, minute| {
+            NaiveDate::from_ymd_opt(2026, 3, day).unwrap().and_hms_opt(hour, minute, 0).unwrap()
+        };
+        let times = [(1, 22, 59), (1, 23, 0), (1, 23, 1), (2, 0, 0), (2, 23, 59), (3, 23, 0)];
+        let due = times.map(|(day, hour, minute)| daily.claim_run(at(day, hour, minute)));
+        assert_eq!(due, [false, true, false, false, true, true]);
+        let mut never = DailySchedule { hour: 24, last_run: None };
+        assert!((0..24).all(|hour| !never.claim_run(at(1, hour, 0))));
+    }
+}

@@ -1,0 +1,113 @@
+//! Confirms dropped tables and replicas to the nameserver, once they cannot reappear after a crash.
+
+use std::sync::Arc;
+
+use stela_engine::snapshot::files as snapshots;
+use stela_types::ids::{PartitionKey, TableId};
+
+use crate::background::tick::TICK_INTERVAL;
+use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation};
+use crate::replication::rebuild;
+
+/// Confirms drops until the node stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut timer = tokio::time::interval(TICK_INTERVAL);
+    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            _ = timer.tick() => {}
+        }
+
+        if has_unconfirmed_drops(&node) {
+            let node = node.clone();
+            // The task fails only if the tablet is stopping.
+            let _ = tokio::task::spawn_blocking(move || confirm_drops(&node)).await;
+        }
+    }
+}
+
+fn has_unconfirmed_drops(node: &Node) -> bool {
+    let control = node.control();
+    !(control.dropping.is_empty() && control.removing.is_empty())
+}
+
+/// Confirms the drops whose purges are synced, so that the tables and replicas cannot reappear after a crash. Their
+/// files are removed first, so this must run on a thread that may block.
+fn confirm_drops(node: &Node) {
+    let (tables, replicas) = node.durably_purged();
+    if tables.is_empty() && replicas.is_empty() {
+        return;
+    }
+    // If a snapshot is being made or replaced, retry on the next tick.
+    let Ok(_snapshots) = node.snapshots.try_lock() else { return };
+    let dropped = |key: &PartitionKey| {
+        tables.contains(&key.tid) || replicas.iter().any(|(removed, _)| removed == key)
+    };
+    let listed = snapshots::list(&node.files.snapshots());
+    let removed = listed.and_then(|listed| {
+        let mut gone = listed.into_keys().filter(dropped);
+        gone.try_for_each(|key| node.remove_snapshots(key))
+    });
+    if let Err(error) = removed {
+        tracing::error!(%error, "cannot remove the snapshots of dropped replicas; will retry");
+        return;
+    }
+    rebuild::remove_stale_partial_files(node);
+    for tid in tables {
+        confirm_table(node, tid);
+    }
+    for replicas in replicas.chunk_by(|(a, _), (b, _)| a.tid == b.tid) {
+        confirm_replicas(node, replicas);
+    }
+}
+
+fn confirm_table(node: &Node, tid: TableId) {
+    let _files = node.table_files.lock();
+    if let Err(error) = node.files.remove_table(tid) {
+        tracing::error!(%tid, %error, "cannot remove a dropped table; will retry");
+        return;
+    }
+    for mut shard in node.shards() {
+        shard.purging.retain(|key, _| key.tid != tid);
+    }
+    let mut control = node.control();
+    control.tables.remove(&tid);
+    control.dropping.remove(&tid);
+    control.dropped.insert(tid, DROP_CONFIRM_HEARTBEATS);
+    node.report.notify_one();
+}
+
+/// Confirms the removal of replicas of one table. Each key is paired with the index of its removal order.
+fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
+    let Some(tid) = replicas.first().map(|(key, _)| key.tid) else { return };
+    let _files = node.table_files.lock();
+    let rest = node.control().tables.get(&tid).cloned().and_then(|mut held| {
+        held.pids.retain(|pid| replicas.iter().all(|(key, _)| key.pid != *pid));
+        (!held.pids.is_empty()).then_some(held)
+    });
+    let stored = match &rest {
+        Some(held) => node.files.set_table(held),
+        None => node.files.remove_table(tid),
+    };
+    if let Err(error) = stored {
+        tracing::error!(%tid, %error, "cannot remove dropped replicas; will retry");
+        return;
+    }
+    for (key, _) in replicas {
+        node.shard(*key).purging.remove(key);
+    }
+    let mut control = node.control();
+    match rest {
+        Some(held) => drop(control.tables.insert(tid, held)),
+        None => drop(control.tables.remove(&tid)),
+    }
+    for (key, removal) in replicas {
+        control.removing.remove(key);
+        control.removed.insert(
+            *key,
+            RemovalConfirmation { order_index: *removal, heartbeats_left: DROP_CONFIRM_HEARTBEATS },
+        );
+    }
+    node.report.notify_one();
+}
