@@ -22,23 +22,26 @@
 //!   expired rows, and [`time`] is the cluster clock used for expiry.
 
 mod admission;
-pub mod background;
+mod background;
 mod backup;
 pub mod config;
 pub mod directory;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod nameserver;
-pub mod node;
-pub mod replica;
-pub mod replication;
-pub mod service;
+mod nameserver;
+mod node;
+mod replica;
+mod replication;
+mod service;
 mod standby;
 pub mod start;
 #[cfg(test)]
 mod tests;
-pub mod write;
+mod write;
 
 pub use crate::start::error::StartError;
+pub use background::resource_limits::default_max_memory;
 pub use config::Config;
+pub use nameserver::directives;
+pub use nameserver::error::JoinError;
 pub use start::{run, run_on};

@@ -222,7 +222,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.disk_reserve = flags.number("disk_reserve_mb").saturating_mul(1 << 20);
     config.max_memory = match flags.is_given("max_memory_mb") {
         true => flags.number("max_memory_mb").saturating_mul(1 << 20),
-        false => stela_tablet::background::resource_limits::default_max_memory(),
+        false => stela_tablet::default_max_memory(),
     };
 
     config.guard = guard(flags, &config.cluster)?;

@@ -19,8 +19,8 @@ use super::large_write::EncodedWrite;
 use super::queue::{Conditions, FairQueue, Flight, Size};
 use super::request::Request;
 use super::waiters::{Caller, rejected_write_reply};
+use crate::admission::WriteActivity;
 use crate::config::shard_of;
-use crate::node::Node;
 
 /// The limit on the total size of writes waiting for admission.
 pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
@@ -125,6 +125,7 @@ impl Inbox {
 
     /// Queues a write. If the inbox is full, the table that occupies the most of it gets `Busy`, either for this write
     /// or for its newest queued ones.
+    #[cfg(test)]
     pub fn offer(&self, request: Request, caller: Caller) {
         let bytes = request.bytes();
         self.offer_encoded(request, None, bytes, caller);
@@ -190,12 +191,13 @@ impl Inbox {
     /// Takes the next batch of the shard `at`. The caller must consume all of it.
     pub(crate) fn take(
         &self,
-        node: &Node,
+        activity: &Mutex<WriteActivity>,
+        cluster_time: u64,
         at: usize,
     ) -> impl ExactSizeIterator<Item = QueuedWrite> {
         let (queue, now) = (&self.shards[at], Instant::now());
-        let is_shared = node.write_activity.lock().is_shared(now);
-        let conditions = Conditions { now, period: node.time.now() / PERIOD_MS, is_shared };
+        let is_shared = activity.lock().is_shared(now);
+        let conditions = Conditions { now, period: cluster_time / PERIOD_MS, is_shared };
         let batch = queue.writes.lock().take(conditions);
         self.bytes.fetch_sub(batch.charge, Ordering::Relaxed);
         self.is_shared.store(is_shared, Ordering::Relaxed);

@@ -25,8 +25,11 @@ mod memory;
 mod queue;
 mod quota;
 pub mod request;
+mod state;
 mod token_bucket;
 pub mod waiters;
+
+pub(crate) use self::state::Admission;
 
 pub(crate) use self::congestion::{CongestionLimit, PERIOD_MS};
 pub(crate) use activity::WriteActivity;

@@ -5,7 +5,9 @@ use std::ops::Range;
 
 use stela_shard::replica::Replica as _;
 
+use crate::admission::Admission;
 use crate::admission::backpressure::PERIOD_MS;
+use crate::background::Maintenance;
 use crate::node::Node;
 
 const MAX_PAUSE_MS: u64 = 18;
@@ -95,12 +97,13 @@ impl Backlog {
 }
 
 /// Adjusts the pause to the backlog, and starts a flush if the memtables exceed their limit.
-pub(crate) fn update(node: &Node) {
+pub(crate) fn update(maintenance: &Maintenance, admission: &Admission) {
+    let node = &maintenance.node;
     let backlog = Backlog::measure(node);
-    node.backpressure.set_pause(backlog.pause_ms());
-    node.snapshot_demand.set_memory_short(backlog.is_memory_short());
+    admission.backpressure.set_pause(backlog.pause_ms());
+    maintenance.snapshot_demand.set_memory_short(backlog.is_memory_short());
     if backlog.memtable_bytes > backlog.memtable_limit {
-        node.flush_needed.notify_one();
+        maintenance.flush_needed.notify_one();
     }
 }
 

@@ -79,7 +79,11 @@ pub(crate) async fn scan_step(
     let now = node.time.now();
     let scan = node.with_shard(key, |context| {
         // A standby receives the primary's expiry entries.
-        let p = context.shard.partitions.get_mut(&key).filter(|p| !node.sites.is_standby_of(p))?;
+        let p = context
+            .shard
+            .partitions
+            .get_mut(&key)
+            .filter(|p| !node.cluster.sites.is_standby_of(p))?;
         // Do not start a new scan until the expiry entries of the previous scan have been applied.
         if expiry_mode(node, p) == ExpiryMode::Leader
             && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))

@@ -11,19 +11,22 @@ use stela_engine::store::Store;
 
 use super::snapshot::SnapshotError;
 use super::snapshot_priority::MustStop;
-use crate::node::Node;
+use crate::background::Maintenance;
 
 /// A flush checks whether it may continue whenever it has written this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// The approximate maximum number of slices of a flush. Each adds a run, and too many runs slow down writers.
 const MAX_SLICES: u64 = 8;
 
-impl Node {
+impl Maintenance {
     /// Returns the size at which a flush of a replica writes the rows that it has rebuilt so far, or `None` if it must
     /// write them all at once. Slices include rows that later entries delete, so they need more disk space.
     pub(crate) fn flush_slice_bytes(&self, store: &Store, free_bytes: u64) -> Option<u64> {
-        let fits = max_flush_bytes(store) < free_bytes.saturating_sub(self.config.disk_reserve);
-        fits.then(|| self.config.runs.flush_slice_bytes.max(store.memtable_bytes() / MAX_SLICES))
+        let fits =
+            max_flush_bytes(store) < free_bytes.saturating_sub(self.node.config.disk_reserve);
+        fits.then(|| {
+            self.node.config.runs.flush_slice_bytes.max(store.memtable_bytes() / MAX_SLICES)
+        })
     }
 
     /// Writes the memtables of `store` to runs in `dir`, and returns the resulting runs. The path of every new file is
@@ -49,7 +52,7 @@ impl Node {
             unchecked.set(0);
             check()
         };
-        store.flush(&self.log, max_merged_bytes, &mut |fill| {
+        store.flush(&self.node.log, max_merged_bytes, &mut |fill| {
             let id = new_run_id();
             let path = files::run(dir, id);
             created.push(path.clone());
@@ -60,7 +63,7 @@ impl Node {
     /// Returns how many more bytes a flush may write. It may use most of the disk reserve, because it shortens the log
     /// and makes removals durable.
     pub(crate) fn flush_space_left(&self) -> u64 {
-        self.free_disk_bytes().saturating_sub(self.config.disk_reserve / 4)
+        self.node.free_disk_bytes().saturating_sub(self.node.config.disk_reserve / 4)
     }
 
     /// Returns a function that fails once the tablet is stopping, or `space_left` returns 0.
@@ -82,7 +85,7 @@ impl Node {
         on_write: &dyn Fn(usize) -> io::Result<()>,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<RunFile> {
-        let disk = self.files.disk();
+        let disk = self.node.files.disk();
         let mut sink = RunSink::create(disk, path, on_write)?;
         fill(&mut sink)?;
         sink.finish()?;
@@ -102,8 +105,8 @@ impl Node {
         if runs.iter().any(|runs| runs.layers().len() > MAX_RUNS) {
             return Err(SnapshotError::Aborted("an index has too many runs, because merges fail"));
         }
-        let disk = self.files.disk();
-        disk.sync_dir(&self.files.snapshots_of(header.key), SyncReason::Replace)?;
+        let disk = self.node.files.disk();
+        disk.sync_dir(&self.node.files.snapshots_of(header.key), SyncReason::Replace)?;
         manifest::write(disk, &files::temp_path_for(path), header.clone(), &runs)?;
         Ok(Snapshot::new(self.verify_and_publish(header, path)?, runs))
     }

@@ -26,6 +26,7 @@ use stela_types::schema::Table;
 
 use super::lost_found::PeerLog;
 use super::snapshot::SnapshotError;
+use crate::background::Maintenance;
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
@@ -89,7 +90,7 @@ impl Drop for MovedRuns<'_> {
     }
 }
 
-impl Node {
+impl Maintenance {
     /// Replaces the replica of a partition with a leader's snapshot.
     ///
     /// `file` must be on the same file system as the tablet's directory, into which it is moved. Its runs must
@@ -132,7 +133,9 @@ impl Node {
         may_replace: fn(&LocalReplica) -> bool,
         read_back: bool,
     ) -> Result<Offset, Refusal> {
-        let install = move |node: &Self| node.install(key, &file, common, may_replace, read_back);
+        let install = move |maintenance: &Self| {
+            maintenance.install(key, &file, common, may_replace, read_back)
+        };
         let done = self.with_snapshot_lock(install).await;
         done.inspect_err(
             |e| tracing::warn!(%key, error = %e, "cannot install the leader's snapshot"),
@@ -148,10 +151,10 @@ impl Node {
         may_replace: fn(&LocalReplica) -> bool,
         read_back: bool,
     ) -> Result<Offset, SnapshotError> {
-        let disk = self.files.disk();
+        let disk = self.node.files.disk();
         let mut snapshot = SnapshotFile::open(disk, file)?;
         let table = self.validate_snapshot(key, &snapshot)?;
-        let (dir, incoming) = (self.files.snapshots_of(key), self.files.incoming_dir());
+        let (dir, incoming) = (self.node.files.snapshots_of(key), self.node.files.incoming_dir());
         // A run that cannot be opened must not replace an active run with the same ID.
         snapshot.open_runs(disk, |id| files::run_of_partition(&incoming, key, id))?;
         fs::create_dir_all(disk, &dir)?;
@@ -171,7 +174,7 @@ impl Node {
             let _ = fs::remove(disk, &path);
         })?;
 
-        let _suspended = SuspensionGuard { node: self, key };
+        let _suspended = SuspensionGuard { node: &self.node, key };
         let noted =
             self.suspend(key, snapshot.header(), common, may_replace).and_then(|leader_log| {
                 let own_runs = moved.paths.iter().map(|(_, current)| current.clone()).collect();
@@ -189,7 +192,7 @@ impl Node {
         moved.paths.clear();
         self.await_synced(end)?;
         let before = {
-            let mut shard = self.shard(key);
+            let mut shard = self.node.shard(key);
             let Some(p) = shard.partitions.get_mut(&key) else {
                 return Err(Refusal::from(Code::TableNotFound).into());
             };
@@ -199,10 +202,10 @@ impl Node {
             before
         };
         drop(before);
-        self.report.notify_one();
+        self.node.signals.report.notify_one();
         let offset = snapshot.header().offset;
         tracing::info!(%key, %offset, "a leader's snapshot is installed");
-        self.remove_obsolete_snapshots(key);
+        self.node.remove_obsolete_snapshots(key);
         Ok(offset)
     }
 
@@ -216,7 +219,7 @@ impl Node {
     ) -> Result<PeerLog, SnapshotError> {
         let until = Millis::now().plus(ACCEPT_TIMEOUT);
         loop {
-            let leader_log = self.with_shard(key, |context| {
+            let leader_log = self.node.with_shard(key, |context| {
                 let replica = context.shard.partitions.get(&key);
                 let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
                 if p.core.leads() && !p.health.is_suspended() {
@@ -242,7 +245,7 @@ impl Node {
             if let Some(leader_log) = leader_log {
                 return Ok(leader_log);
             }
-            if Millis::now() > until || self.stop.is_cancelled() {
+            if Millis::now() > until || self.node.stop.is_cancelled() {
                 return Err(SnapshotError::Aborted("the replica is not expecting a snapshot"));
             }
             std::thread::sleep(ACCEPT_POLL_INTERVAL);
@@ -255,7 +258,7 @@ impl Node {
         key: PartitionKey,
         snapshot: &SnapshotFile,
     ) -> Result<Arc<Table>, SnapshotError> {
-        let shard = self.shard(key);
+        let shard = self.node.shard(key);
         let p = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
         let (header, table) = (snapshot.header(), p.store.table());
         if header.key != key {
@@ -264,12 +267,12 @@ impl Node {
         if header.created_index != table.created_index {
             return Err(snapshot.invalid("it is of another creation of the table").into());
         }
-        if snapshot.is_manifest() && self.level() < RUNS_LEVEL {
+        if snapshot.is_manifest() && self.node.level() < RUNS_LEVEL {
             return Err(SnapshotError::Aborted(
                 "it needs format level 4, which is not active here",
             ));
         }
-        if !header.expiry.is_empty() && self.level() < EXPIRY_RULES_LEVEL {
+        if !header.expiry.is_empty() && self.node.level() < EXPIRY_RULES_LEVEL {
             return Err(SnapshotError::Aborted(
                 "it needs format level 5, which is not active here",
             ));
@@ -299,11 +302,11 @@ impl Node {
             body: &[&header.id.to_le_bytes()],
         };
         // Every record of a partition is appended under its shard's lock.
-        let shard = self.shard(key);
+        let shard = self.node.shard(key);
         if !shard.partitions.contains_key(&key) {
             return Err(Refusal::from(Code::TableNotFound).into());
         }
-        let appended = self.log.append(&[record]).map_err(|e| match e {
+        let appended = self.node.log.append(&[record]).map_err(|e| match e {
             AppendError::Io(e) => SnapshotError::Disk(e),
             e => SnapshotError::Unreadable(e.to_string()),
         })?;
@@ -313,11 +316,11 @@ impl Node {
 
     /// Blocks until the log is synced up to `end`.
     pub(crate) fn await_synced(&self, end: Position) -> Result<(), SnapshotError> {
-        let mut synced = self.log.watch_synced();
+        let mut synced = self.node.log.watch_synced();
         if *synced.borrow() >= end {
             return Ok(());
         }
-        self.log.request_sync();
+        self.node.log.request_sync();
         let runtime = tokio::runtime::Handle::current();
         match runtime.block_on(synced.wait_for(|to| *to >= end)) {
             Ok(_) => Ok(()),

@@ -9,7 +9,7 @@ use stela_common::clock::Millis;
 use stela_engine::expiry::index_expiry::IndexExpiry;
 use stela_types::ids::{Offset, PartitionKey};
 
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::replica::LocalReplica;
 
 /// The delay before an automatic snapshot that made no progress is retried, since it is likely to fail again.
@@ -49,17 +49,18 @@ impl SnapshotProgress {
 }
 
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
-pub async fn run_log_compaction(node: Arc<Node>) {
+pub async fn run_log_compaction(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
     let mut tried: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
     let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
-            () = node.flush_needed.notified() => {}
+            () = maintenance.flush_needed.notified() => {}
         }
         if daily.claim_run(stela_query::zones::local_now().naive_local()) {
-            node.snapshot_all().await;
+            maintenance.snapshot_all().await;
         }
         let mut may_try = |key: PartitionKey| {
             let progress = node.shard(key).partitions.get(&key).map(SnapshotProgress::of);
@@ -74,7 +75,7 @@ pub async fn run_log_compaction(node: Arc<Node>) {
             tried.insert(key, (progress, now));
             true
         };
-        node.compact_log(&mut may_try).await;
+        maintenance.compact_log(&mut may_try).await;
         tried.retain(|key, _| {
             let shard = node.shard(*key);
             shard.partitions.contains_key(key) || shard.orphans.contains_key(key)

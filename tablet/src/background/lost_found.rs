@@ -17,8 +17,8 @@ use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Table;
 
+use crate::background::Maintenance;
 use crate::directory::lost_found::{ORIGIN_LEVEL, Origin, SavedName};
-use crate::node::Node;
 
 /// Approximate size of one file of saved records.
 pub(crate) const SAVED_FILE_BYTES: usize = 16 << 20;
@@ -73,9 +73,9 @@ struct RecordBatch {
     raw: Vec<u8>,
 }
 
-impl Node {
+impl Maintenance {
     /// Saves the local entries that the other replica lacks, and returns the last local offset. The caller must hold
-    /// [`Node::snapshots`], and nothing may write to the replica.
+    /// the snapshot lock, and nothing may write to the replica.
     ///
     /// # Errors
     /// Fails on an I/O error or if the disk is full; the replica must then be kept. A retry saves nothing twice.
@@ -84,9 +84,9 @@ impl Node {
         key: PartitionKey,
         peer: &PeerLog,
     ) -> io::Result<Offset> {
-        let _pin = self.pin(self.log.start());
+        let _pin = self.pin(self.node.log.start());
         let (last, intact, origin) = {
-            let shard = self.shard(key);
+            let shard = self.node.shard(key);
             let p = shard.partitions.get(&key);
             if let Some(loading) = p.and_then(|p| p.loading()) {
                 return Err(io::Error::other(loading.refusal().text));
@@ -97,7 +97,7 @@ impl Node {
                 offset_index: p.entries.offset_index.clone(),
                 snapshot: p.store.snapshot().cloned(),
             });
-            (shard.last(key).unwrap_or_default(), intact, p.and_then(|p| self.origin_of(p)))
+            (shard.last(key).unwrap_or_default(), intact, p.and_then(|p| self.node.origin_of(p)))
         };
         match intact {
             Some(copy) => match self.save_entries(key, &copy, peer, origin.clone()) {
@@ -128,7 +128,7 @@ impl Node {
         }
 
         if let Some(origin) = &mut origin {
-            self.record_divergence(origin, key, &copy.offset_index, common);
+            self.node.record_divergence(origin, key, &copy.offset_index, common);
             origin.shares_no_rows = copy.has_only_markers_up_to(common, &origin.table);
         }
         let origin = origin.as_ref();
@@ -138,15 +138,21 @@ impl Node {
         if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
             self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
             // Each row is saved once, unless the tablet may return to a version that reads only the records.
-            if self.level() >= ORIGIN_LEVEL {
+            if self.node.level() >= ORIGIN_LEVEL {
                 next = next.max(snapshot.header().offset.next());
             }
         }
 
         while next <= copy.last {
             let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
-            let found =
-                read_entries(&self.log, &copy.offset_index, key, next, copy.last, SAVED_FILE_BYTES);
+            let found = read_entries(
+                &self.node.log,
+                &copy.offset_index,
+                key,
+                next,
+                copy.last,
+                SAVED_FILE_BYTES,
+            );
             let found = found.map_err(corrupt)?;
             let Some(end) = found.last() else { break };
             let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
@@ -163,14 +169,14 @@ impl Node {
         peer: &PeerLog,
         origin: Option<&Origin>,
     ) -> io::Result<()> {
-        self.save_matching_entries(key, self.log.start(), origin, |offset, epoch| {
+        self.save_matching_entries(key, self.node.log.start(), origin, |offset, epoch| {
             !peer.has(offset, epoch)
         })?;
-        let (mut unknown, runs) = files::list_except(&self.files.snapshots_of(key), None)?;
+        let (mut unknown, runs) = files::list_except(&self.node.files.snapshots_of(key), None)?;
         unknown.retain(|path| {
             let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
             // An unreadable snapshot may hold entries that exist nowhere else.
-            let known = SnapshotFile::open(self.files.disk(), path)
+            let known = SnapshotFile::open(self.node.files.disk(), path)
                 .is_ok_and(|s| peer.has(s.header().offset, s.header().last_epoch));
             !unfinished && !known
         });
@@ -189,7 +195,7 @@ impl Node {
         origin: Option<&Origin>,
         should_save: impl Fn(Offset, Epoch) -> bool,
     ) -> io::Result<()> {
-        let mut walk = self.log.walk(from.max(self.log.start()));
+        let mut walk = self.node.log.walk(from.max(self.node.log.start()));
         let mut batch: Option<RecordBatch> = None;
         loop {
             let record = walk.next();
@@ -223,12 +229,12 @@ impl Node {
         origin: Option<&Origin>,
     ) -> io::Result<()> {
         // Leave a quarter of the disk reserve for other files. Puts are rejected well before this point.
-        if self.free_disk_bytes() < self.config.disk_reserve / 4 + raw.len() as u64 {
+        if self.node.free_disk_bytes() < self.node.config.disk_reserve / 4 + raw.len() as u64 {
             let text =
                 "lost+found has no space for entries that only this copy has: free disk space";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        let path = self.files.save_tail(key, epoch, first, last, raw, origin)?;
+        let path = self.node.files.save_tail(key, epoch, first, last, raw, origin)?;
         tracing::warn!(%key, %first, %last, file = %path.display(), "entries were saved in lost+found");
         Ok(())
     }
@@ -245,7 +251,7 @@ impl Node {
             skipped_puts: SkippedPuts::after(origin.applied),
             ..origin.clone()
         });
-        let _incomplete = self.files.lock_saved_runs();
+        let _incomplete = self.node.files.lock_saved_runs();
         paths.try_for_each(|path| self.save_snapshot(key, path, origin.as_ref()))
     }
 
@@ -256,12 +262,12 @@ impl Node {
         path: &Path,
         origin: Option<&Origin>,
     ) -> io::Result<()> {
-        let (disk, dir) = (self.files.disk(), self.files.lost_and_found());
+        let (disk, dir) = (self.node.files.disk(), self.node.files.lost_and_found());
         let name = format!("{key}_{}", path.file_name().unwrap_or_default().to_string_lossy());
         let kept = dir.join(&name);
         fs::create_dir_all(disk, &dir)?;
         if let Some((name, origin)) = SavedName::parse(&name).zip(origin) {
-            self.files.set_origin(&name, origin)?;
+            self.node.files.set_origin(&name, origin)?;
         }
 
         match disk.link(path, &kept) {

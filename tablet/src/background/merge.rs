@@ -26,7 +26,7 @@ use stela_types::schema::Table;
 
 use super::flush::new_run_id;
 use super::snapshot::{SnapshotError, SnapshotKind};
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::node::transfer::ByteRateLimiter;
 use crate::node::workers::{self, Priority};
 use crate::replica::LocalReplica;
@@ -135,7 +135,7 @@ pub(crate) struct MergeOutput<'a> {
     id: u64,
 }
 
-impl Node {
+impl Maintenance {
     /// Reserves the runs at these positions in an index of the active manifest. Returns `None` if they do not exist, or
     /// if another merge is reading one of them.
     pub(crate) fn plan_merge(
@@ -144,7 +144,7 @@ impl Node {
         index: usize,
         runs: Range<usize>,
     ) -> Option<MergePlan> {
-        let shard = self.shard(key);
+        let shard = self.node.shard(key);
         let p = shard.partitions.get(&key)?;
         let inputs = p.store.snapshot()?.runs().get(index)?.layers().get(runs)?.to_vec();
         let mut busy = self.merges.inputs.lock();
@@ -166,10 +166,10 @@ impl Node {
     pub(crate) async fn merge(self: &Arc<Self>, plan: MergePlan) -> Result<(), SnapshotError> {
         let (key, rebuilt, plan) = (plan.key, plan.rebuilt, Arc::new(plan));
         let (id, began) = (new_run_id(), Instant::now());
-        let path = files::merge_output(&self.files.snapshots_of(key), id);
+        let path = files::merge_output(&self.node.files.snapshots_of(key), id);
         let merged = async {
-            let (node, inputs, to) = (self.clone(), plan.clone(), path.clone());
-            let write = move || node.write_merged_run(&inputs, &to, id);
+            let (maintenance, inputs, to) = (self.clone(), plan.clone(), path.clone());
+            let write = move || maintenance.write_merged_run(&inputs, &to, id);
             let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
             if !plan.is_required {
                 self.await_long_entry(key).await?;
@@ -177,13 +177,14 @@ impl Node {
 
             let priority = if plan.is_required { Priority::Normal } else { Priority::Low };
             let plan = plan.clone();
-            let install =
-                move |node: &Self| node.install_merge(MergeOutput { plan: &plan, id }, priority);
+            let install = move |maintenance: &Self| {
+                maintenance.install_merge(MergeOutput { plan: &plan, id }, priority)
+            };
             self.with_snapshot_lock_at(priority, install).await?;
             Ok(bytes)
         };
         let merged = merged.await;
-        if let Some(p) = self.shard(key).partitions.get_mut(&key) {
+        if let Some(p) = self.node.shard(key).partitions.get_mut(&key) {
             p.snapshots.has_merge_failed = matches!(merged, Err(SnapshotError::Disk(_)));
         }
         match merged {
@@ -195,7 +196,7 @@ impl Node {
             }
             Err(error) => {
                 self.quarantine_if_unreadable(key, rebuilt, &error);
-                let disk = self.files.disk().clone();
+                let disk = self.node.files.disk().clone();
                 // Best effort: the next start removes the file too.
                 let _ = tokio::task::spawn_blocking(move || disk.remove_file(&path)).await;
                 Err(error)
@@ -207,14 +208,14 @@ impl Node {
     async fn await_long_entry(&self, key: PartitionKey) -> Result<(), SnapshotError> {
         // A corrupt replica never finishes its entry.
         let is_applying = |p: &LocalReplica| p.may_snapshot() && p.store.is_applying_long_entry();
-        while self.shard(key).partitions.get(&key).is_some_and(is_applying) {
+        while self.node.shard(key).partitions.get(&key).is_some_and(is_applying) {
             self.check_not_stopping()?;
             tokio::time::sleep(LONG_ENTRY_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Replaces the inputs of a merge with its output. The caller holds [`Node::snapshots`].
+    /// Replaces the inputs of a merge with its output. The caller holds the snapshot lock.
     fn install_merge(
         &self,
         output: MergeOutput<'_>,
@@ -225,7 +226,7 @@ impl Node {
         // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
         let needs_flush =
             |p: &LocalReplica| p.store.has_applied_long_entry() && p.store.has_changed_runs();
-        let is_flushed_first = self.shard(key).partitions.get(&key).is_some_and(needs_flush);
+        let is_flushed_first = self.node.shard(key).partitions.get(&key).is_some_and(needs_flush);
         if is_flushed_first {
             let flushed = self.snapshot(key, &SnapshotKind::Committed(priority));
             if let Err(error) = flushed {
@@ -248,12 +249,16 @@ impl Node {
             }
             let mut pause = self.merges.rate_limit.reserve_now(slice_bytes.take());
             if !plan.is_required {
-                let has_writes = self.recent_writes.are_expected(self.log.end(), Instant::now());
+                let has_writes = self
+                    .node
+                    .resources
+                    .recent_writes
+                    .are_expected(self.node.log.end(), Instant::now());
                 pause = pause.max(self.merges.optional_pause(worked, has_writes));
             }
             loop {
                 check()?;
-                if !self.shard(plan.key).partitions.contains_key(&plan.key) {
+                if !self.node.shard(plan.key).partitions.contains_key(&plan.key) {
                     return Err(io::Error::other(Refusal::from(Code::TableNotFound)));
                 }
                 if pause.is_zero() {
@@ -291,7 +296,7 @@ impl Node {
         let dead = rows_removed_during_merge(&plan.inputs, &layers[replaced.clone()]);
         let dead = dead.map_err(io::Error::from)?;
 
-        let (disk, dir) = (self.files.disk(), self.files.snapshots_of(plan.key));
+        let (disk, dir) = (self.node.files.disk(), self.node.files.snapshots_of(plan.key));
         let run_path = files::run(&dir, *id);
         created.push(run_path.clone());
         disk.rename(&files::merge_output(&dir, *id), &run_path)?;
@@ -304,9 +309,9 @@ impl Node {
 
     /// Removes the outputs of merges that a crash has interrupted. No merge may be running.
     pub(crate) fn remove_unfinished_merges(&self) -> io::Result<()> {
-        let paths = files::list(&self.files.snapshots())?.into_values().flatten();
+        let paths = files::list(&self.node.files.snapshots())?.into_values().flatten();
         let mut unfinished = paths.filter(|path| files::is_merge_output(path));
-        unfinished.try_for_each(|path| fs::remove(self.files.disk(), &path))
+        unfinished.try_for_each(|path| fs::remove(self.node.files.disk(), &path))
     }
 }
 

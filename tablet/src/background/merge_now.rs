@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::merge::MergePlan;
 use super::snapshot::{SnapshotError, SnapshotKind};
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::replica::LocalReplica;
 use crate::write::expiry_rules;
 
@@ -44,10 +44,10 @@ fn saved_runs(replica: &LocalReplica) -> impl Iterator<Item = &Layer> {
     indexes.flat_map(|runs| runs.layers())
 }
 
-impl Node {
+impl Maintenance {
     /// Returns the totals of a replica's runs, which are 0 if it does not exist.
     pub(crate) fn run_totals(&self, key: PartitionKey) -> RunTotals {
-        let shard = self.shard(key);
+        let shard = self.node.shard(key);
         let mut totals = RunTotals::default();
         for layer in shard.partitions.get(&key).into_iter().flat_map(saved_runs) {
             totals.runs += 1;
@@ -61,7 +61,7 @@ impl Node {
     /// # Errors
     /// Fails if the replica cannot make a snapshot or has no runs at its format level, or if a merge does not fit.
     pub(crate) async fn merge_now(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
-        if !self.read_replica(key, |replica| self.uses_runs(replica))? {
+        if !self.read_replica(key, |replica| self.node.uses_runs(replica))? {
             let text = "the replica has no runs below format level 4: use makesnapshot";
             return Err(Refusal::new(Code::LevelTooLow, text));
         }
@@ -83,8 +83,8 @@ impl Node {
             let inputs: Vec<u64> = plan.input_ids().collect();
 
             // A merge that was dropped halfway would leave its output on the disk.
-            let node = self.clone();
-            let merged = tokio::spawn(async move { node.merge(plan).await }).await;
+            let maintenance = self.clone();
+            let merged = tokio::spawn(async move { maintenance.merge(plan).await }).await;
             match merged.map_err(|_| Refusal::from(Code::NotServing))? {
                 Ok(()) => {}
                 // A concurrent flush has deleted some of the inputs, and the others are merged again.
@@ -100,7 +100,7 @@ impl Node {
         key: PartitionKey,
         read: impl FnOnce(&LocalReplica) -> T,
     ) -> Result<T, Refusal> {
-        self.shard(key).partitions.get(&key).map(read).ok_or(Code::TableNotFound.into())
+        self.node.shard(key).partitions.get(&key).map(read).ok_or(Code::TableNotFound.into())
     }
 
     fn has_lost_run(&self, key: PartitionKey, ids: &[u64]) -> Result<bool, Refusal> {
@@ -111,7 +111,7 @@ impl Node {
 
     /// Flushes the replica until every row that has expired by now is dead in its runs.
     async fn mark_expired_rows(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
-        expiry_rules::log_now(self, key);
+        expiry_rules::log_now(&self.node, key);
         let last = self.read_replica(key, LocalReplica::last)?;
         let deadline = Instant::now() + APPLY_TIMEOUT;
         while self.read_replica(key, |replica| replica.applied < last)? && Instant::now() < deadline
@@ -121,7 +121,8 @@ impl Node {
 
         // A pass that is already running does not cover the newest rules, so it is finished first.
         self.finish_trim_passes(key).await?;
-        self.with_snapshot_lock(move |node| node.snapshot(key, &SnapshotKind::Trim)).await?;
+        self.with_snapshot_lock(move |maintenance| maintenance.snapshot(key, &SnapshotKind::Trim))
+            .await?;
         self.finish_trim_passes(key).await
     }
 

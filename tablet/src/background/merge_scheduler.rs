@@ -14,7 +14,7 @@ use stela_types::ids::PartitionKey;
 
 use super::merge::MergePlan;
 use super::snapshot::SnapshotError;
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::replica::LocalReplica;
 
 /// The limits on the merges of one lane that are not required. See [`MergeRules`].
@@ -34,7 +34,8 @@ const MAX_TABLET_RUNS: usize = 20_000;
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs the merges of one lane until the node stops.
-pub(crate) async fn run(node: Arc<Node>, lane: Lane) {
+pub(crate) async fn run(maintenance: Arc<Maintenance>, lane: Lane) {
+    let node = &maintenance.node;
     let mut failed: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
     loop {
         tokio::select! {
@@ -42,8 +43,8 @@ pub(crate) async fn run(node: Arc<Node>, lane: Lane) {
             () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
         }
         failed.retain(|_, at| Millis::now().since(*at) < RETRY_DELAY);
-        while let Some((key, plan)) = next_merge(&node, lane, &failed) {
-            match node.merge(plan).await {
+        while let Some((key, plan)) = next_merge(&maintenance, lane, &failed) {
+            match maintenance.merge(plan).await {
                 Ok(()) => {}
                 Err(_) if node.stop.is_cancelled() => return,
                 Err(error @ (SnapshotError::Aborted(_) | SnapshotError::Refused(_))) => {
@@ -61,10 +62,11 @@ pub(crate) async fn run(node: Arc<Node>, lane: Lane) {
 
 /// Plans a merge for the index with the most runs, among those that need one.
 pub(crate) fn next_merge(
-    node: &Node,
+    maintenance: &Maintenance,
     lane: Lane,
     failed: &BTreeMap<PartitionKey, Millis>,
 ) -> Option<(PartitionKey, MergePlan)> {
+    let node = &maintenance.node;
     let mut indexes = 0;
     for shard in node.shards() {
         let runs = shard.partitions.values().flat_map(|p| p.store.runs());
@@ -72,13 +74,13 @@ pub(crate) fn next_merge(
     }
     let max_runs = MAX_TABLET_RUNS.checked_div(indexes)?.max(2).min(node.config.runs.max_runs);
     // The inputs stay on disk until the output is complete, and the other lane needs space too.
-    let spare_bytes = node.snapshot_space_left()();
+    let spare_bytes = maintenance.snapshot_space_left()();
     let rules = MergeRules {
         max_runs,
         spare_bytes,
         max_bytes: lane.max_bytes.min(spare_bytes / 2),
         max_rewrite_bytes: lane.max_rewrite_bytes.min(spare_bytes / 2),
-        has_budget: node.has_write_budget(),
+        has_budget: maintenance.has_write_budget(),
         is_idle: false,
         retained_times: None,
     };
@@ -95,7 +97,7 @@ pub(crate) fn next_merge(
                     bytes: layer.file.file().bytes(),
                     dead_share: dead_share(p, index, layer),
                     times: layer.run().times(),
-                    is_busy: node.merges.is_reading(*key, layer.file.id()),
+                    is_busy: maintenance.merges.is_reading(*key, layer.file.id()),
                 };
                 let stats: Vec<RunStats> = runs.layers().iter().map(stats).collect();
                 let rules = MergeRules {
@@ -110,7 +112,7 @@ pub(crate) fn next_merge(
         }
     }
     let (_, key, index, merge) = candidates.into_iter().max_by_key(|(runs, ..)| *runs)?;
-    let mut plan = node.plan_merge(key, index, merge.runs)?;
+    let mut plan = maintenance.plan_merge(key, index, merge.runs)?;
     plan.is_required = merge.is_required;
     Some((key, plan))
 }

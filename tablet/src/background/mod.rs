@@ -5,8 +5,10 @@ pub(crate) mod budget;
 pub mod expiry;
 pub(crate) mod flush;
 pub(crate) mod install;
+mod load;
 pub mod log_compaction;
 pub(crate) mod lost_found;
+mod maintenance;
 pub(crate) mod merge;
 pub(crate) mod merge_now;
 pub(crate) mod merge_scheduler;
@@ -20,3 +22,8 @@ pub(crate) mod snapshot_policy;
 pub(crate) mod snapshot_priority;
 pub(crate) mod sync_latency;
 pub mod tick;
+mod utilization;
+
+pub(crate) use self::utilization::Utilization;
+
+pub(crate) use self::maintenance::Maintenance;

@@ -11,15 +11,15 @@ use stela_engine::snapshot::{Header, IndexRuns, Snapshot};
 use stela_types::ids::PartitionKey;
 
 use super::snapshot::{SnapshotError, SnapshotKind};
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::replica::LocalReplica;
 
-impl Node {
+impl Maintenance {
     /// Returns the IDs of the runs that a replica can delete without a flush.
     pub(crate) fn prunable_runs(&self, replica: &LocalReplica) -> Vec<u64> {
         // With `ack=leader`, the entry that removed their rows may be uncommitted (R28).
         let is_committed = replica.applied <= replica.core.commit();
-        if self.level() < EXPIRY_RULES_LEVEL || !is_committed {
+        if self.node.level() < EXPIRY_RULES_LEVEL || !is_committed {
             return Vec::new();
         }
         replica.store.obsolete_runs()
@@ -28,18 +28,18 @@ impl Node {
     /// Deletes the obsolete runs of all replicas, if disk space is low, and otherwise of those whose flush has failed.
     pub(crate) async fn prune_runs(self: &Arc<Self>) {
         let is_due = |replica: &LocalReplica| {
-            (self.is_disk_low() || replica.snapshots.has_failed)
+            (self.node.resources.is_disk_low() || replica.snapshots.has_failed)
                 && replica.may_snapshot()
                 && !self.prunable_runs(replica).is_empty()
         };
         let mut keys: Vec<PartitionKey> = Vec::new();
-        for shard in self.shards() {
+        for shard in self.node.shards() {
             let due = shard.partitions.iter().filter(|(_, replica)| is_due(replica));
             keys.extend(due.map(|(key, _)| *key));
         }
 
         for key in keys {
-            let prune = move |node: &Self| node.snapshot(key, &SnapshotKind::Prune);
+            let prune = move |maintenance: &Self| maintenance.snapshot(key, &SnapshotKind::Prune);
             match self.with_snapshot_lock(prune).await {
                 Ok(_) => tracing::info!(%key, "deleted runs whose rows have all been removed"),
                 // The next round retries, and the full disk has been logged.

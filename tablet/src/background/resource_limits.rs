@@ -13,15 +13,12 @@
 //!   separate threads, so that they delay no other request.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stela_common::clock::Millis;
 use stela_common::fs;
-use stela_common::log::AppendError;
 use stela_proto::common::Resources;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TableId;
@@ -30,10 +27,6 @@ use crate::admission::MemoryPolicy;
 use crate::node::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the disk counts as full after a write has failed for lack of space.
-const DISK_FULL_DURATION: Duration = Duration::from_secs(10);
-/// How long the log is reported as failing after an append has failed.
-const LOG_FAILING_DURATION: Duration = Duration::from_secs(5);
 
 /// Returns the default index memory limit in bytes: half of what the process may use. The other half is for the page
 /// cache and for a running snapshot, which needs a second copy of its partition's index.
@@ -119,14 +112,18 @@ impl ResourceMonitor {
         let node = &*self.node;
         let Usage { indexes, files, by_table, is_loading } = Usage::measure(node);
         let rejected = self.memory.update(&by_table, index_memory_limit(node), is_loading);
-        *node.out_of_memory.write() = rejected;
+        *node.resources.out_of_memory.write() = rejected;
         let measured = fs::free_bytes(node.files.log_dir()).ok();
         let free = measured.map_or(u64::MAX, |space| space.available);
         enforce_disk_reserve(node, free);
         enforce_memory_limit(node, indexes);
-        node.near_resource_limit.store(is_near_limit(node, indexes, free), Ordering::Relaxed);
-        node.exceeds_page_cache.store(indexes + files > self.available / 2, Ordering::Relaxed);
-        *node.resources.lock() = measured.map(|space| Resources {
+        node.resources
+            .near_resource_limit
+            .store(is_near_limit(node, indexes, free), Ordering::Relaxed);
+        node.resources
+            .exceeds_page_cache
+            .store(indexes + files > self.available / 2, Ordering::Relaxed);
+        *node.resources.usage.lock() = measured.map(|space| Resources {
             memory_limit: match node.config.max_memory {
                 0 => self.available,
                 limit => limit,
@@ -145,7 +142,7 @@ fn enforce_disk_reserve(node: &Node, free: u64) {
     if free < reserve / 2 && node.log.release_spare() {
         tracing::info!(free, reserve, "deleted a spare segment of the log to free disk space");
     }
-    match (node.disk_low.swap(short, Ordering::Relaxed), short) {
+    match (node.resources.disk_low.swap(short, Ordering::Relaxed), short) {
         (false, true) => tracing::warn!(
             free,
             reserve,
@@ -161,7 +158,7 @@ fn enforce_disk_reserve(node: &Node, free: u64) {
 fn enforce_memory_limit(node: &Node, indexes: u64) {
     let limit = index_memory_limit(node);
     let full = indexes > limit;
-    match (node.memory_full.swap(full, Ordering::Relaxed), full) {
+    match (node.resources.memory_full.swap(full, Ordering::Relaxed), full) {
         (false, true) => {
             tracing::warn!(indexes, limit, "index memory exceeds --max_memory_mb; rejecting writes")
         }
@@ -169,36 +166,6 @@ fn enforce_memory_limit(node: &Node, indexes: u64) {
             tracing::info!(indexes, limit, "index memory is below the limit; accepting writes")
         }
         _ => {}
-    }
-}
-
-impl Node {
-    /// Returns whether the puts of a table are rejected because of the memory limit.
-    pub(crate) fn is_out_of_memory(&self, table: TableId) -> bool {
-        self.memory_full.load(Ordering::Relaxed) && self.out_of_memory.read().contains(table)
-    }
-
-    /// Returns whether memory or disk space is nearly exhausted, or a write has recently failed for lack of space.
-    pub(crate) fn is_low_on_space(&self) -> bool {
-        self.near_resource_limit.load(Ordering::Relaxed)
-            || Millis::now().0 < self.disk_full_until.load(Ordering::Relaxed)
-    }
-
-    /// Marks the disk as full if that is why a write has failed. The free space need not show it, for example if a
-    /// file system quota is exhausted.
-    pub(crate) fn note_write_error(&self, error: &io::Error) {
-        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-            self.disk_full_until.store(Millis::now().plus(DISK_FULL_DURATION).0, Ordering::Relaxed);
-        }
-    }
-
-    /// Like [`note_write_error`](Self::note_write_error), for an append to the log, which is also marked as failing.
-    pub(crate) fn note_append_error(&self, error: &AppendError) {
-        if let AppendError::Io(error) = error {
-            self.log_failing_until
-                .store(Millis::now().plus(LOG_FAILING_DURATION).0, Ordering::Relaxed);
-            self.note_write_error(error);
-        }
     }
 }
 

@@ -10,7 +10,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use stela_common::log::Position;
 use stela_replica::message::Input;
@@ -18,10 +17,10 @@ use stela_shard::step::step;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::snapshot::{SnapshotError, SnapshotKind};
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::node::pins::Pin;
 
-impl Node {
+impl Maintenance {
     /// Retains the log from `from` until the pin is dropped. The log may have been trimmed just before, so check its
     /// start afterwards. Do not hold any node lock while calling this or dropping the pin.
     #[must_use]
@@ -38,24 +37,25 @@ impl Node {
         self.prune_runs().await;
         self.make_due_snapshots(may_try).await;
         let mut pinning: Vec<_> = self
+            .node
             .shards()
             .flat_map(|shard| shard.needed_log_positions().collect::<Vec<_>>())
             .collect();
         pinning.sort_by_key(|(_, at)| *at);
         let mut pinning = pinning.into_iter();
         loop {
-            let node = self.clone();
-            let given = tokio::task::spawn_blocking(move || node.trim_log()).await;
+            let maintenance = self.clone();
+            let given = tokio::task::spawn_blocking(move || maintenance.trim_log()).await;
             if let Ok(Err(error)) = given {
                 tracing::warn!(%error, "cannot trim the log");
                 return;
             }
             // Entries in the last segment do not make the log longer.
-            let last = self.log.end().0 / self.segment_length();
+            let last = self.node.log.end().0 / self.segment_length();
             // While standbys retain the log, a snapshot would not shorten it, so only old entries force one.
             let target_start = self
                 .retained_for_standbys()
-                .map(|_| self.log.end().0.saturating_sub(self.log_keep()));
+                .map(|_| self.node.log.end().0.saturating_sub(self.log_keep()));
             let next = pinning.next().filter(|(_, at)| {
                 at.0 / self.segment_length() < last && target_start.is_none_or(|start| at.0 < start)
             });
@@ -73,9 +73,9 @@ impl Node {
     /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records
     /// to separate files.
     async fn unpin_log(self: &Arc<Self>, key: PartitionKey) {
-        let free = self.free_disk_bytes();
+        let free = self.node.free_disk_bytes();
         let may_fit = {
-            let shard = self.shard(key);
+            let shard = self.node.shard(key);
             let intact = shard.partitions.get(&key).filter(|p| p.health.is_intact());
             intact.map(|p| p.snapshots.may_fit(free, p.store.records()))
         };
@@ -86,7 +86,9 @@ impl Node {
             }
             return;
         }
-        let moved = self.with_snapshot_lock(move |node| node.evacuate_corrupt_replica(key)).await;
+        let moved = self
+            .with_snapshot_lock(move |maintenance| maintenance.evacuate_corrupt_replica(key))
+            .await;
         if let Err(error) = moved {
             tracing::error!(%key, %error, "a corrupt replica prevents trimming the log");
         }
@@ -95,17 +97,21 @@ impl Node {
     /// Moves the records of a corrupt replica out of the log. Readable data goes into a snapshot that is marked as
     /// corrupt, and the remaining records are copied unchanged to `lost+found`.
     fn evacuate_corrupt_replica(&self, key: PartitionKey) -> Result<(), SnapshotError> {
-        let here = self.shard(key).partitions.contains_key(&key);
+        let here = self.node.shard(key).partitions.contains_key(&key);
         let base = if here { self.snapshot(key, &SnapshotKind::Salvage)? } else { Offset(0) };
         let Some(from) =
-            self.shard(key).needed_log_positions().find(|(k, _)| *k == key).map(|(_, at)| at)
+            self.node.shard(key).needed_log_positions().find(|(k, _)| *k == key).map(|(_, at)| at)
         else {
             return Ok(());
         };
-        let origin =
-            self.shard(key).partitions.get(&key).and_then(|replica| self.origin_of(replica));
+        let origin = self
+            .node
+            .shard(key)
+            .partitions
+            .get(&key)
+            .and_then(|replica| self.node.origin_of(replica));
         self.save_matching_entries(key, from, origin.as_ref(), |offset, _| offset > base)?;
-        let mut shard = self.shard(key);
+        let mut shard = self.node.shard(key);
         if let Some(p) = shard.partitions.get_mut(&key) {
             p.entries.released = true;
         }
@@ -117,44 +123,48 @@ impl Node {
 
     /// Returns whether the log exceeds its target size.
     fn is_log_over_limit(&self) -> bool {
-        let segments = self.log.size().segments as u64;
+        let segments = self.node.log.size().segments as u64;
         segments > 2 && segments * self.segment_length() > self.log_keep()
     }
 
     /// Returns the target size of the log, which is 0 while disk space is low.
     fn log_keep(&self) -> u64 {
-        if self.is_disk_low() { 0 } else { self.config.log_keep }
+        if self.node.resources.is_disk_low() { 0 } else { self.node.config.log_keep }
     }
 
     /// Returns the position from which the log is kept for standby clusters, within their limit.
     fn retained_for_standbys(&self) -> Option<Position> {
-        let needed = self.sites.needed_log_position().filter(|_| !self.is_disk_low())?;
+        let needed = self
+            .node
+            .cluster
+            .sites
+            .needed_log_position()
+            .filter(|_| !self.node.resources.is_disk_low())?;
         // The log takes at most half of the space that is left for it, so that a dead standby never fills the disk.
-        let free = self.free_disk_bytes().saturating_sub(self.config.disk_reserve);
-        let limit =
-            self.config.standby_log_keep.min(free.saturating_add(self.log.size().bytes) / 2);
-        Some(needed.max(Position(self.log.end().0.saturating_sub(limit))))
-    }
-
-    /// Returns whether free disk space is below the reserve.
-    pub(crate) fn is_disk_low(&self) -> bool {
-        self.disk_low.load(Ordering::Relaxed)
+        let free = self.node.free_disk_bytes().saturating_sub(self.node.config.disk_reserve);
+        let limit = self
+            .node
+            .config
+            .standby_log_keep
+            .min(free.saturating_add(self.node.log.size().bytes) / 2);
+        Some(needed.max(Position(self.node.log.end().0.saturating_sub(limit))))
     }
 
     /// Returns whether the budget allows an optional full snapshot or merge now.
     pub(crate) fn has_write_budget(&self) -> bool {
-        self.is_disk_low() || self.budget.lock().allows(self.log.end())
+        self.node.resources.is_disk_low() || self.budget.lock().allows(self.node.log.end())
     }
 
     /// Returns whether a replica may get an optional snapshot now. A flush needs no budget, because it writes only the
     /// changes.
     pub(crate) fn budget_allows_snapshot(&self, key: PartitionKey) -> bool {
-        let is_flush = self.shard(key).partitions.get(&key).is_some_and(|p| self.uses_runs(p));
+        let is_flush =
+            self.node.shard(key).partitions.get(&key).is_some_and(|p| self.node.uses_runs(p));
         is_flush || self.has_write_budget()
     }
 
     fn segment_length(&self) -> u64 {
-        let size = self.log.size();
+        let size = self.node.log.size();
         (size.bytes / (size.segments + size.spares).max(1) as u64).max(1)
     }
 
@@ -165,30 +175,30 @@ impl Node {
         // whether it was too late.
         let pins = self.pins.lock();
         // Concurrent appends land after these positions, so they are safe.
-        let recent = Position(self.log.end().0.saturating_sub(self.log_keep() / 4));
+        let recent = Position(self.node.log.end().0.saturating_sub(self.log_keep() / 4));
         let mut oldest_needed =
             pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);
-        for shard in self.shards() {
+        for shard in self.node.shards() {
             let needed = shard.needed_log_positions().map(|(_, at)| at);
             let followers = shard.shipped_from().filter(|_| !long);
             oldest_needed = needed.chain(followers).fold(oldest_needed, Ord::min);
         }
         let length = self.segment_length();
         let upto = Position(oldest_needed.0 / length * length);
-        if upto <= self.log.start() {
+        if upto <= self.node.log.start() {
             return Ok(());
         }
         // Done before the deletion, so that deleted entries are not looked up.
-        for mut shard in self.shards() {
+        for mut shard in self.node.shards() {
             shard.partitions.values_mut().for_each(|p| p.trim(upto));
         }
         self.notify_log_floors();
-        self.log.purge(upto)
+        self.node.log.purge(upto)
     }
 
     /// Tells the cores where their logs now start, so that followers that need deleted entries rejoin (R29).
     fn notify_log_floors(&self) {
-        self.with_each_shard(|context| {
+        self.node.with_each_shard(|context| {
             let floors: Vec<_> = context
                 .shard
                 .partitions

@@ -38,6 +38,7 @@ use stela_types::schema::Table;
 
 use super::merge::MergeOutput;
 use super::snapshot_priority::SnapshotPriority;
+use crate::background::Maintenance;
 use crate::node::workers::Priority;
 use crate::node::{LOCK_TIME_LIMIT, Node, Shard};
 use crate::replica::LocalReplica;
@@ -163,7 +164,7 @@ impl Drop for RunningSnapshotGuard<'_> {
     }
 }
 
-impl Node {
+impl Maintenance {
     /// Makes a snapshot of a partition. Returns the last entry in it, or 0 if nothing is committed yet.
     ///
     /// # Errors
@@ -178,13 +179,14 @@ impl Node {
         key: PartitionKey,
         priority: Priority,
     ) -> Result<Offset, Refusal> {
-        let snapshot = move |node: &Self| node.snapshot(key, &SnapshotKind::Committed(priority));
+        let snapshot =
+            move |maintenance: &Self| maintenance.snapshot(key, &SnapshotKind::Committed(priority));
         let made = self.with_snapshot_lock_at(priority, snapshot).await;
         made.inspect_err(|e| tracing::warn!(%key, error = %e, "no snapshot was made"))
             .map_err(Into::into)
     }
 
-    /// Runs `work` on a blocking thread that holds [`Node::snapshots`], even if the caller stops waiting.
+    /// Runs `work` on a blocking thread that holds the snapshot lock, even if the caller stops waiting.
     pub(crate) async fn with_snapshot_lock<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
@@ -199,18 +201,18 @@ impl Node {
         work: impl FnOnce(&Self) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
         let waiter = (priority == Priority::Normal).then(|| self.snapshot_demand.add_waiter());
-        let lock = self.snapshots.clone().lock_owned().await;
+        let lock = self.snapshot_lock.clone().lock_owned().await;
         drop(waiter);
 
-        let node = self.clone();
+        let maintenance = self.clone();
         let done = tokio::task::spawn_blocking(move || {
             let _lock = lock;
-            work(&node)
+            work(&maintenance)
         });
         done.await.unwrap_or_else(|e| Err(SnapshotError::Unreadable(e.to_string())))
     }
 
-    /// Makes a snapshot on the current thread. The caller holds [`Node::snapshots`].
+    /// Makes a snapshot on the current thread. The caller holds the snapshot lock.
     pub(crate) fn snapshot(
         &self,
         key: PartitionKey,
@@ -222,9 +224,9 @@ impl Node {
             }
             return Ok(Offset(0));
         };
-        let running_guard = RunningSnapshotGuard { node: self, key };
+        let running_guard = RunningSnapshotGuard { node: &self.node, key };
         let (offset, began) = (plan.header.offset, std::time::Instant::now());
-        let path = files::local(&self.files.snapshots_of(key), &plan.header);
+        let path = files::local(&self.node.files.snapshots_of(key), &plan.header);
         let mut new_runs = Vec::new();
         let written = self.prepare_directory(key, &path).and_then(|()| match kind {
             SnapshotKind::Merge(output) => {
@@ -245,7 +247,7 @@ impl Node {
         });
         let made = written.and_then(|new| self.swap_in_snapshot(key, &plan, kind, Arc::new(new)));
         if !kind.keeps_offset()
-            && let Some(p) = self.shard(key).partitions.get_mut(&key)
+            && let Some(p) = self.node.shard(key).partitions.get_mut(&key)
         {
             p.snapshots.record_outcome(made.is_ok());
         }
@@ -254,7 +256,7 @@ impl Node {
             if let Err(error) = self.remove_abandoned_files(&plan, &path, &new_runs) {
                 tracing::error!(%key, %error, "an inactive snapshot cannot be removed");
                 // The file may survive a crash, so its entries must not be truncated.
-                if let Some(p) = self.shard(key).partitions.get_mut(&key) {
+                if let Some(p) = self.node.shard(key).partitions.get_mut(&key) {
                     p.snapshots.end(true);
                 }
                 std::mem::forget(running_guard);
@@ -262,8 +264,8 @@ impl Node {
             return Err(reason);
         }
         // From now on the core, rather than the node, protects the snapshot's entries from truncation.
-        self.with_shard(key, |context| step(context, key, Input::Snapshot(offset), &[]));
-        self.remove_obsolete_snapshots(key);
+        self.node.with_shard(key, |context| step(context, key, Input::Snapshot(offset), &[]));
+        self.node.remove_obsolete_snapshots(key);
         if !kind.keeps_offset() {
             tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
         }
@@ -272,8 +274,8 @@ impl Node {
 
     /// Creates the partition's directory, and removes the temporary file of an earlier attempt.
     fn prepare_directory(&self, key: PartitionKey, path: &Path) -> Result<(), SnapshotError> {
-        let (disk, temp_path) = (self.files.disk(), files::temp_path_for(path));
-        fs::create_dir_all(disk, self.files.snapshots_of(key))?;
+        let (disk, temp_path) = (self.node.files.disk(), files::temp_path_for(path));
+        fs::create_dir_all(disk, self.node.files.snapshots_of(key))?;
         if fs::exists(&temp_path) {
             disk.remove_file(&temp_path)?;
         }
@@ -290,14 +292,14 @@ impl Node {
         let SnapshotError::Disk(error) = reason else { return };
         // A snapshot that stopped in time to leave the reserve free has not filled the disk.
         if error.raw_os_error().is_some() {
-            self.note_write_error(error);
+            self.node.resources.note_write_error(error);
         }
         // A flush is small, and may be the only way to free the disk, so it is always retried.
         let is_flush =
             plan.previous.as_ref().map_or(plan.header.manifest.is_some(), |s| s.is_manifest());
         if error.kind() == io::ErrorKind::StorageFull
             && !is_flush
-            && let Some(p) = self.shard(key).partitions.get_mut(&key)
+            && let Some(p) = self.node.shard(key).partitions.get_mut(&key)
         {
             p.snapshots.did_not_fit(plan.free, p.store.records());
         }
@@ -313,7 +315,7 @@ impl Node {
         if let SnapshotError::Disk(error) = reason
             && ReadError::is_cause_of(error)
         {
-            self.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
+            self.node.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
         }
     }
 
@@ -324,7 +326,7 @@ impl Node {
         path: &Path,
         new_runs: &[PathBuf],
     ) -> io::Result<()> {
-        let disk = self.files.disk();
+        let disk = self.node.files.disk();
         // Temporary files and unlisted runs are removed at the next start too, so errors about them are ignored.
         let _ = disk.remove_file(&files::temp_path_for(path));
         if plan.previous.as_ref().map(|s| s.path()) != Some(path) && fs::exists(path) {
@@ -335,7 +337,7 @@ impl Node {
     }
 
     pub(crate) fn check_not_stopping(&self) -> Result<(), SnapshotError> {
-        if self.stop.is_cancelled() {
+        if self.node.stop.is_cancelled() {
             Err(SnapshotError::Aborted("the tablet stops"))
         } else {
             Ok(())
@@ -346,9 +348,9 @@ impl Node {
     /// the disk reserve, which would make puts fail. If they already fail, it may use most of the reserve, because it
     /// can shorten the log.
     pub(crate) fn snapshot_space_left(&self) -> impl Fn() -> u64 + '_ {
-        let reserve = self.config.disk_reserve;
-        let kept = if self.free_disk_bytes() < reserve { reserve / 4 } else { reserve };
-        move || self.free_disk_bytes().saturating_sub(kept)
+        let reserve = self.node.config.disk_reserve;
+        let kept = if self.node.free_disk_bytes() < reserve { reserve / 4 } else { reserve };
+        move || self.node.free_disk_bytes().saturating_sub(kept)
     }
 
     fn plan_snapshot(
@@ -357,8 +359,8 @@ impl Node {
         kind: &SnapshotKind<'_>,
     ) -> Result<Option<SnapshotPlan>, SnapshotError> {
         let allow_corrupt = matches!(kind, SnapshotKind::Salvage);
-        let free = self.free_disk_bytes();
-        let mut shard = self.shard(key);
+        let free = self.node.free_disk_bytes();
+        let mut shard = self.node.shard(key);
         let uncleans = |p: &LocalReplica| p.core.view().map_or(0, |v| v.uncleans);
         let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
         if !p.health.is_intact() && !allow_corrupt {
@@ -388,18 +390,18 @@ impl Node {
             p.entries.replay_from()
         } else if p.last() > offset {
             p.entries
-                .position_of(&self.log, key, offset.next())
+                .position_of(&self.node.log, key, offset.next())
                 .map_err(|e| SnapshotError::Unreadable(e.to_string()))?
         } else {
             // The partition's entries are appended under this lock, so the log has no later ones.
-            self.log.end()
+            self.node.log.end()
         };
         let mut epochs = p.entries.epochs.clone();
         epochs.truncate(offset);
         let mut markers = p.store.markers().clone();
         markers.truncate(offset);
         let table = p.store.table().clone();
-        let manifest = self.uses_runs(p).then(|| next_manifest(p, offset));
+        let manifest = self.node.uses_runs(p).then(|| next_manifest(p, offset));
         // A corrupt replica may be unable to read its runs, and a running merge needs its inputs to remain.
         let may_merge = !allow_corrupt && !self.merges.is_merging(key);
         let slice_bytes = manifest.as_ref().and_then(|_| self.flush_slice_bytes(&p.store, free));
@@ -429,7 +431,7 @@ impl Node {
             rebuilt: p.rebuild_count,
             expires: p.store.expires(),
             free,
-            max_merged_bytes: if may_merge { self.config.runs.flush_merge_bytes } else { 0 },
+            max_merged_bytes: if may_merge { self.node.config.runs.flush_merge_bytes } else { 0 },
             slice_bytes,
             obsolete_runs,
             begins_trim_passes: matches!(kind, SnapshotKind::Trim),
@@ -453,7 +455,7 @@ impl Node {
         let go_on = || self.check_not_stopping().is_ok() && space_left() > 0;
 
         // The separate store is flushed whenever its memtables hold a full slice.
-        let dir = self.files.snapshots_of(key);
+        let dir = self.node.files.snapshots_of(key);
         let mut flush = |store: &mut Store| {
             let store = &mut *store;
             let dir = &dir;
@@ -463,7 +465,7 @@ impl Node {
                 self.flush_store(store, dir, plan.max_merged_bytes, new_runs, must_stop)
             })
         };
-        let source = ReplaySource { log: &self.log, offset_index: &plan.offset_index, key };
+        let source = ReplaySource { log: &self.node.log, offset_index: &plan.offset_index, key };
         let slice_bytes = plan.safe_slice_bytes(source)?.unwrap_or(u64::MAX);
         let is_slice_full =
             |store: &Store| store.memtable_bytes() > slice_bytes && !store.is_partly_applied();
@@ -518,7 +520,7 @@ impl Node {
                     store.begin_trim_passes();
                 }
                 let until = Instant::now() + TRIM_TIME_SLICE;
-                Ok(store.trim_runs(&self.log, &|| Instant::now() < until && !must_stop())?)
+                Ok(store.trim_runs(&self.node.log, &|| Instant::now() < until && !must_stop())?)
             })?;
             let runs = priority.run(|must_stop| {
                 self.flush_store(&store, &dir, plan.max_merged_bytes, new_runs, must_stop)
@@ -531,9 +533,10 @@ impl Node {
         // Below that level, one file holds all rows.
         let header = Header { expiry: store.expiry_to_save(), ..header };
         let temp_path = files::temp_path_for(path);
-        let mut writer = Writer::create(self.files.disk(), &temp_path, self.config.data_format)?;
+        let mut writer =
+            Writer::create(self.node.files.disk(), &temp_path, self.node.config.data_format)?;
         store
-            .save(&self.log, &mut writer, &go_on)
+            .save(&self.node.log, &mut writer, &go_on)
             .map_err(|error| if space_left() == 0 { does_not_fit() } else { error })?;
         drop(store);
         writer.finish(header.clone())?;
@@ -546,7 +549,7 @@ impl Node {
         header: &Header,
         path: &Path,
     ) -> Result<SnapshotFile, SnapshotError> {
-        let (disk, temp_path) = (self.files.disk(), files::temp_path_for(path));
+        let (disk, temp_path) = (self.node.files.disk(), files::temp_path_for(path));
         let mut file = SnapshotFile::open(disk, &temp_path)?;
         file.read_back(disk)?;
         let found = file.header();
@@ -573,7 +576,7 @@ impl Node {
         let replay_from = snapshot.header().replay_from;
         if matches!(kind, SnapshotKind::Merge(_)) {
             // The memtables stay valid, unless later entries have removed rows from the replaced runs.
-            let mut shard = self.shard(key);
+            let mut shard = self.node.shard(key);
             let p = unchanged_replica(&mut shard, key, plan)?;
             if !p.store.has_changed_runs() && !p.store.is_partly_applied() {
                 if p.entries.is_installed() || p.last() == p.store.base() {
@@ -591,7 +594,7 @@ impl Node {
         let mut have = store.base();
         loop {
             let (places, to) = {
-                let mut shard = self.shard(key);
+                let mut shard = self.node.shard(key);
                 let p = unchanged_replica(&mut shard, key, plan)?;
                 // The live table definition has every index that the applied entries refer to.
                 store.set_table(p.store.table().clone());
@@ -601,11 +604,11 @@ impl Node {
                     let next = have.next();
                     let at = p
                         .entries
-                        .position_of(&self.log, key, next)
+                        .position_of(&self.node.log, key, next)
                         .map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
-                    let record = self.log.read(at).map_err(io::Error::other)?;
+                    let record = self.node.log.read(at).map_err(io::Error::other)?;
                     let applied =
-                        store.apply_step(&self.log, at, record.body(), DiskAccess::NoWait);
+                        store.apply_step(&self.node.log, at, record.body(), DiskAccess::NoWait);
                     match applied.map_err(|e| SnapshotError::Unreadable(e.to_string()))? {
                         Applied::Done | Applied::Existed => have = next,
                         // The replay below waits for the disk without the lock.
@@ -621,7 +624,7 @@ impl Node {
                     && p.store.is_applying_long_entry()
                     && !store.is_partly_applied()
                 {
-                    let at = p.entries.position_of(&self.log, key, have.next());
+                    let at = p.entries.position_of(&self.node.log, key, have.next());
                     let at = at.map_err(|e| SnapshotError::Unreadable(e.to_string()))?;
                     drop(shard);
                     self.apply_ahead(&mut store, at)?;
@@ -637,7 +640,7 @@ impl Node {
                 }
                 (p.entries.offset_index.clone(), p.applied)
             };
-            let source = ReplaySource { log: &self.log, offset_index: &places, key };
+            let source = ReplaySource { log: &self.node.log, offset_index: &places, key };
             let go_on = |_: &Store| self.check_not_stopping().is_ok();
             have = source.replay(have.next(), to, &mut store, None, &go_on)?;
             self.check_not_stopping()?;
@@ -647,10 +650,10 @@ impl Node {
     /// Applies the long entry at `at` to a store that is not live yet. The entry would otherwise start over after the
     /// swap, so that deleted rows would reappear for a while, and frequent snapshots would keep it from ever finishing.
     fn apply_ahead(&self, store: &mut Store, at: Position) -> Result<(), SnapshotError> {
-        let record = self.log.read(at).map_err(io::Error::other)?;
+        let record = self.node.log.read(at).map_err(io::Error::other)?;
         loop {
             self.check_not_stopping()?;
-            let step = store.apply_step_ahead(&self.log, at, record.body());
+            let step = store.apply_step_ahead(&self.node.log, at, record.body());
             if step.map_err(|e| SnapshotError::Unreadable(e.to_string()))? {
                 return Ok(());
             }
@@ -668,7 +671,7 @@ impl Node {
         if p.last() <= base {
             return Ok(planned);
         }
-        let position = p.entries.position_of(&self.log, key, base.next());
+        let position = p.entries.position_of(&self.node.log, key, base.next());
         position.map_err(|e| SnapshotError::Unreadable(e.to_string()))
     }
 }

@@ -17,7 +17,7 @@ use stela_types::ids::PartitionKey;
 
 use super::backlog::Backlog;
 use super::flush::max_flush_bytes;
-use crate::node::Node;
+use crate::background::Maintenance;
 use crate::node::workers::Priority;
 use crate::replica::LocalReplica;
 
@@ -35,7 +35,7 @@ struct DueSnapshots {
     deferrable: Vec<PartitionKey>,
 }
 
-impl Node {
+impl Maintenance {
     /// Makes the snapshots that are due. `may_try` decides whether a partition is attempted.
     pub(crate) async fn make_due_snapshots(
         self: &Arc<Self>,
@@ -61,7 +61,7 @@ impl Node {
     pub(crate) async fn snapshot_all(self: &Arc<Self>) {
         let changed = |p: &LocalReplica| p.may_snapshot() && p.applied > p.store.base();
         let mut keys = Vec::new();
-        for shard in self.shards() {
+        for shard in self.node.shards() {
             let changed = shard.partitions.iter().filter(|(_, p)| changed(p));
             let share =
                 |p: &LocalReplica| p.store.bytes_since_snapshot() * 1000 / p.store.disk().max(1);
@@ -77,18 +77,18 @@ impl Node {
     }
 
     fn due_snapshots(&self) -> DueSnapshots {
-        let policy = self.config.snapshots;
-        let (may_rewrite, free) = (self.has_write_budget(), self.free_disk_bytes());
-        let backlog = Backlog::measure(self);
+        let policy = self.node.config.snapshots;
+        let (may_rewrite, free) = (self.has_write_budget(), self.node.free_disk_bytes());
+        let backlog = Backlog::measure(&self.node);
         self.snapshot_demand.set_memory_short(backlog.is_memory_short());
         let Backlog { mut memtable_bytes, memtable_limit, .. } = backlog;
         let (mut due, mut grown, mut memtables) = (DueSnapshots::default(), Vec::new(), Vec::new());
-        for shard in self.shards() {
+        for shard in self.node.shards() {
             for (key, p) in &shard.partitions {
                 if !p.may_snapshot() || !p.snapshots.may_fit(free, p.store.records()) {
                     continue;
                 }
-                let (uses_runs, growth) = (self.uses_runs(p), p.store.bytes_since_snapshot());
+                let (uses_runs, growth) = (self.node.uses_runs(p), p.store.bytes_since_snapshot());
                 let entries = p.applied.0.saturating_sub(p.store.base().0);
                 let is_worth_rewriting =
                     || may_rewrite && growth > p.store.snapshot().map_or(0, |s| s.bytes());
@@ -143,13 +143,13 @@ impl Node {
     fn early_flushes(&self) -> Vec<PartitionKey> {
         let may_flush = |p: &LocalReplica| {
             p.may_snapshot()
-                && self.uses_runs(p)
+                && self.node.uses_runs(p)
                 && !p.store.has_full_snapshot()
                 && p.has_entries_to_flush()
                 && !p.store.is_applying_long_entry()
         };
         let mut flushes = Vec::new();
-        for shard in self.shards() {
+        for shard in self.node.shards() {
             let replicas = shard.partitions.iter().filter(|(_, p)| may_flush(p));
             flushes.extend(replicas.map(|(key, p)| (max_flush_bytes(&p.store), *key)));
         }
@@ -162,7 +162,7 @@ impl Node {
         let is_worthwhile = |index: usize| {
             let layers = p.store.runs()[index].layers();
             let bytes: u64 = layers.iter().map(|layer| layer.file.file().bytes()).sum();
-            bytes > self.config.runs.flush_merge_bytes || !p.store.has_unflushed_rows(index)
+            bytes > self.node.config.runs.flush_merge_bytes || !p.store.has_unflushed_rows(index)
         };
         let mut indexes = 0..p.store.runs().len();
         indexes.any(|index| p.store.needs_trimming(index) && is_worthwhile(index))
@@ -176,7 +176,7 @@ impl Node {
             return false;
         };
         let is_large =
-            |layer: &Layer| layer.file.file().bytes() > self.config.runs.flush_merge_bytes;
+            |layer: &Layer| layer.file.file().bytes() > self.node.config.runs.flush_merge_bytes;
         let frees_space = |(index, (current, saved)): (usize, (&IndexRuns, &IndexRuns))| {
             let has_dead_bytes =
                 !p.store.expires_by_age(index) && p.store.dead_byte_share(index) >= MAX_DEAD_SHARE;

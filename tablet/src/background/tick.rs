@@ -11,7 +11,8 @@ use stela_shard::step;
 use stela_types::ids::TabletId;
 
 use super::expiry;
-use crate::background::backlog;
+use crate::admission::Admission;
+use crate::background::{Maintenance, Utilization, backlog};
 use crate::node::{Node, retry_pending_purges};
 use crate::replica::partition_load;
 use crate::write;
@@ -26,7 +27,12 @@ const LOAD_WINDOW: Duration = Duration::from_secs(10);
 const PURGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Ticks until the node stops.
-pub async fn tick(node: Arc<Node>) {
+pub async fn tick(
+    maintenance: Arc<Maintenance>,
+    admission: Arc<Admission>,
+    utilization: Arc<Utilization>,
+) {
+    let node = &maintenance.node;
     let mut timer = tokio::time::interval(TICK_INTERVAL);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut purged, mut last_check) = (Millis::default(), Millis::default());
@@ -36,7 +42,7 @@ pub async fn tick(node: Arc<Node>) {
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            due = timer.tick() => node.delays.lock().add(due.elapsed()),
+            due = timer.tick() => utilization.delays.lock().add(due.elapsed()),
         }
         let now = Millis::now();
         let retry_purges = now.since(purged) > PURGE_RETRY_DELAY;
@@ -48,21 +54,23 @@ pub async fn tick(node: Arc<Node>) {
                 (process_time(), now.since(measured) * node.config.threads as u32);
             let load = 100.0 * time.saturating_sub(used).as_secs_f64() / capacity.as_secs_f64();
             // Add 1, because 0 means that the load has not been measured.
-            node.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
+            utilization.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
             (used, measured) = (time, now);
-            measure_partition_load(&node);
+            measure_partition_load(node, &utilization);
         }
         let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
-            node.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
+            utilization.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
             let end = node.log.end();
-            if std::mem::replace(&mut checked_end, end) != end || node.backpressure.share() > 0.0 {
-                backlog::update(&node);
+            if std::mem::replace(&mut checked_end, end) != end
+                || admission.backpressure.share() > 0.0
+            {
+                backlog::update(&maintenance, &admission);
             }
-        } else if node.backpressure.has_stopped_writes() {
+        } else if admission.backpressure.has_stopped_writes() {
             // A stop also delays the read permits that this tablet grants, so it must end as soon as possible.
-            backlog::update(&node);
+            backlog::update(&maintenance, &admission);
         }
         let mut slow_now = BTreeMap::new();
         node.with_each_shard(|context| {
@@ -78,13 +86,13 @@ pub async fn tick(node: Arc<Node>) {
                 write::clear_dropped_indexes(context);
             }
         });
-        log_slow_followers(&node, &mut slow, slow_now);
-        report_if_idle(&node);
+        log_slow_followers(node, &mut slow, slow_now);
+        report_if_idle(node);
     }
 }
 
 /// Finds the leaders that have done the most work since the previous call.
-fn measure_partition_load(node: &Node) {
+fn measure_partition_load(node: &Node, utilization: &Utilization) {
     let mut led = Vec::new();
     for shard in node.shards() {
         for (key, p) in &shard.partitions {
@@ -94,7 +102,7 @@ fn measure_partition_load(node: &Node) {
             }
         }
     }
-    *node.busiest.lock() = partition_load::busiest(led);
+    *utilization.busiest.lock() = partition_load::busiest(led);
 }
 
 /// Logs the followers that have started or stopped delaying writes.
@@ -106,8 +114,9 @@ fn log_slow_followers(
     if known.keys().eq(now.keys()) {
         return;
     }
-    let endpoint =
-        |tablet| node.addresses.read().get(tablet).map(|a| a.endpoint.clone()).unwrap_or_default();
+    let endpoint = |tablet| {
+        node.cluster.addresses.read().get(tablet).map(|a| a.endpoint.clone()).unwrap_or_default()
+    };
     for (tablet, waits) in now.iter().filter(|(tablet, _)| !known.contains_key(tablet)) {
         tracing::warn!(
             follower = endpoint(tablet),
@@ -130,6 +139,6 @@ fn report_if_idle(node: &Arc<Node>) {
         has_unreported |= !shard.unreported.is_empty();
     }
     if quiet && has_unreported {
-        node.report.notify_one();
+        node.signals.report.notify_one();
     }
 }

@@ -93,7 +93,8 @@ impl LogRestore {
                     body,
                 })
                 .collect();
-            let appended = node.log.append(&records).inspect_err(|e| node.note_append_error(e));
+            let appended =
+                node.log.append(&records).inspect_err(|e| node.resources.note_append_error(e));
             let appended = appended.map_err(|e| append_error(&e))?;
             for ((offset, _), at) in new.iter().zip(appended.positions) {
                 // The store is built from all entries at the end.

@@ -20,12 +20,12 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 pub(crate) use self::download::{download_path, remove_restore_leftovers};
 pub(crate) use self::restore::serve as restore;
 pub(crate) use self::save::serve as save;
-use crate::node::Node;
 
 /// The interval at which progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,8 +47,8 @@ fn open_location(location: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.
 fn run_with_progress<R, W>(
-    node: Arc<Node>,
-    work: impl FnOnce(Arc<Node>, Arc<AtomicU64>) -> W,
+    stop: CancellationToken,
+    work: impl FnOnce(Arc<AtomicU64>) -> W,
     progress: fn(u64) -> R,
     failed: fn(&Refusal) -> R,
 ) -> BoxStream<'static, Result<R, Status>>
@@ -58,13 +58,13 @@ where
 {
     let (send, receive) = mpsc::channel(4);
     let done = Arc::new(AtomicU64::new(0));
-    let work = work(node.clone(), done.clone());
+    let work = work(done.clone());
     tokio::spawn(async move {
         let mut work = std::pin::pin!(work);
         let reply = loop {
             tokio::select! {
                 () = send.closed() => return,
-                () = node.stop.cancelled() => break failed(&Code::NotServing.into()),
+                () = stop.cancelled() => break failed(&Code::NotServing.into()),
                 ended = &mut work => break ended.unwrap_or_else(|refusal| failed(&refusal)),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     // A slow client skips a progress report.

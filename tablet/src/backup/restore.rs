@@ -37,7 +37,7 @@ use tonic::Status;
 use super::append::LogRestore;
 use super::download::SnapshotDownload;
 use super::{backup_failed, open_location, run_with_progress, unreadable_error};
-use crate::background::resource_limits;
+use crate::background::{Maintenance, resource_limits};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
@@ -48,22 +48,23 @@ const APPEND_BATCH_BYTES: usize = 4 << 20;
 const MAX_RECORD_BYTES: usize = 64 << 20;
 
 pub(crate) fn serve(
-    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     request: pb::RestoreRequest,
 ) -> BoxStream<'static, Result<pb::RestoreReply, Status>> {
     run_with_progress(
-        node,
-        |node, done| restore(node, request, done),
+        maintenance.node.stop.clone(),
+        |done| restore(maintenance, request, done),
         |done| pb::RestoreReply { status: wire::ok(), done, ..Default::default() },
         |refusal| pb::RestoreReply { status: wire::refused(refusal), ..Default::default() },
     )
 }
 
 async fn restore(
-    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     request: pb::RestoreRequest,
     done: Arc<AtomicU64>,
 ) -> Result<pb::RestoreReply, Refusal> {
+    let node = &maintenance.node;
     let key = PartitionKey::new(request.tid, request.pid);
     let location = open_location(request.place.unwrap_or_default())?;
     let chunks = request.pieces.into_iter().map(BackupChunk::from);
@@ -72,30 +73,33 @@ async fn restore(
         // The rows need disk space twice: in the snapshot and in the log.
         let chunks = rows.iter().flat_map(BackupChunk::with_runs).chain(&logs);
         let bytes = chunks.map(|chunk| chunk.content).fold(0, u64::saturating_add);
-        resource_limits::check_capacity(&node, request.memory, bytes.saturating_mul(2))?;
+        resource_limits::check_capacity(node, request.memory, bytes.saturating_mul(2))?;
     }
     for chunk in rows {
-        if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            install(&node, key, request.created_index, &location, &chunk, &done).await?;
+        if chunk.last > restorable_last_offset(node, key, request.created_index)?.0 {
+            install(&maintenance, key, request.created_index, &location, &chunk, &done).await?;
         }
         done.fetch_add(chunk.content, Ordering::Relaxed);
     }
-    restorable_last_offset(&node, key, request.created_index)?;
-    let filling = LogRestore::begin(&node, key, is_awaiting_restore)?;
+    restorable_last_offset(node, key, request.created_index)?;
+    let filling = LogRestore::begin(node, key, is_awaiting_restore)?;
     for chunk in logs {
-        if chunk.last > restorable_last_offset(&node, key, request.created_index)?.0 {
-            append_log_chunk(&node, &filling, &location, &chunk, request.until, done.clone())
+        if chunk.last > restorable_last_offset(node, key, request.created_index)?.0 {
+            append_log_chunk(node, &filling, &location, &chunk, request.until, done.clone())
                 .await?;
         }
     }
     filling.finish().await?;
-    restorable_last_offset(&node, key, request.created_index)?;
+    restorable_last_offset(node, key, request.created_index)?;
     if request.rehearsal {
-        read_back(&node, key).await?;
+        read_back(node, key).await?;
     }
     let rows = node.shard(key).partitions.get(&key).map_or(0, |p| p.store.records());
-    let member =
-        Member { tablet: node.tablet().0, incarnation: node.incarnation.0, untrusted: false };
+    let member = Member {
+        tablet: node.tablet().0,
+        incarnation: node.cluster.incarnation.0,
+        untrusted: false,
+    };
     Ok(pb::RestoreReply {
         status: wire::ok(),
         done: done.load(Ordering::Relaxed),
@@ -174,13 +178,14 @@ fn require_level(node: &Node, needed: Level) -> Result<(), Refusal> {
 
 /// Installs the snapshot of a backup.
 async fn install(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     key: PartitionKey,
     created_index: u64,
     location: &BackupLocation,
     chunk: &BackupChunk,
     done: &AtomicU64,
 ) -> Result<(), Refusal> {
+    let node = &maintenance.node;
     if !chunk.runs.is_empty() {
         require_level(node, RUNS_LEVEL)?;
     }
@@ -201,7 +206,10 @@ async fn install(
     };
     let download = SnapshotDownload::fetch(node, key, location, chunk, header, done).await;
     let download = download.map_err(|e| backup_failed(&e))?;
-    node.install_restored(key, download.path().to_owned(), is_awaiting_restore).await.map(drop)
+    maintenance
+        .install_restored(key, download.path().to_owned(), is_awaiting_restore)
+        .await
+        .map(drop)
 }
 
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).

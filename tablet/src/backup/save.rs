@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{backup_failed, open_location, run_with_progress, unreadable_error};
+use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
 use crate::node::transfer::ByteRateLimiter;
@@ -43,13 +44,13 @@ const MAX_CLOCK_LAG: Duration = Duration::from_secs(10);
 
 /// `read_position` yields the leader's read position, and is first polled once the time of the backup has passed.
 pub(crate) fn serve(
-    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     request: pb::BackupRequest,
     read_position: impl Future<Output = Result<ReadPosition, Refusal>> + Send + 'static,
 ) -> BoxStream<'static, Result<pb::BackupReply, Status>> {
     run_with_progress(
-        node,
-        |node, done| save(node, request, read_position, done),
+        maintenance.node.stop.clone(),
+        |done| save(maintenance, request, read_position, done),
         |done| pb::BackupReply { status: wire::ok(), done, ..Default::default() },
         |refusal| pb::BackupReply { status: wire::refused(refusal), ..Default::default() },
     )
@@ -69,6 +70,7 @@ struct BackupPlan {
 /// A running backup of one partition.
 struct PartitionBackupTask {
     node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     key: PartitionKey,
     location: BackupLocation,
     folder: String,
@@ -77,11 +79,12 @@ struct PartitionBackupTask {
 }
 
 async fn save(
-    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     request: pb::BackupRequest,
     read_position: impl Future<Output = Result<ReadPosition, Refusal>> + Send + 'static,
     done: Arc<AtomicU64>,
 ) -> Result<pb::BackupReply, Refusal> {
+    let node = &maintenance.node;
     let target = request.target.unwrap_or_default();
     let key = PartitionKey::new(target.tid, target.pid);
     let requested = request.place.clone().unwrap_or_default();
@@ -99,10 +102,11 @@ async fn save(
             return Err(Refusal::new(Code::BackupFailed, text));
         }
     }
-    await_time(&node, request.until).await?;
+    await_time(node, request.until).await?;
     let ReadPosition { offset: to, unclean_elections: uncleans } = read_position.await?;
     let saving = PartitionBackupTask {
-        node,
+        node: node.clone(),
+        maintenance,
         key,
         location,
         folder,
@@ -120,7 +124,7 @@ async fn save(
     }
 
     // A backup without a rate limit competes with merges for the disk.
-    let _priority = (request.bytes_s == 0).then(|| saving.node.merges.yield_to_backup());
+    let _priority = (request.bytes_s == 0).then(|| saving.maintenance.merges.yield_to_backup());
     let mut chunks = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
         chunks.push(saving.write_snapshot_chunk(snapshot, &request.stored_runs).await?);
@@ -193,7 +197,7 @@ impl PartitionBackupTask {
                 (BackupPlan { snapshot, after, starts_over: anew, _pin: None }, first)
             };
             let Some(first) = first else { return Ok(plan) };
-            let pin = self.node.pin(first);
+            let pin = self.maintenance.pin(first);
             if self.node.log.start() <= first {
                 return Ok(BackupPlan { _pin: Some(pin), ..plan });
             }

@@ -23,6 +23,7 @@ use super::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use super::pacing::{PARTITIONS_PER_LOCK, Pacing};
 use super::removal;
 use crate::directory::files::HostedTable;
+use crate::nameserver::Applier;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, ShardContext, discard_replica};
 use crate::standby;
 use crate::write::expiry_rules;
@@ -35,10 +36,11 @@ const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if a new replica cannot be persisted. None of the decisions takes effect then, and they must be requested
 /// again.
-pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> {
+pub fn apply(applier: &Arc<Applier>, update: NameserverUpdate) -> std::io::Result<()> {
+    let node = &applier.node;
     // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
-    let files = node.table_files.lock();
-    let mut pacing = Pacing::of(node, &update);
+    let files = applier.table_files.lock();
+    let mut pacing = Pacing::of(applier, &update);
     let views = filter_applicable_views(node, update.views);
     let held = tables_to_persist(node, &update.tables, &views);
     // The replicas of a table that is being restored are untrusted and empty until they are loaded.
@@ -49,13 +51,13 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     });
     let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
     for held in held.values() {
-        node.files.set_table(held).inspect_err(|e| node.note_write_error(e))?;
-        node.record_progress();
+        node.files.set_table(held).inspect_err(|e| node.resources.note_write_error(e))?;
+        applier.record_progress();
     }
     node.control().tables.extend(held);
     let (mut activated, mut moved) = (false, !views.is_empty());
     {
-        let mut addresses = node.addresses.write();
+        let mut addresses = node.cluster.addresses.write();
         for (id, address) in update.addresses {
             moved |= addresses.insert(id, address.clone()).is_none_or(|known| known != address);
         }
@@ -69,15 +71,15 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
             let count = views.len().min(PARTITIONS_PER_LOCK);
             node.with_shard_at(at, |context| {
                 for (_, view) in views.drain(..count) {
-                    activated |= apply_partition_view(node, context, view);
+                    activated |= apply_partition_view(applier, context, view);
                 }
             });
-            pacing.pause_after(node, count);
+            pacing.pause_after(applier, count);
         }
     }
     warn_of_missing_copies(node, &untrusted_keys);
     for DropOrder { tid, created_index: created } in update.drops {
-        drop_table(node, tid, created, &mut pacing);
+        drop_table(applier, tid, created, &mut pacing);
     }
     update.removals.into_iter().for_each(|removal| removal::handle_removal_order(node, removal));
     for DrainOrder { key, epoch, timeout } in update.drains {
@@ -86,10 +88,10 @@ pub fn apply(node: &Arc<Node>, update: NameserverUpdate) -> std::io::Result<()> 
     }
     drop(files);
     if moved {
-        node.peers.notify_one();
+        node.signals.peers.notify_one();
     }
     if activated {
-        node.report.notify_one();
+        node.signals.report.notify_one();
     }
     Ok(())
 }
@@ -134,7 +136,7 @@ fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(
             if known.is_some_and(|p| p.health.mark_permanently_diverged(reason)) {
                 tracing::error!(%key, why = %reason, "replica has diverged");
                 suspend(context, key, Duration::ZERO);
-                node.report.notify_one();
+                node.signals.report.notify_one();
             } else {
                 tracing::warn!(%key, "replica not created: data of an earlier table with the same ID exists");
             }
@@ -211,10 +213,11 @@ fn update_replica_definition(
 
 /// Applies the view of one partition. Returns whether this tablet becomes its leader.
 fn apply_partition_view(
-    node: &Arc<Node>,
+    applier: &Arc<Applier>,
     context: &mut ShardContext<'_>,
     (table, view): (Arc<Table>, View),
 ) -> bool {
+    let node = &applier.node;
     let key = view.key;
     let shard = &mut *context.shard;
     let is_untrusted_self = |m: &Member| m.tablet == node.tablet() && m.untrusted;
@@ -238,8 +241,8 @@ fn apply_partition_view(
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
         tracing::info!(%key, offset = %loaded.last, "replica is created");
         if let Some(pending) = node.add_replica(shard, key, table, loaded) {
-            let node = node.clone();
-            std::thread::spawn(move || node.load(vec![pending]));
+            let maintenance = applier.maintenance.clone();
+            std::thread::spawn(move || maintenance.load(vec![pending]));
         }
         shard.mark_report_changed(key);
     } else {
@@ -251,7 +254,8 @@ fn apply_partition_view(
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
 /// [`maintenance`](crate::background::tick) confirms the drop once no replica can reappear after a crash.
-fn drop_table(node: &Node, tid: TableId, created: u64, pacing: &mut Pacing) {
+fn drop_table(applier: &Applier, tid: TableId, created: u64, pacing: &mut Pacing) {
+    let node = &applier.node;
     let held = node.control().tables.get(&tid).map(|held| held.table.created_index);
     match held.map(|held| held.cmp(&created)) {
         Some(Ordering::Greater) => {
@@ -274,7 +278,7 @@ fn drop_table(node: &Node, tid: TableId, created: u64, pacing: &mut Pacing) {
             node.with_shard_at(at, |context| {
                 batch.iter().for_each(|key| discard_replica(context, *key, DeletionProof::Dropped));
             });
-            pacing.pause_after(node, batch.len());
+            pacing.pause_after(applier, batch.len());
         }
     }
     // This must come last, because the drop is confirmed as soon as the shards have no replica of the table left.

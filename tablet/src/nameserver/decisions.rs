@@ -23,6 +23,7 @@ use super::directives::NameserverUpdate;
 use super::error::{HeartbeatEnd, JoinError};
 use crate::directory::files::Fences;
 use crate::directory::level::RaiseError;
+use crate::nameserver::Applier;
 use crate::node::Node;
 
 /// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
@@ -63,15 +64,16 @@ impl DecisionQueue {
     /// Queues a message together with its validated content.
     pub(crate) fn add(
         &mut self,
-        node: &Arc<Node>,
+        applier: &Arc<Applier>,
         down: pb::HeartbeatDown,
         update: NameserverUpdate,
     ) {
+        let node = &applier.node;
         // Grants need no disk, so they are not queued, where a later lease could supersede their message.
         if let Some(granted) = down.quotas.as_ref().filter(|_| is_current(node, &down)) {
-            let mut quotas = node.quotas.lock();
+            let mut quotas = applier.admission.quotas.lock();
             quotas.replace(&granted.grants, Instant::now());
-            node.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
+            applier.admission.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
         }
         let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
         // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
@@ -86,14 +88,14 @@ impl DecisionQueue {
         if let Some(until) = until {
             self.renew_unaffected(node, until);
         }
-        self.publish_backlog(node);
-        self.start_next(node);
+        self.publish_backlog(applier);
+        self.start_next(applier);
     }
 
     /// Tells the task that applies a message whether it delays other decisions.
-    fn publish_backlog(&self, node: &Node) {
+    fn publish_backlog(&self, applier: &Applier) {
         let has_decisions = self.waiting.iter().any(|(down, _)| !is_lease_only(down));
-        node.decisions_waiting.store(has_decisions, Ordering::Relaxed);
+        applier.decisions_waiting.store(has_decisions, Ordering::Relaxed);
     }
 
     /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
@@ -114,14 +116,14 @@ impl DecisionQueue {
         renew(node, until, |key| !has((key.tid, None)) && !has((key.tid, Some(key))));
     }
 
-    fn start_next(&mut self, node: &Arc<Node>) {
+    fn start_next(&mut self, applier: &Arc<Applier>) {
         if self.in_progress.is_none()
             && let Some((down, update)) = self.waiting.pop_front()
         {
-            self.publish_backlog(node);
-            let (names, node) = (affected_targets(&update), node.clone());
+            self.publish_backlog(applier);
+            let (names, applier) = (affected_targets(&update), applier.clone());
             let carried_out = tokio::task::spawn_blocking(move || {
-                apply_message(&node, &down, update).map(|()| down)
+                apply_message(&applier, &down, update).map(|()| down)
             });
             self.in_progress = Some((names, carried_out, Instant::now()));
         }
@@ -134,7 +136,7 @@ impl DecisionQueue {
     /// applied.
     pub(crate) async fn next(
         &mut self,
-        node: &Arc<Node>,
+        applier: &Arc<Applier>,
     ) -> Result<pb::HeartbeatDown, HeartbeatEnd> {
         let Some((_, under_way, _)) = &mut self.in_progress else {
             return std::future::pending().await;
@@ -146,19 +148,22 @@ impl DecisionQueue {
             // The task panicked, which exits the process, or the tablet is stopping.
             Err(_) => return Err(HeartbeatEnd::Reconnect(String::new())),
         };
-        node.set_decisions_applied(self.waiting.is_empty() && !done.more, done.lease_ms);
-        self.start_next(node);
+        applier
+            .node
+            .lease
+            .set_decisions_applied(self.waiting.is_empty() && !done.more, done.lease_ms);
+        self.start_next(applier);
         Ok(done)
     }
 
     /// Discards the queued messages after the stream has closed, and waits for the one being applied.
-    pub(crate) async fn discard_and_wait(&mut self, node: &Node) {
+    pub(crate) async fn discard_and_wait(&mut self, applier: &Applier) {
         if !self.waiting.is_empty() || self.in_progress.is_some() {
-            node.set_decisions_applied(false, 0);
+            applier.node.lease.set_decisions_applied(false, 0);
         }
         self.waiting.clear();
         // The next nameserver may have urgent decisions.
-        node.decisions_waiting.store(true, Ordering::Relaxed);
+        applier.decisions_waiting.store(true, Ordering::Relaxed);
         if let Some((_, under_way, _)) = self.in_progress.take() {
             // The nameserver resends whatever was not applied.
             let _ = under_way.await;
@@ -196,10 +201,14 @@ pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> 
 
 /// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the
 /// registration or the task that applies decisions.
-pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::io::Result<()> {
+pub(crate) fn set_fences(
+    applier: &Applier,
+    change: impl FnOnce(&mut Fences),
+) -> std::io::Result<()> {
+    let node = &applier.node;
     let mut fences = node.control().fences.clone();
     change(&mut fences);
-    match node.files.set_fences(&fences).inspect_err(|e| node.note_write_error(e)) {
+    match node.files.set_fences(&fences).inspect_err(|e| node.resources.note_write_error(e)) {
         // A tablet that cannot store its fences can apply no decision and would serve nothing.
         Err(e) if e.kind() == ErrorKind::StorageFull && node.log.release_spare() => {
             tracing::warn!("disk is full; released a preallocated log segment to store the fences");
@@ -208,17 +217,18 @@ pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::
         stored => stored?,
     }
     node.control().fences = fences;
-    node.record_progress();
+    applier.record_progress();
     Ok(())
 }
 
 /// Stores the cluster ID of the nameserver that has registered this tablet.
-fn learn_cluster_id(node: &Node, id: &str) -> Result<(), HeartbeatEnd> {
+fn learn_cluster_id(applier: &Applier, id: &str) -> Result<(), HeartbeatEnd> {
+    let node = &applier.node;
     let known = node.config.guard.cluster_id();
     if known == id {
         return Ok(());
     }
-    set_fences(node, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
+    set_fences(applier, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
         tracing::error!(%error, "cannot store the cluster ID");
         HeartbeatEnd::Reconnect(String::new())
     })?;
@@ -234,10 +244,11 @@ fn learn_cluster_id(node: &Node, id: &str) -> Result<(), HeartbeatEnd> {
 
 /// Applies a nameserver message: first the fences (R20), then the changes, then the lease (R17).
 fn apply_message(
-    node: &Arc<Node>,
+    applier: &Arc<Applier>,
     down: &pb::HeartbeatDown,
     update: NameserverUpdate,
 ) -> Result<(), HeartbeatEnd> {
+    let node = &applier.node;
     node.raise_level(Level::of_message(down.level)).map_err(|e| match e {
         RaiseError::Unknown(_) => HeartbeatEnd::Rejected(JoinError::Refused(e.to_string())),
         RaiseError::Disk { .. } => {
@@ -258,7 +269,7 @@ fn apply_message(
         }
         if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision)
         {
-            set_fences(node, |fences| {
+            set_fences(applier, |fences| {
                 fences.controller = down.controller_epoch;
                 fences.decision = fences.decision.max(down.index);
             })
@@ -268,14 +279,14 @@ fn apply_message(
             })?;
         }
     }
-    learn_cluster_id(node, &down.cluster_id)?;
+    learn_cluster_id(applier, &down.cluster_id)?;
     node.time.learn(down.time);
     if !down.access.is_empty() {
         match serde_json::from_str(&down.access) {
             Ok(access) => {
                 if node.config.guard.update_policy(&access)
                     && let Err(error) =
-                        set_fences(node, |fences| fences.encrypted = access.needs_tls())
+                        set_fences(applier, |fences| fences.encrypted = access.needs_tls())
                 {
                     tracing::warn!(%error, "cannot store whether connections must be encrypted");
                 }
@@ -300,14 +311,14 @@ fn apply_message(
         false => SendsSecret::ToAll,
     });
     if !down.nameservers.is_empty() {
-        node.known_nameservers.write().clone_from(&down.nameservers);
+        node.cluster.known_nameservers.write().clone_from(&down.nameservers);
     }
     // The role comes first, so that no replica leads under an older one than its predecessor.
-    node.sites.update(down).map_err(|error| {
+    node.cluster.sites.update(down).map_err(|error| {
         tracing::error!(%error, "the nameserver's message is invalid");
         HeartbeatEnd::Reconnect(String::new())
     })?;
-    assignments::apply(node, update).map_err(|e| {
+    assignments::apply(applier, update).map_err(|e| {
         tracing::error!(error = %e, "cannot apply the nameserver's decisions");
         HeartbeatEnd::Reconnect(String::new())
     })?;
@@ -325,9 +336,9 @@ fn apply_message(
     }
     if !(down.tables.is_empty() && down.drops.is_empty()) {
         // The nameserver acknowledges a change to a table only after the tablets have reported its index.
-        node.report.notify_one();
+        node.signals.report.notify_one();
     }
-    if let Some(until) = lease_expiry(down).filter(|until| node.extend_lease(*until)) {
+    if let Some(until) = lease_expiry(down).filter(|until| node.lease.extend(*until)) {
         renew(node, until, |_| true);
     }
     Ok(())

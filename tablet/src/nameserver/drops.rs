@@ -6,11 +6,13 @@ use stela_engine::snapshot::files as snapshots;
 use stela_types::ids::{PartitionKey, TableId};
 
 use crate::background::tick::TICK_INTERVAL;
+use crate::nameserver::Applier;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation};
 use crate::replication::rebuild;
 
 /// Confirms drops until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(applier: Arc<Applier>) {
+    let node = &applier.node;
     let mut timer = tokio::time::interval(TICK_INTERVAL);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -19,10 +21,10 @@ pub(crate) async fn run(node: Arc<Node>) {
             _ = timer.tick() => {}
         }
 
-        if has_unconfirmed_drops(&node) {
-            let node = node.clone();
+        if has_unconfirmed_drops(node) {
+            let applier = applier.clone();
             // The task fails only if the tablet is stopping.
-            let _ = tokio::task::spawn_blocking(move || confirm_drops(&node)).await;
+            let _ = tokio::task::spawn_blocking(move || confirm_drops(&applier)).await;
         }
     }
 }
@@ -34,13 +36,14 @@ fn has_unconfirmed_drops(node: &Node) -> bool {
 
 /// Confirms the drops whose purges are synced, so that the tables and replicas cannot reappear after a crash. Their
 /// files are removed first, so this must run on a thread that may block.
-fn confirm_drops(node: &Node) {
+fn confirm_drops(applier: &Applier) {
+    let node = &applier.node;
     let (tables, replicas) = node.durably_purged();
     if tables.is_empty() && replicas.is_empty() {
         return;
     }
     // If a snapshot is being made or replaced, retry on the next tick.
-    let Ok(_snapshots) = node.snapshots.try_lock() else { return };
+    let Ok(_snapshots) = applier.maintenance.snapshot_lock.try_lock() else { return };
     let dropped = |key: &PartitionKey| {
         tables.contains(&key.tid) || replicas.iter().any(|(removed, _)| removed == key)
     };
@@ -55,15 +58,16 @@ fn confirm_drops(node: &Node) {
     }
     rebuild::remove_stale_partial_files(node);
     for tid in tables {
-        confirm_table(node, tid);
+        confirm_table(applier, tid);
     }
     for replicas in replicas.chunk_by(|(a, _), (b, _)| a.tid == b.tid) {
-        confirm_replicas(node, replicas);
+        confirm_replicas(applier, replicas);
     }
 }
 
-fn confirm_table(node: &Node, tid: TableId) {
-    let _files = node.table_files.lock();
+fn confirm_table(applier: &Applier, tid: TableId) {
+    let node = &applier.node;
+    let _files = applier.table_files.lock();
     if let Err(error) = node.files.remove_table(tid) {
         tracing::error!(%tid, %error, "cannot remove a dropped table; will retry");
         return;
@@ -75,13 +79,14 @@ fn confirm_table(node: &Node, tid: TableId) {
     control.tables.remove(&tid);
     control.dropping.remove(&tid);
     control.dropped.insert(tid, DROP_CONFIRM_HEARTBEATS);
-    node.report.notify_one();
+    node.signals.report.notify_one();
 }
 
 /// Confirms the removal of replicas of one table. Each key is paired with the index of its removal order.
-fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
+fn confirm_replicas(applier: &Applier, replicas: &[(PartitionKey, u64)]) {
+    let node = &applier.node;
     let Some(tid) = replicas.first().map(|(key, _)| key.tid) else { return };
-    let _files = node.table_files.lock();
+    let _files = applier.table_files.lock();
     let rest = node.control().tables.get(&tid).cloned().and_then(|mut held| {
         held.pids.retain(|pid| replicas.iter().all(|(key, _)| key.pid != *pid));
         (!held.pids.is_empty()).then_some(held)
@@ -109,5 +114,5 @@ fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
             RemovalConfirmation { order_index: *removal, heartbeats_left: DROP_CONFIRM_HEARTBEATS },
         );
     }
-    node.report.notify_one();
+    node.signals.report.notify_one();
 }

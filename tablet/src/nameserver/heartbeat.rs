@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
@@ -34,7 +34,12 @@ use super::decisions::{DecisionQueue, set_fences};
 use super::directives::TableDefinitionCache;
 use super::error::{HeartbeatEnd, JoinError};
 use super::{proposals, report};
+use crate::admission::Admission;
+use crate::background::Utilization;
+use crate::nameserver::Applier;
 use crate::node::Node;
+use crate::replication::stream::Streams;
+use crate::standby::Standby;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,6 +54,18 @@ const DISK_HANG_THRESHOLD: Duration = Duration::from_secs(2);
 const FOREIGN_FENCE_LEVEL: Level = Level(3);
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
+/// The parts of a tablet on which heartbeats report, and the one that applies their answers.
+pub(crate) struct Heartbeats {
+    pub(crate) node: Arc<Node>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) applier: Arc<Applier>,
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) standby: Arc<Standby>,
+    pub(crate) utilization: Arc<Utilization>,
+    /// Whether a log sync is hung (R23).
+    pub(crate) disk_hung: AtomicBool,
+}
+
 /// A client of the nameserver that this tablet believes to be the leader.
 #[derive(Clone)]
 pub(crate) struct LeaderClient {
@@ -61,12 +78,13 @@ pub(crate) struct LeaderClient {
 ///
 /// # Errors
 /// The cluster does not accept this tablet.
-pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), JoinError> {
-    let problems = &node.lifecycle.credential_problems;
+pub async fn run(heartbeats: Arc<Heartbeats>, ready: watch::Sender<bool>) -> Result<(), JoinError> {
+    let node = &heartbeats.node;
+    let problems = &node.cluster.lifecycle.credential_problems;
     problems.watch_own_certificate(node.config.guard.clone(), node.config.endpoint.clone());
 
     let leader = watch::Sender::new(None);
-    let proposer = tokio::spawn(proposals::run(node.clone(), leader.subscribe()));
+    let proposer = tokio::spawn(proposals::run(Arc::clone(node), leader.subscribe()));
     let mut registered = false;
     let mut hint = String::new();
     let mut nameserver_index = 0;
@@ -85,10 +103,10 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Join
         };
         let ended = tokio::select! {
             () = node.stop.cancelled() => break Ok(()),
-            ended = run_session(&node, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
+            ended = run_session(&heartbeats, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
         };
-        node.lifecycle.on_stream_closed();
-        decisions.discard_and_wait(&node).await;
+        node.cluster.lifecycle.on_stream_closed();
+        decisions.discard_and_wait(&heartbeats.applier).await;
         leader.send_replace(None);
         match ended {
             HeartbeatEnd::Rejected(reason) => break Err(reason),
@@ -118,7 +136,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Join
     };
     proposer.abort();
     // Wait for the running decision, which may be writing to the directory that is closed next.
-    decisions.discard_and_wait(&node).await;
+    decisions.discard_and_wait(&heartbeats.applier).await;
     outcome
 }
 
@@ -136,7 +154,7 @@ async fn connect(endpoint: &str) -> Result<LeaderClient, tonic::transport::Error
 
 /// Registers with one nameserver if necessary, and exchanges heartbeats for as long as it is the leader.
 async fn run_session(
-    node: &Arc<Node>,
+    heartbeats: &Arc<Heartbeats>,
     endpoint: &str,
     registered: &mut bool,
     decisions: &mut DecisionQueue,
@@ -148,12 +166,12 @@ async fn run_session(
         Err(error) => return Status::from_error(error.into()).into(),
     };
     if !*registered {
-        match register(node, &mut client).await {
+        match register(&heartbeats.applier, &mut client).await {
             Ok(()) => *registered = true,
             Err(ended) => return ended,
         }
     }
-    match exchange_heartbeats(node, &mut client, decisions, leader, ready).await {
+    match exchange_heartbeats(heartbeats, &mut client, decisions, leader, ready).await {
         Ok(()) => HeartbeatEnd::Reconnect(String::new()),
         Err(ended) => ended,
     }
@@ -161,15 +179,16 @@ async fn run_session(
 
 /// Registers this incarnation (R14). The list of incarnations is synced before it is sent. Afterwards it is reduced to
 /// the current one and synced again before anything is served.
-async fn register(node: &Arc<Node>, client: &mut LeaderClient) -> Result<(), HeartbeatEnd> {
+async fn register(applier: &Arc<Applier>, client: &mut LeaderClient) -> Result<(), HeartbeatEnd> {
+    let node = &applier.node;
     let disk = |e: std::io::Error| {
         HeartbeatEnd::Rejected(JoinError::Refused(format!(
             "cannot write the directory's fences: {e}"
         )))
     };
-    set_fences(node, |fences| {
-        if fences.starts.last() != Some(&node.incarnation) {
-            fences.starts.push(node.incarnation);
+    set_fences(applier, |fences| {
+        if fences.starts.last() != Some(&node.cluster.incarnation) {
+            fences.starts.push(node.cluster.incarnation);
         }
     })
     .map_err(disk)?;
@@ -216,11 +235,11 @@ async fn register(node: &Arc<Node>, client: &mut LeaderClient) -> Result<(), Hea
     let is_foreign =
         reply.index != 0 && reply.index < decided && node.level() >= FOREIGN_FENCE_LEVEL;
     node.control().known_term = 0;
-    set_fences(node, |fences| {
+    set_fences(applier, |fences| {
         if is_foreign {
             fences.foreign = Some(decided);
         }
-        fences.starts = vec![node.incarnation];
+        fences.starts = vec![node.cluster.incarnation];
         fences.unclean = false;
         fences.log_end = Position::default();
     })
@@ -233,26 +252,27 @@ async fn register(node: &Arc<Node>, client: &mut LeaderClient) -> Result<(), Hea
         let text = format!("the tablet ID changed from {known} to {tablet}: restart the tablet");
         return Err(HeartbeatEnd::Rejected(JoinError::Refused(text)));
     }
-    tracing::info!(tablet = reply.tablet, incarnation = node.incarnation.0, "registered");
+    tracing::info!(tablet = reply.tablet, incarnation = node.cluster.incarnation.0, "registered");
     Ok(())
 }
 
 async fn exchange_heartbeats(
-    node: &Arc<Node>,
+    heartbeats: &Arc<Heartbeats>,
     client: &mut LeaderClient,
     decisions: &mut DecisionQueue,
     leader: &watch::Sender<Option<LeaderClient>>,
     ready: &watch::Sender<bool>,
 ) -> Result<(), HeartbeatEnd> {
+    let node = &heartbeats.node;
     let (up, requests) = mpsc::channel(4);
     node.shards().for_each(|mut shard| shard.forget_reports());
-    send_heartbeat(node, &up);
+    send_heartbeat(heartbeats, &up);
     let call = client.registry.heartbeat(ReceiverStream::new(requests));
     let answers = secure::timeout(&client.endpoint, SILENCE_TIMEOUT, call).await;
     let mut answers = answers.map_err(Status::from)??.into_inner();
     // A separate task sends the heartbeats, so that this loop cannot delay them.
     let mut beats = tokio::task::JoinSet::new();
-    beats.spawn(send_heartbeats(node.clone(), up.clone()));
+    beats.spawn(send_heartbeats(heartbeats.clone(), up.clone()));
     let mut timer = tokio::time::interval(node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut last_received = tokio::time::Instant::now();
@@ -271,7 +291,7 @@ async fn exchange_heartbeats(
                 }
             }
             () = wait_for_report(node, next_report_at) => {
-                send_heartbeat(node, &up);
+                send_heartbeat(heartbeats, &up);
                 next_report_at = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
             }
             answer = answers.next(), if decisions.has_capacity() => {
@@ -282,10 +302,10 @@ async fn exchange_heartbeats(
                     tracing::error!(error = %e, "the nameserver's message is invalid");
                     HeartbeatEnd::Reconnect(String::new())
                 })?;
-                decisions.add(node, down, update);
+                decisions.add(&heartbeats.applier, down, update);
                 last_received = tokio::time::Instant::now();
             }
-            done = decisions.next(node) => {
+            done = decisions.next(&heartbeats.applier) => {
                 let down = done?;
                 if let Some(row) = &mut first {
                     row.add(&down);
@@ -294,8 +314,8 @@ async fn exchange_heartbeats(
                     tracing::info!(partitions, messages, largest, "received the list of its replicas");
                 }
                 let has_replicas = !node.control().tables.is_empty();
-                if !down.more && node.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
-                    node.report.notify_one();
+                if !down.more && node.cluster.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
+                    node.signals.report.notify_one();
                 }
                 leader.send_if_modified(|l| l.is_none() && { *l = Some(client.clone()); true });
                 ready.send_if_modified(|r| !down.more && !std::mem::replace(r, true));
@@ -304,12 +324,12 @@ async fn exchange_heartbeats(
     }
 }
 
-async fn send_heartbeats(node: Arc<Node>, up: mpsc::Sender<pb::HeartbeatUp>) {
-    let mut timer = tokio::time::interval(node.config.heartbeat);
+async fn send_heartbeats(heartbeats: Arc<Heartbeats>, up: mpsc::Sender<pb::HeartbeatUp>) {
+    let mut timer = tokio::time::interval(heartbeats.node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         timer.tick().await;
-        send_heartbeat(&node, &up);
+        send_heartbeat(&heartbeats, &up);
     }
 }
 
@@ -344,14 +364,14 @@ fn log_oversized_message(status: &Status) {
 async fn wait_for_report(node: &Node, not_before: tokio::time::Instant) {
     // A notification during this wait is kept for the next call.
     tokio::time::sleep_until(not_before).await;
-    node.report.notified().await;
+    node.signals.report.notified().await;
 }
 
 /// Sends a heartbeat unless the channel is full. A full channel means that the nameserver is not reading: nothing is
 /// marked as reported, and the timeout closes the stream.
-fn send_heartbeat(node: &Node, up: &mpsc::Sender<pb::HeartbeatUp>) {
+fn send_heartbeat(heartbeats: &Heartbeats, up: &mpsc::Sender<pb::HeartbeatUp>) {
     if let Ok(permit) = up.try_reserve() {
-        permit.send(build_heartbeat(node));
+        permit.send(build_heartbeat(heartbeats));
     }
 }
 
@@ -372,7 +392,8 @@ fn check(down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
     }
 }
 
-fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
+fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
+    let node = &heartbeats.node;
     // Read the index before the reports, so that they reflect every decision up to it.
     let known_index = node.control().known_index;
     let reports = report::take_changed_reports(node);
@@ -388,18 +409,18 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         }
     }
     let (sync_us, slow_syncs) = {
-        let syncs = node.sync_latency.lock();
+        let syncs = heartbeats.utilization.sync_latency.lock();
         (syncs.average_micros(), syncs.is_slow())
     };
-    let resources = *node.resources.lock();
-    let busiest = busiest_leaders(node);
-    let demands = node.quotas.lock().demands(Instant::now());
+    let resources = *node.resources.usage.lock();
+    let busiest = busiest_leaders(heartbeats);
+    let demands = heartbeats.admission.quotas.lock().demands(Instant::now());
     let snapshots = incoming_snapshots(node);
     let control = node.control();
     pb::HeartbeatUp {
         cluster: node.config.cluster.clone(),
         tablet: node.tablet().0,
-        incarnation: node.incarnation.0,
+        incarnation: node.cluster.incarnation.0,
         sent: Millis::now().0,
         known_index,
         reports,
@@ -413,15 +434,15 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
                 removal: removal.order_index,
             })
             .collect(),
-        ask_lease: !check_disk_hung(node),
+        ask_lease: !check_disk_hung(heartbeats),
         level: Level::KNOWN.0,
         wall: wall_ms(),
-        short: node.is_low_on_space(),
+        short: node.resources.is_low_on_space(),
         version: version::with_commit(),
         log_synced: node.log.synced().0,
-        progress: node.progress(),
+        progress: heartbeats.applier.progress(),
         slow: slow.into_iter().collect(),
-        load: node.load.load(Ordering::Relaxed),
+        load: heartbeats.utilization.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
         locality: Some((&node.config.locality).into()),
@@ -430,10 +451,10 @@ fn build_heartbeat(node: &Node) -> pb::HeartbeatUp {
         slow_syncs,
         busiest,
         demands,
-        joining: node.lifecycle.is_joining(),
-        stopping: node.lifecycle.is_stopping(),
-        peers: node.silence_timers.report(),
-        standby: node.sites.take_reports(),
+        joining: node.cluster.lifecycle.is_joining(),
+        stopping: node.cluster.lifecycle.is_stopping(),
+        peers: heartbeats.streams.silence_timers.report(),
+        standby: heartbeats.standby.take_reports(),
         snapshots,
         steady: followers.difference(&flapping).copied().collect(),
         flapping: flapping.into_iter().collect(),
@@ -452,21 +473,21 @@ fn incoming_snapshots(node: &Node) -> Vec<pb::SnapshotProgress> {
 }
 
 /// Returns the busiest partitions of the last load window that this tablet still leads.
-fn busiest_leaders(node: &Node) -> Vec<pb::PartitionLoad> {
-    let mut busiest = node.busiest.lock().clone();
+fn busiest_leaders(heartbeats: &Heartbeats) -> Vec<pb::PartitionLoad> {
+    let mut busiest = heartbeats.utilization.busiest.lock().clone();
     busiest.retain(|load| {
         let key = PartitionKey::new(load.tid, load.pid);
-        node.shard(key).partitions.get(&key).is_some_and(|p| p.core.leads())
+        heartbeats.node.shard(key).partitions.get(&key).is_some_and(|p| p.core.leads())
     });
     busiest
 }
 
 /// Checks whether the disk is hung, and logs changes. A tablet that cannot sync its log requests no lease, so that
 /// other replicas take over (R23).
-fn check_disk_hung(node: &Node) -> bool {
-    let since = node.log.syncing_since();
+fn check_disk_hung(heartbeats: &Heartbeats) -> bool {
+    let since = heartbeats.node.log.syncing_since();
     let hangs = since.is_some_and(|since| Millis::now().since(since) > DISK_HANG_THRESHOLD);
-    if node.disk_hung.swap(hangs, Ordering::Relaxed) != hangs {
+    if heartbeats.disk_hung.swap(hangs, Ordering::Relaxed) != hangs {
         if hangs {
             tracing::error!(
                 "the disk has not finished a sync for {DISK_HANG_THRESHOLD:?}: not requesting a lease; check the disk"

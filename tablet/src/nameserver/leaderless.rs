@@ -33,14 +33,14 @@ struct Health {
 /// Periodically checks whether the lease needs to be and can be extended, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     loop {
-        let lease = node.lease_length();
+        let lease = node.lease.length();
         // Several attempts fit into the time that is left of a lease.
         let pause = (lease / 8).max(Duration::from_millis(50));
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = sleep(pause) => {}
         }
-        let (now, until) = (Millis::now(), node.lease_until());
+        let (now, until) = (Millis::now(), node.lease.until());
         let is_renewed = until.since(now) > lease * 5 / 8;
         if lease.is_zero()
             || now >= until
@@ -49,7 +49,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         {
             continue;
         }
-        if Millis::now() < until && node.extend_lease(now.plus(lease / 2)) {
+        if Millis::now() < until && node.lease.extend(now.plus(lease / 2)) {
             decisions::renew(&node, now.plus(lease / 2), |_| true);
         }
     }

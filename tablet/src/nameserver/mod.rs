@@ -1,5 +1,6 @@
 //! The tablet's side of its conversation with the nameserver leader.
 
+mod applier;
 pub mod assignments;
 pub(crate) mod decisions;
 pub mod directives;
@@ -11,3 +12,5 @@ pub(crate) mod pacing;
 pub(crate) mod proposals;
 pub(crate) mod removal;
 pub mod report;
+
+pub(crate) use self::applier::Applier;

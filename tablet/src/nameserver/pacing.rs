@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use stela_types::ids::Epoch;
 
 use super::directives::{DropOrder, NameserverUpdate};
+use crate::nameserver::Applier;
 use crate::node::Node;
 use crate::replica::creation::{TIME_PER_REPLICA, creation_time};
 
@@ -35,9 +36,10 @@ pub(crate) struct Pacing {
 
 impl Pacing {
     /// Chooses the schedule for a message that has not been applied yet.
-    pub(crate) fn of(node: &Node, update: &NameserverUpdate) -> Self {
+    pub(crate) fn of(applier: &Applier, update: &NameserverUpdate) -> Self {
+        let node = &applier.node;
         let now = Instant::now();
-        let has_writes = node.write_activity.lock().is_active(now);
+        let has_writes = applier.admission.write_activity.lock().is_active(now);
         let replicas = if has_writes { paced_replicas(node, update) } else { 0 };
         Self::for_replicas(replicas, max_duration(update), now)
     }
@@ -51,9 +53,9 @@ impl Pacing {
     }
 
     /// Blocks the thread after a critical section that has changed this many replicas.
-    pub(crate) fn pause_after(&mut self, node: &Node, replicas: usize) {
+    pub(crate) fn pause_after(&mut self, applier: &Applier, replicas: usize) {
         let pause = self.advance(replicas, Instant::now());
-        if !node.decisions_waiting.load(Ordering::Relaxed) {
+        if !applier.decisions_waiting.load(Ordering::Relaxed) {
             std::thread::sleep(pause);
         }
     }

@@ -55,7 +55,7 @@ pub(crate) async fn run(node: Arc<Node>, mut leader: watch::Receiver<Option<Lead
 
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = node.propose.notified() => {}
+            () = node.signals.propose.notified() => {}
             Some(ended) = requests.join_next(), if !requests.is_empty() => {
                 for answered in ended.unwrap_or_default() {
                     unanswered.remove(&answered);
@@ -121,7 +121,7 @@ fn encode(node: &Node, key: PartitionKey, proposal: &Proposal) -> pb::ChangeInSy
         expected_version: proposal.expected.0,
         in_sync: proposal.in_sync.iter().map(Into::into).collect(),
         tablet: node.tablet().0,
-        incarnation: node.incarnation.0,
+        incarnation: node.cluster.incarnation.0,
         revoked: proposal.eligibility.revoked.iter().map(|tablet| tablet.0).collect(),
         commit_limit: proposal.eligibility.commit_limit.map(Into::into),
         batched: Vec::new(),

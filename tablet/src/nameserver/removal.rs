@@ -22,6 +22,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
+use crate::background::Maintenance;
 use crate::background::lost_found::PeerLog;
 use crate::node::{DeletionProof, Node, RemovalOrder, discard_replica};
 
@@ -80,14 +81,15 @@ pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
         true
     });
     if is_deferred {
-        node.leaving.notify_one();
+        node.signals.leaving.notify_one();
     } else {
         node.control().removing.insert(key, removal.index);
     }
 }
 
 /// Carries out pending replica deletions until the node stops.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
     let mut last_warned: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
     loop {
         let leaving: Vec<RemovalOrder> =
@@ -96,8 +98,8 @@ pub async fn run(node: Arc<Node>) {
         let idle = leaving.is_empty();
         let tried = futures::stream::iter(leaving)
             .map(|removal| {
-                let node = node.clone();
-                async move { (removal.key, save_and_delete(&node, removal).await) }
+                let maintenance = maintenance.clone();
+                async move { (removal.key, save_and_delete(&maintenance, removal).await) }
             })
             .buffer_unordered(MAX_CONCURRENT_REMOVALS)
             .collect::<Vec<_>>();
@@ -114,17 +116,22 @@ pub async fn run(node: Arc<Node>) {
         }
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = node.leaving.notified() => {}
+            () = node.signals.leaving.notified() => {}
             () = tokio::time::sleep(RETRY_DELAY), if !idle => {}
         }
     }
 }
 
 /// Asks the leader which entries it has, saves the rest, and deletes the replica.
-async fn save_and_delete(node: &Arc<Node>, removal: RemovalOrder) -> Result<(), RemovalError> {
+async fn save_and_delete(
+    maintenance: &Arc<Maintenance>,
+    removal: RemovalOrder,
+) -> Result<(), RemovalError> {
+    let node = &maintenance.node;
     let key = removal.key;
     let leader_log = fetch_leader_log(node, removal).await?;
-    let (lock, saving) = (node.snapshots.clone().lock_owned().await, node.clone());
+    let (lock, saving) =
+        (maintenance.snapshot_lock.clone().lock_owned().await, maintenance.clone());
     // The thread owns the lock, because it continues if this task is cancelled.
     let save = move || (saving.save_divergent_data(key, &leader_log), lock);
     let (saved, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
@@ -157,7 +164,7 @@ async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog,
         (p.last(), p.core.has_joined() && present)
     };
     let candidates: Vec<String> = {
-        let addresses = node.addresses.read();
+        let addresses = node.cluster.addresses.read();
         let others = addresses.iter().filter(|(id, _)| **id != node.tablet());
         let leader = |id| removal.leader.is_none_or(|leader| leader == id);
         others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()

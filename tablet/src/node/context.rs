@@ -178,7 +178,7 @@ impl Host for ShardContext<'_> {
     }
 
     fn lease_until(&self) -> Millis {
-        self.node.lease_until()
+        self.node.lease.until()
     }
 
     fn append(&mut self, records: &[PendingRecord]) -> Result<Appended, AppendError> {
@@ -196,7 +196,7 @@ impl Host for ShardContext<'_> {
         let pieces: Vec<BatchRecord<'_>> = pieces.collect();
         let appended = self.node.log.append_within(&pieces, self.max_sync_delay(records));
         if let Err(error) = &appended {
-            self.node.note_append_error(error);
+            self.node.resources.note_append_error(error);
         }
         match &appended {
             Ok(_) if std::mem::take(&mut self.shard.append_failing) => {
@@ -310,7 +310,7 @@ impl Host for ShardContext<'_> {
                 for outgoing in shard.outgoing.values().filter(|o| o.ships.contains_key(&key)) {
                     outgoing.queue.fill(|outbox| outbox.dirty(key));
                 }
-                return node.propose.notify_one();
+                return node.signals.propose.notify_one();
             }
             Output::Serving { epoch, start } => {
                 tracing::info!(%key, %epoch, %start, "serves as leader");
@@ -334,7 +334,7 @@ impl Host for ShardContext<'_> {
             }
             _ => return,
         }
-        node.report.notify_one();
+        node.signals.report.notify_one();
     }
 
     fn changed(&mut self, key: PartitionKey) {
@@ -344,7 +344,7 @@ impl Host for ShardContext<'_> {
     fn on_corruption(&mut self, key: PartitionKey, reason: &str) {
         if self.shard.partitions.contains_key(&key) {
             tracing::error!(%key, why = %reason, "replica is quarantined");
-            self.node.report.notify_one();
+            self.node.signals.report.notify_one();
         }
     }
 

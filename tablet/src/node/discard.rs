@@ -69,7 +69,7 @@ impl Node {
     /// Removes the files that the active snapshot has replaced, or all of them if the replica is gone. The snapshots of
     /// a corrupt replica are kept, because they may hold data that it lacks.
     ///
-    /// The caller holds [`Node::snapshots`].
+    /// The caller holds the snapshot lock.
     ///
     /// # Errors
     /// Fails if a file cannot be removed.

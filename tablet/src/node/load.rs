@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_engine::recovery::loading::{
-    LoadedStore, LoadingProgress, PendingLoad, in_parallel, load_group, split_into_groups,
-};
+use stela_engine::recovery::loading::{LoadedStore, LoadingProgress, PendingLoad, load_group};
 use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_replica::message::Write;
 use stela_shard::restart::{resume, suspend};
@@ -23,7 +21,7 @@ use crate::replica::LocalReplica;
 
 impl Node {
     /// Adds a replica recovered from the log. A small replica is loaded immediately; otherwise returns the work to pass
-    /// to [`load`](Self::load).
+    /// to [`load`](crate::background::Maintenance::load).
     pub(crate) fn add_replica(
         &self,
         shard: &mut Shard,
@@ -57,35 +55,6 @@ impl Node {
         later
     }
 
-    /// Loads replicas on one thread per core. Returns early if the node stops.
-    pub(crate) fn load(self: &Arc<Self>, mut pending: Vec<PendingLoad>) {
-        pending.sort_by_key(PendingLoad::size);
-        let started = std::time::Instant::now();
-        let (count, rows) = (pending.len(), pending.iter().map(PendingLoad::size).sum::<u64>());
-        let keys: Vec<_> = pending.iter().map(PendingLoad::key).collect();
-        let should_continue = || !self.stop.is_cancelled();
-        in_parallel(split_into_groups(pending), |some| {
-            load_group(some, &self.log, should_continue, |key, progress, ready| {
-                self.finish_loading(key, progress, ready)
-            });
-        });
-        if self.stop.is_cancelled() {
-            return;
-        }
-        // If a snapshot is being made, obsolete files are left for the next snapshot to remove.
-        if let Ok(_one) = self.snapshots.try_lock() {
-            keys.into_iter().for_each(|key| self.remove_obsolete_snapshots(key));
-        }
-        if count > 0 {
-            tracing::info!(
-                replicas = count,
-                rows,
-                ms = started.elapsed().as_millis(),
-                "all replicas are loaded"
-            );
-        }
-    }
-
     /// Rebuilds the store of a replica whose applied entries were truncated.
     pub(crate) fn rebuild_store(&self, key: PartitionKey) {
         let found = {
@@ -101,7 +70,7 @@ impl Node {
     }
 
     /// Installs a loaded store and resumes the replica, unless it was dropped in the meantime.
-    fn finish_loading(
+    pub(crate) fn finish_loading(
         &self,
         key: PartitionKey,
         progress: &Arc<LoadingProgress>,
@@ -122,6 +91,6 @@ impl Node {
             }
             resume(context, key);
         });
-        self.report.notify_one();
+        self.signals.report.notify_one();
     }
 }

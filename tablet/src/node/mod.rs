@@ -23,59 +23,54 @@
 pub(crate) mod context;
 mod control;
 mod discard;
+mod lease;
 pub(crate) mod lifecycle;
 mod load;
+mod membership;
 pub mod origin;
 pub mod pins;
+mod resources;
 mod shard;
+mod signals;
 pub(crate) mod sites;
 pub mod time;
 pub mod transfer;
 pub(crate) mod workers;
 
-use std::collections::BTreeMap;
+pub(crate) use self::membership::Membership;
+
+pub(crate) use self::resources::ResourceState;
+
+pub(crate) use self::signals::Signals;
+
+pub(crate) use self::lease::Lease;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard};
 use stela_common::clock::Millis;
 use stela_common::fs;
 use stela_common::log::Log;
-use stela_common::metrics::Histogram;
 use stela_engine::format::{Format, RUNS_LEVEL};
 use stela_engine::rows::error::PendingRead;
-use stela_proto::common::Resources;
-use stela_proto::heartbeat::PartitionLoad;
-use stela_replica::message::{Conn, Identity, Write};
+use stela_replica::message::{Identity, Write};
 use stela_shard::batch::PendingWork;
 use stela_shard::outputs::commit;
 use stela_shard::restart::{quarantine, suspend};
 use stela_shard::step::finish;
-use stela_types::ids::{Incarnation, Offset, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::lifecycle::Lifecycle;
-use self::pins::Pins;
-use self::sites::Sites;
 use self::time::ClusterTime;
 use self::transfer::Transfers;
-use self::workers::RecentWrites;
-use crate::admission::backpressure::Backpressure;
-use crate::admission::{Quotas, RejectedTables, WriteActivity};
-use crate::background::budget::SnapshotBudget;
-use crate::background::merge::Merges;
-use crate::background::snapshot_priority;
-use crate::background::sync_latency::SyncLatency;
 use crate::config::{Config, shard_of};
 use crate::directory::files::Files;
-use crate::directory::level::{DirectoryLevel, RaiseError};
+use crate::directory::level::RaiseError;
 use crate::replica::LocalReplica;
-use crate::replication::stream::SilenceTimers;
-use crate::service::LargeKeys;
-use crate::service::read_latency::ReadLatencies;
 
 pub use self::context::ShardContext;
 pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
@@ -86,120 +81,76 @@ pub use shard::{Incoming, LockedShard, Outgoing, RemovalOrder, Shard};
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
 pub(crate) const LOCK_TIME_LIMIT: Duration = Duration::from_millis(1);
 
-/// The shared state of a running tablet.
-pub struct Node {
+/// The replicas of a running tablet, and what their critical sections need.
+pub(crate) struct Node {
     /// The tablet's settings.
-    pub config: Config,
-    /// The ID of this process incarnation.
-    pub incarnation: Incarnation,
+    pub(crate) config: Config,
     /// The tablet's files other than the log.
-    pub files: Files,
+    pub(crate) files: Files,
     /// The log shared by all partitions.
-    pub log: Log,
-    /// How late periodic tasks run.
-    pub delays: Mutex<Histogram>,
-    /// How long reads took, by their kind.
-    pub reads: ReadLatencies,
-    /// Tracks recent writes, so that long reads can yield to them.
-    pub(crate) recent_writes: RecentWrites,
-    /// The keys whose reads must not run on the threads of requests.
-    pub(crate) large_keys: LargeKeys,
-    /// Tracks whether several tables compete for the log.
-    pub(crate) write_activity: Mutex<WriteActivity>,
-    /// The quotas of databases. This lock may be taken while a shard is locked.
-    pub(crate) quotas: Mutex<Quotas>,
-    /// Whether any database has a quota. Without one, puts need not take the lock.
-    pub(crate) has_quotas: AtomicBool,
-    /// The progress of this tablet's start and stop.
-    pub(crate) lifecycle: Lifecycle,
+    pub(crate) log: Log,
     /// Stops the tablet.
-    pub stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     /// The time by which rows expire.
-    pub time: ClusterTime,
-    /// Notified when a shard has new in-sync set proposals.
-    pub propose: Notify,
-    /// Notified when a replica is to be deleted.
-    pub leaving: Notify,
-    /// Notified when a report should be sent immediately.
-    pub report: Notify,
-    /// Notified when views or addresses change, which may require new replication streams.
-    pub peers: Notify,
-    /// The addresses of the other tablets.
-    pub addresses: RwLock<BTreeMap<TabletId, Address>>,
-    /// How long the replication streams have been silent.
-    pub(crate) silence_timers: SilenceTimers,
-    /// The nameserver endpoints learned from the cluster, in addition to the configured ones.
-    pub known_nameservers: RwLock<Vec<String>>,
-    /// Held while table files and their in-memory records are changed. It must be taken before all other locks.
-    pub table_files: Mutex<()>,
-    /// Whether a message with decisions waits behind the one that is being applied.
-    pub(crate) decisions_waiting: AtomicBool,
-    /// Whether a log sync is hung (R23).
-    pub(crate) disk_hung: AtomicBool,
-    /// Whether the data files exceed the memory available for the page cache.
-    pub(crate) exceeds_page_cache: AtomicBool,
-    /// Whether the indexes exceed their memory limit.
-    pub(crate) memory_full: AtomicBool,
-    /// The tables whose puts are rejected while the indexes exceed their limit.
-    pub(crate) out_of_memory: RwLock<RejectedTables>,
-    /// Whether free disk space is below the reserve.
-    pub(crate) disk_low: AtomicBool,
-    /// Whether memory or disk space is nearly exhausted, in which case dropped tables are no longer retained.
-    pub(crate) near_resource_limit: AtomicBool,
-    /// The time until which the disk counts as full because a write has failed, in milliseconds.
-    pub(crate) disk_full_until: AtomicU64,
-    /// The time until which the log is reported as failing because an append has failed, in milliseconds.
-    pub(crate) log_failing_until: AtomicU64,
-    /// The memory and disk usage at the last check, or `None` if it could not be measured.
-    pub(crate) resources: Mutex<Option<Resources>>,
-    /// The duration of recent log syncs.
-    pub(crate) sync_latency: Mutex<SyncLatency>,
-    /// The partitions that caused most of the load.
-    pub(crate) busiest: Mutex<Vec<PartitionLoad>>,
-    /// The CPU utilization of the tablet's threads in percent, plus 1; 0 until it has been measured.
-    pub(crate) load: AtomicU32,
+    pub(crate) time: ClusterTime,
+    /// The tablet's identity and its peers.
+    pub(crate) cluster: Membership,
+    /// The lease from the nameserver.
+    pub(crate) lease: Lease,
+    /// Whether memory and disk space suffice.
+    pub(crate) resources: ResourceState,
+    /// Wakes the tasks that send what critical sections have decided.
+    pub(crate) signals: Signals,
     /// Snapshots that are sent to and received from other tablets.
-    pub transfers: Transfers,
-    /// The state of replication between clusters.
-    pub(crate) sites: Sites,
-    /// Serializes making, installing and removing snapshots.
-    pub snapshots: Arc<tokio::sync::Mutex<()>>,
-    /// Tracks whether memory or other tasks wait for the running snapshot, which then must not run at the low priority.
-    pub(crate) snapshot_demand: snapshot_priority::SnapshotDemand,
-    /// The running merges.
-    pub(crate) merges: Arc<Merges>,
-    /// Slows writes while flushes or merges fall behind.
-    pub(crate) backpressure: Backpressure,
-    /// Notified when the memtables exceed their limit.
-    pub(crate) flush_needed: Notify,
-    /// Parts of the log that must be kept (R29).
-    pub(crate) pins: Pins,
-    shards: Vec<Mutex<Shard>>,
-    /// One per shard, notified when a critical section has deferred work.
-    deferred_work: Vec<Notify>,
+    pub(crate) transfers: Transfers,
+    shards: Vec<ShardSlot>,
     control: Mutex<Control>,
-    directory_level: DirectoryLevel,
-    /// The write budget for automatic full snapshots and for merges.
-    pub(crate) budget: Mutex<SnapshotBudget>,
-    conns: AtomicU64,
-    /// The tablet's id; 0 until it is registered.
-    tablet: AtomicU32,
-    /// When the nameserver lease expires, in milliseconds (R17).
-    lease_until: AtomicU64,
-    /// The length of the last lease in milliseconds, or 0 before the first.
-    lease_length: AtomicU64,
-    /// Whether all received decisions have been applied. The tablet may extend its own lease only then (R17b).
-    decisions_applied: AtomicBool,
-    /// The number of files written while applying nameserver decisions.
-    progress: AtomicU64,
+}
+
+/// A shard behind its lock.
+struct ShardSlot {
+    state: Mutex<Shard>,
+    /// Notified when a critical section has deferred work.
+    deferred_work: Notify,
 }
 
 impl Node {
+    /// Creates a node without replicas.
+    pub(crate) fn new(
+        config: Config,
+        files: Files,
+        log: Log,
+        stop: CancellationToken,
+        cluster: Membership,
+        control: Control,
+    ) -> Self {
+        let now = Millis::now();
+        let new_shard =
+            |_| ShardSlot { state: Mutex::new(Shard::new(now)), deferred_work: Notify::new() };
+        let shards = (0..config.threads.max(1)).map(new_shard).collect();
+        let transfers = Transfers::new(config.transfer_bytes_s);
+
+        Self {
+            config,
+            files,
+            log,
+            stop,
+            time: ClusterTime::default(),
+            cluster,
+            lease: Lease::default(),
+            resources: ResourceState::default(),
+            signals: Signals::default(),
+            transfers,
+            shards,
+            control: Mutex::new(control),
+        }
+    }
+
     /// Returns the nameservers learned from the cluster, followed by the configured ones. Nameservers may have moved or
     /// been replaced since the tablet started.
     #[must_use]
     pub fn nameservers(&self) -> Vec<String> {
-        let mut all = self.known_nameservers.read().clone();
+        let mut all = self.cluster.known_nameservers.read().clone();
         for nameserver in &self.config.nameservers {
             if !all.contains(nameserver) {
                 all.push(nameserver.clone());
@@ -208,85 +159,10 @@ impl Node {
         all
     }
 
-    /// Creates a tablet from the state recovered from disk.
-    #[must_use]
-    pub fn new(
-        config: Config,
-        incarnation: Incarnation,
-        files: Files,
-        log: Log,
-        stop: CancellationToken,
-        control: Control,
-        marked: DirectoryLevel,
-    ) -> Arc<Self> {
-        let now = Millis::now();
-        Arc::new(Self {
-            transfers: Transfers::new(config.transfer_bytes_s),
-            sites: Sites::new(config.standby_bytes_s),
-            incarnation,
-            files,
-            stop,
-            time: ClusterTime::default(),
-            propose: Notify::new(),
-            leaving: Notify::new(),
-            report: Notify::new(),
-            peers: Notify::new(),
-            delays: Mutex::default(),
-            reads: ReadLatencies::default(),
-            recent_writes: RecentWrites::default(),
-            large_keys: LargeKeys::default(),
-            write_activity: Mutex::default(),
-            quotas: Mutex::default(),
-            has_quotas: AtomicBool::new(false),
-            lifecycle: Lifecycle::default(),
-            addresses: RwLock::default(),
-            silence_timers: SilenceTimers::default(),
-            known_nameservers: RwLock::default(),
-            table_files: Mutex::new(()),
-            decisions_waiting: AtomicBool::new(false),
-            disk_hung: AtomicBool::new(false),
-            exceeds_page_cache: AtomicBool::new(false),
-            memory_full: AtomicBool::new(false),
-            out_of_memory: RwLock::default(),
-            disk_low: AtomicBool::new(false),
-            near_resource_limit: AtomicBool::new(false),
-            disk_full_until: AtomicU64::new(0),
-            log_failing_until: AtomicU64::new(0),
-            resources: Mutex::default(),
-            sync_latency: Mutex::default(),
-            busiest: Mutex::default(),
-            load: AtomicU32::new(0),
-            snapshots: Arc::default(),
-            snapshot_demand: snapshot_priority::SnapshotDemand::default(),
-            merges: Arc::new(Merges::new(config.runs.merge_bytes_s)),
-            backpressure: Backpressure::default(),
-            flush_needed: Notify::new(),
-            pins: Pins::default(),
-            shards: (0..config.threads.max(1)).map(|_| Mutex::new(Shard::new(now))).collect(),
-            deferred_work: (0..config.threads.max(1)).map(|_| Notify::new()).collect(),
-            control: Mutex::new(control),
-            directory_level: marked,
-            budget: Mutex::new(SnapshotBudget::new(log.end(), config.log_keep)),
-            conns: AtomicU64::new(1),
-            tablet: AtomicU32::new(0),
-            lease_until: AtomicU64::new(0),
-            lease_length: AtomicU64::new(0),
-            decisions_applied: AtomicBool::new(false),
-            progress: AtomicU64::new(0),
-            log,
-            config,
-        })
-    }
-
-    /// Allocates an ID for a new connection.
-    pub fn next_conn_id(&self) -> Conn {
-        Conn(self.conns.fetch_add(1, Ordering::Relaxed))
-    }
-
     /// The format level of this tablet.
     #[must_use]
     pub fn level(&self) -> Level {
-        self.directory_level.level()
+        self.cluster.directory_level.level()
     }
 
     /// Adopts a format level that another server reports as active.
@@ -295,59 +171,24 @@ impl Node {
     /// Fails if this version does not know the level, or on an I/O error. The message that carried the level must then
     /// not be applied.
     pub fn raise_level(&self, level: Level) -> Result<(), RaiseError> {
-        self.directory_level.raise(&self.files, level)
+        self.cluster.directory_level.raise(&self.files, level)
     }
 
     /// The tablet's id; 0 until it is registered.
     #[must_use]
     pub fn tablet(&self) -> TabletId {
-        TabletId(self.tablet.load(Ordering::Acquire))
+        TabletId(self.cluster.tablet.load(Ordering::Acquire))
     }
 
     /// Stores the tablet ID assigned at registration and restarts the replicas' cores with it.
     pub(crate) fn set_tablet_id(&self, tablet: TabletId) {
-        self.tablet.store(tablet.0, Ordering::Release);
+        self.cluster.tablet.store(tablet.0, Ordering::Release);
         for mut shard in self.shards() {
             for (key, p) in &mut shard.partitions {
                 // Nothing was written yet: replicas act only on decisions, which come after a registration.
                 p.restart(self.identity(*key, p.store.table()), Write(0), Millis::now());
             }
         }
-    }
-
-    /// When the lease from the nameserver ends (R17).
-    #[must_use]
-    pub fn lease_until(&self) -> Millis {
-        Millis(self.lease_until.load(Ordering::Acquire))
-    }
-
-    /// Returns the length of the last lease, or zero if the tablet must not extend it.
-    pub(crate) fn lease_length(&self) -> Duration {
-        let informed = self.decisions_applied.load(Ordering::Acquire);
-        Duration::from_millis(if informed { self.lease_length.load(Ordering::Acquire) } else { 0 })
-    }
-
-    /// Records whether all received decisions have been applied, and the lease length unless it is 0.
-    pub(crate) fn set_decisions_applied(&self, informed: bool, lease_ms: u32) {
-        if lease_ms != 0 {
-            self.lease_length.store(lease_ms.into(), Ordering::Release);
-        }
-        self.decisions_applied.store(informed, Ordering::Release);
-    }
-
-    /// Extends the lease. Returns `false` if it already lasts until `until`.
-    pub fn extend_lease(&self, until: Millis) -> bool {
-        self.lease_until.fetch_max(until.0, Ordering::AcqRel) < until.0
-    }
-
-    /// Counts a file written while applying nameserver decisions.
-    pub(crate) fn record_progress(&self) {
-        self.progress.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns a counter that grows while nameserver decisions are being applied.
-    pub(crate) fn progress(&self) -> u64 {
-        self.progress.load(Ordering::Relaxed)
     }
 
     /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
@@ -390,17 +231,17 @@ impl Node {
 
     /// Locks the shard of a partition, for reads or for changes that do not involve a replication core.
     pub fn shard(&self, key: PartitionKey) -> LockedShard<'_> {
-        LockedShard::new(&self.shards[self.shard_of(key)])
+        LockedShard::new(&self.shards[self.shard_of(key)].state)
     }
 
     /// Locks one shard.
     pub fn shard_at(&self, at: usize) -> LockedShard<'_> {
-        LockedShard::new(&self.shards[at])
+        LockedShard::new(&self.shards[at].state)
     }
 
     /// Locks each shard in turn.
     pub fn shards(&self) -> impl Iterator<Item = LockedShard<'_>> {
-        self.shards.iter().map(LockedShard::new)
+        self.shards.iter().map(|slot| LockedShard::new(&slot.state))
     }
 
     /// The database of a table that has a replica here.
@@ -443,7 +284,7 @@ impl Node {
         }
         let Shard { common, needs_rebuild, pending_reads, .. } = &*guard;
         if !(common.behind.is_empty() && needs_rebuild.is_empty() && pending_reads.is_empty()) {
-            self.deferred_work[at].notify_one();
+            self.shards[at].deferred_work.notify_one();
         }
         result
     }
@@ -453,7 +294,7 @@ impl Node {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.deferred_work[at].notified() => {}
+                () = self.shards[at].deferred_work.notified() => {}
             }
             let (behind, void, reads) = {
                 let mut shard = self.shard_at(at);
@@ -519,7 +360,7 @@ impl Node {
         Identity {
             key,
             tablet: self.tablet(),
-            incarnation: self.incarnation,
+            incarnation: self.cluster.incarnation,
             options: table.options,
             timing: self.config.timing,
             creation_time: crate::replica::creation::creation_time(table.partition_num),
@@ -533,7 +374,7 @@ impl Node {
         match leader {
             Some(t) if t == self.tablet() => self.config.endpoint.clone(),
             Some(t) => {
-                let addresses = self.addresses.read();
+                let addresses = self.cluster.addresses.read();
                 addresses.get(&t).map(|a| a.endpoint.clone()).unwrap_or_default()
             }
             None => String::new(),

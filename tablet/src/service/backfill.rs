@@ -19,12 +19,12 @@ use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
-use stela_types::row;
 use stela_types::schema::{Table, limits};
-use stela_types::wire;
+use stela_types::{row, wire};
 
 use super::read;
 use crate::node::Node;
+use crate::service::read_state::Reads;
 
 /// How long a write is retried before the whole call fails and has to be retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,7 +40,8 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// # Errors
 /// Fails if this tablet is not the leader, the table version is unknown, or a row could not be stored. The call can be
 /// retried.
-pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
+pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
+    let node = &reads.node;
     let key = PartitionKey::new(request.tid, request.pid);
     let (table, epoch, last) = start_backfill(node, key, request.table_version)?;
     let filling = table.filling().map(|(index, _)| index);
@@ -75,7 +76,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     let mut rows: Vec<pb::TraverseRow> = Vec::new();
     let (mut filled, mut omitted) = (0, 0);
     loop {
-        let reply = read::serve_read(node, &page, Millis::now(), &Account::default()).await;
+        let reply = read::serve_read(reads, &page, Millis::now(), &Account::default()).await;
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
         // Older inserts of the last key and time may be on the next page, and come first.

@@ -33,6 +33,7 @@ use super::read_latency::ReadKind;
 use super::requests::REPLY_COPIES;
 use crate::node::Node;
 use crate::replica::LocalReplica;
+use crate::service::read_state::Reads;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.
@@ -49,16 +50,17 @@ const MAX_WATCHED_KEYS: usize = 10_000;
 
 /// Serves a watch request, waiting for a row if none has been written since the client's offset.
 pub(super) async fn serve_changes(
-    node: &Arc<Node>,
+    reads: &Arc<Reads>,
     mut request: pb::ChangesRequest,
     account: &Account,
 ) -> pb::ChangesReply {
+    let node = &reads.node;
     let wait = Duration::from_millis(request.wait_ms.into()).min(MAX_WATCH_WAIT);
     let deadline = Instant::now() + wait;
     loop {
         // Subscribe before reading, so that no row is missed.
         let next = next_rows(node, key_of(request.target()));
-        let reply = read::serve_read(node, &request, Millis::now(), account).await;
+        let reply = read::serve_read(reads, &request, Millis::now(), account).await;
         let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
             return reply;
         };

@@ -11,6 +11,7 @@ use stela_replica::message::Refusal;
 
 use super::read_latency::READ_KIND_NAMES;
 use crate::node::Node;
+use crate::service::Service;
 
 /// Values aggregated over all replicas.
 #[derive(Default)]
@@ -47,7 +48,8 @@ impl ReplicaTotals {
             sums.holds.merge(&shard.lock_holds);
             sums.writes.merge(&shard.writes);
             for (follower, waits) in shard.paces.slow(now, &node.config.timing) {
-                let endpoint = node.addresses.read().get(&follower).map(|a| a.endpoint.clone());
+                let endpoint =
+                    node.cluster.addresses.read().get(&follower).map(|a| a.endpoint.clone());
                 let longest = sums.slow.entry(endpoint.unwrap_or_default()).or_default();
                 *longest = waits.max(*longest);
             }
@@ -90,13 +92,14 @@ impl ReplicaTotals {
     }
 }
 
-impl Node {
+impl Service {
     /// Appends the tablet's metrics to `text`.
     pub fn metrics(&self, text: &mut MetricsText) {
-        text.add_server_metrics("tablet", &self.config.guard);
-        let sums = ReplicaTotals::collect_from(self);
-        let reads =
-            READ_KIND_NAMES.into_iter().zip(self.reads.0.iter().map(|kind| kind.lock().clone()));
+        text.add_server_metrics("tablet", &self.node.config.guard);
+        let sums = ReplicaTotals::collect_from(&self.node);
+        let reads = READ_KIND_NAMES
+            .into_iter()
+            .zip(self.reads.latencies.0.iter().map(|kind| kind.lock().clone()));
         let calls = reads.chain([("write", sums.writes)]);
         let help = "How long calls for rows took, by kind; writes until they are acknowledged.";
         text.histograms("stela_tablet_call_seconds", help, "kind", calls);
@@ -111,9 +114,10 @@ impl Node {
             slow.iter().map(|(labels, waits)| (&labels[..] as Labels<'_>, waits.as_secs_f64()));
         let help = "How long writes wait for a follower whose disk is slow; none if all are well.";
         text.gauges("stela_tablet_slow_follower_seconds", help, slow);
-        let syncing = self.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
+        let syncing =
+            self.node.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
         let fs::DiskSpace { available: free, total: size } =
-            fs::free_bytes(self.files.log_dir()).unwrap_or_default();
+            fs::free_bytes(self.node.files.log_dir()).unwrap_or_default();
         let flag = |flag: &std::sync::atomic::AtomicBool| {
             f64::from(u8::from(flag.load(Ordering::Relaxed)))
         };
@@ -121,7 +125,7 @@ impl Node {
             (
                 "registered",
                 "1 while the nameservers know this tablet.",
-                f64::from(u8::from(self.tablet().0 != 0)),
+                f64::from(u8::from(self.node.tablet().0 != 0)),
             ),
             (
                 "under_replicated",
@@ -136,7 +140,8 @@ impl Node {
             (
                 "lost_files",
                 "Files with entries that were taken back (stela lost list).",
-                crate::directory::lost_found::directory::count(&self.files).unwrap_or(0) as f64,
+                crate::directory::lost_found::directory::count(&self.node.files).unwrap_or(0)
+                    as f64,
             ),
             ("waiting_writes", "Writes that wait for their acknowledgement.", sums.waiting as f64),
             (
@@ -152,14 +157,16 @@ impl Node {
             (
                 "log_failing",
                 "1 for a few seconds after an append to the log has failed.",
-                f64::from(u8::from(now.0 < self.log_failing_until.load(Ordering::Relaxed))),
+                f64::from(u8::from(
+                    now.0 < self.node.resources.log_failing_until.load(Ordering::Relaxed),
+                )),
             ),
             ("rows", "The rows of all replicas.", sums.rows as f64),
             ("index_bytes", "The memory of all indexes.", sums.index as f64),
             (
                 "index_limit_bytes",
                 "The most that they may take; 0: no limit.",
-                self.config.max_memory as f64,
+                self.node.config.max_memory as f64,
             ),
             (
                 "data_bytes",
@@ -175,30 +182,30 @@ impl Node {
             (
                 "running_merges",
                 "Merges of runs that are in progress.",
-                self.merges.running.load(Ordering::Relaxed) as f64,
+                self.maintenance.merges.running.load(Ordering::Relaxed) as f64,
             ),
             (
                 "write_pause_ratio",
                 "The share of the time for which writes pause because flushes, merges or indexing are behind.",
-                self.backpressure.share(),
+                self.admission.backpressure.share(),
             ),
-            ("log_bytes", "The files of the log.", self.log.size().bytes as f64),
+            ("log_bytes", "The files of the log.", self.node.log.size().bytes as f64),
             ("disk_free_bytes", "The free space of the disk.", free as f64),
             ("disk_bytes", "The size of the disk.", size as f64),
             (
                 "refuses_for_memory",
                 "1 while puts are refused for lack of memory.",
-                flag(&self.memory_full),
+                flag(&self.node.resources.memory_full),
             ),
             (
                 "refuses_for_disk",
                 "1 while puts are refused for lack of disk space.",
-                flag(&self.disk_low),
+                flag(&self.node.resources.disk_low),
             ),
             (
                 "transfers",
                 "Snapshots that are being received from other tablets.",
-                self.transfers.running() as f64,
+                self.node.transfers.running() as f64,
             ),
             (
                 "sync_running_seconds",
@@ -208,13 +215,13 @@ impl Node {
         ] {
             text.gauge(&format!("stela_tablet_{name}"), help, value);
         }
-        let merged = self.merges.written_bytes.load(Ordering::Relaxed) as f64;
+        let merged = self.maintenance.merges.written_bytes.load(Ordering::Relaxed) as f64;
         text.counter(
             "stela_tablet_merged_bytes_total",
             "The size of the runs that merges have written.",
             merged,
         );
-        let rejections = self.quotas.lock().rejections;
+        let rejections = self.admission.quotas.lock().rejections;
         let help = "Puts rejected because their database has reached its storage quota.";
         text.counter(
             "stela_tablet_storage_quota_rejections_total",
@@ -223,9 +230,9 @@ impl Node {
         );
         let help = "Puts rejected because their database exceeds its write rate quota.";
         text.counter("stela_tablet_rate_quota_rejections_total", help, rejections.rate as f64);
-        let delays = self.delays.lock().clone();
+        let delays = self.utilization.delays.lock().clone();
         for (name, help, histogram) in [
-            ("sync", "How long syncs of the log took.", self.log.sync_times()),
+            ("sync", "How long syncs of the log took.", self.node.log.sync_times()),
             ("lock_wait", "Waits for the lock of a shard that another thread held.", sums.waits),
             ("lock_hold", "How long the lock of a shard was held.", sums.holds),
             ("task_delay", "How late the periodic tasks of the tablet ran.", delays),

@@ -10,6 +10,7 @@ pub(crate) mod metrics;
 mod read;
 pub(crate) mod read_latency;
 mod read_position;
+mod read_state;
 mod replica;
 mod requests;
 mod session;
@@ -25,7 +26,6 @@ use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::grpc_stream::{self, IncomingMessages};
 use stela_common::guard::{self, Role, SessionAuthorizer};
-use stela_common::metrics::MetricsText;
 use stela_proto::replication::replication_server::{Replication, ReplicationServer};
 use stela_proto::replication::{
     CompareReply, CompareRequest, FetchChunk, FetchRequest, ToFollower, ToLeader,
@@ -43,14 +43,16 @@ use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
 use self::read_position::leader_read_position;
 use crate::admission::waiters::{Caller, rejected_write_reply};
-use crate::admission::{Inbox, request};
+use crate::admission::{Admission, request};
+use crate::background::{Maintenance, Utilization};
 use crate::backup;
 use crate::directory::files::Files;
 use crate::nameserver::removal;
 use crate::node::Node;
-use crate::replication::{rebuild, stream};
-
-pub(crate) use self::large_reads::LargeKeys;
+use crate::replication::rebuild;
+use crate::replication::stream::{self, Streams};
+use crate::service::read_state::Reads;
+use crate::standby::Standby;
 
 /// The maximum size of a client message: one request plus others batched with it.
 const MAX_REQUEST_BYTES: usize = limits::REQUEST + (5 << 20);
@@ -84,13 +86,14 @@ fn account(extensions: &tonic::Extensions) -> Account {
 
 /// Waits for new rows, and checks again that the caller may read them when they arrive.
 async fn watch_rows(
-    node: &Arc<Node>,
+    reads: &Arc<Reads>,
     caller: Option<&guard::Caller>,
     request: pb::ChangesRequest,
     account: &Account,
 ) -> pb::ChangesReply {
+    let node = &reads.node;
     let target = request.target();
-    let reply = changes::serve_changes(node, request, account).await;
+    let reply = changes::serve_changes(reads, request, account).await;
     match authorize_table(node, caller, target, Role::Reader) {
         Ok(()) => reply,
         Err(refusal) => pb::ChangesRequest::reply(Err(refusal), ReplyMetadata::default()),
@@ -101,7 +104,12 @@ async fn watch_rows(
 #[derive(Clone)]
 pub struct Service {
     node: Arc<Node>,
-    inbox: Arc<Inbox>,
+    admission: Arc<Admission>,
+    maintenance: Arc<Maintenance>,
+    utilization: Arc<Utilization>,
+    streams: Arc<Streams>,
+    standby: Arc<Standby>,
+    reads: Arc<Reads>,
     parked: Arc<Semaphore>,
     watching: Arc<Semaphore>,
     lost_snapshot: Arc<lost::OpenSnapshot>,
@@ -110,20 +118,32 @@ pub struct Service {
 impl Service {
     /// Checks whether this tablet's replicas are in sync and it is not stopping.
     pub(crate) fn readiness(&self) -> Result<(), crate::node::lifecycle::NotReady> {
-        self.node.lifecycle.readiness()
+        self.node.cluster.lifecycle.readiness()
     }
 
     pub(crate) fn credential_problem(&self) -> Option<String> {
-        self.node.lifecycle.credential_problem()
+        self.node.cluster.lifecycle.credential_problem()
     }
 
-    /// Serves `node`, whose writes go through `inbox`.
+    /// Creates the services, which pass each call to one of these parts.
     #[must_use]
-    pub fn new(node: Arc<Node>, inbox: Arc<Inbox>) -> Self {
+    pub fn new(
+        node: Arc<Node>,
+        admission: Arc<Admission>,
+        maintenance: Arc<Maintenance>,
+        utilization: Arc<Utilization>,
+        streams: Arc<Streams>,
+        standby: Arc<Standby>,
+    ) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Self {
+            reads: Arc::new(Reads::new(node.clone())),
             node,
-            inbox,
+            admission,
+            maintenance,
+            utilization,
+            streams,
+            standby,
             parked: semaphore(MAX_PARKED_READS),
             watching: semaphore(MAX_WATCHERS),
             lost_snapshot: Arc::default(),
@@ -150,8 +170,8 @@ impl Service {
         let (head, body) = request.into_parts();
         let rights = head.extensions.get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
         let answers = session::serve(
-            self.node.clone(),
-            self.inbox.clone(),
+            self.reads.clone(),
+            self.admission.clone(),
             rights,
             account(&head.extensions),
             head.headers.contains_key(stela_proto::PROGRESS_HEADER),
@@ -166,11 +186,6 @@ impl Service {
         ReplicationServer::new(self.clone())
             .max_decoding_message_size(stream::MAX_PEER_MESSAGE_BYTES)
             .max_encoding_message_size(stream::MAX_PEER_MESSAGE_BYTES)
-    }
-
-    /// Appends the tablet's metrics to `text`.
-    pub(crate) fn metrics(&self, text: &mut MetricsText) {
-        self.node.metrics(text);
     }
 
     /// Runs disk I/O on a blocking thread.
@@ -195,15 +210,15 @@ impl Service {
         let account = account(request.extensions());
         let (request, since, started) = (request.into_inner(), Millis::now(), Instant::now());
         let served =
-            read::try_serve_read(&self.node, &request, since, &account, MAX_SMALL_REPLY_BYTES);
+            read::try_serve_read(&self.reads, &request, since, &account, MAX_SMALL_REPLY_BYTES);
         let reply = match served {
             Ok(reply) => reply,
             Err(_) => match self.parked.try_acquire_many(request.weight()) {
-                Ok(_permit) => read::serve_read(&self.node, &request, since, &account).await,
+                Ok(_permit) => read::serve_read(&self.reads, &request, since, &account).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), ReplyMetadata::default()),
             },
         };
-        self.node.reads.add(R::KIND, started.elapsed(), 1);
+        self.reads.latencies.add(R::KIND, started.elapsed(), 1);
         Ok(Response::new(reply))
     }
 
@@ -220,7 +235,7 @@ impl Service {
         }
         let request = message;
         let (sender, receiver) = oneshot::channel();
-        crate::write::submit(&self.node, &self.inbox, request, Caller::Unary(sender));
+        crate::write::submit(&self.node, &self.admission, request, Caller::Unary(sender));
         receiver
             .await
             .map(Response::new)
@@ -290,14 +305,14 @@ impl Tablet for Service {
         &self,
         request: Request<pb::MakeSnapshotRequest>,
     ) -> Result<Response<pb::MakeSnapshotReply>, Status> {
-        Ok(Response::new(snapshot::make(&self.node, request.into_inner()).await))
+        Ok(Response::new(snapshot::make(&self.maintenance, request.into_inner()).await))
     }
 
     async fn merge_runs(
         &self,
         request: Request<pb::ReplicaRequest>,
     ) -> Result<Response<pb::MergeRunsReply>, Status> {
-        Ok(Response::new(snapshot::merge_runs(&self.node, request.into_inner()).await))
+        Ok(Response::new(snapshot::merge_runs(&self.maintenance, request.into_inner()).await))
     }
 
     async fn pause_snapshot(
@@ -325,7 +340,7 @@ impl Tablet for Service {
         &self,
         request: Request<pb::FillIndexRequest>,
     ) -> Result<Response<pb::ReplicaReply>, Status> {
-        let filled = backfill::fill(&self.node, request.into_inner()).await;
+        let filled = backfill::fill(&self.reads, request.into_inner()).await;
         Ok(Response::new(replica::reply(filled)))
     }
 
@@ -357,7 +372,7 @@ impl Tablet for Service {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return Ok(Response::new(reply));
         };
-        Ok(Response::new(watch_rows(&self.node, caller, request, &account(&extensions)).await))
+        Ok(Response::new(watch_rows(&self.reads, caller, request, &account(&extensions)).await))
     }
 
     async fn backup(
@@ -365,15 +380,15 @@ impl Tablet for Service {
         request: Request<pb::BackupRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::BackupReply>>, Status> {
         let request = request.into_inner();
-        let position = leader_read_position(self.node.clone(), request.target.unwrap_or_default());
-        Ok(Response::new(backup::save(self.node.clone(), request, position)))
+        let position = leader_read_position(self.reads.clone(), request.target.unwrap_or_default());
+        Ok(Response::new(backup::save(self.maintenance.clone(), request, position)))
     }
 
     async fn restore(
         &self,
         request: Request<pb::RestoreRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::RestoreReply>>, Status> {
-        Ok(Response::new(backup::restore(self.node.clone(), request.into_inner())))
+        Ok(Response::new(backup::restore(self.maintenance.clone(), request.into_inner())))
     }
 
     async fn verify_standby(
@@ -381,7 +396,7 @@ impl Tablet for Service {
         request: Request<pb::ReplicaRequest>,
     ) -> Result<Response<pb::VerifyStandbyReply>, Status> {
         let pb::ReplicaRequest { tid, pid, .. } = request.into_inner();
-        Ok(Response::new(crate::standby::verify(&self.node, PartitionKey::new(tid, pid)).await))
+        Ok(Response::new(crate::standby::verify(&self.standby, PartitionKey::new(tid, pid)).await))
     }
 
     async fn table_schema(
@@ -419,7 +434,7 @@ impl Tablet for Service {
         Ok(Response::new(pb::IdentityReply {
             cluster: self.node.config.cluster.clone(),
             tablet: self.node.tablet().0,
-            incarnation: self.node.incarnation.0,
+            incarnation: self.node.cluster.incarnation.0,
             endpoint: self.node.config.endpoint.clone(),
             nameservers: self.node.nameservers(),
             cluster_id: self.node.config.guard.cluster_id(),
@@ -463,7 +478,7 @@ impl Replication for Service {
         &self,
         request: Request<Streaming<ToFollower>>,
     ) -> Result<Response<tonic::codegen::BoxStream<ToLeader>>, Status> {
-        let answers = stream::serve(self.node.clone(), request.into_inner()).await?;
+        let answers = stream::serve(self.streams.clone(), request.into_inner()).await?;
         Ok(Response::new(boxed(answers)))
     }
 
@@ -471,7 +486,7 @@ impl Replication for Service {
         &self,
         request: Request<FetchRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<FetchChunk>>, Status> {
-        let chunks = rebuild::serve(self.node.clone(), request.into_inner()).await?;
+        let chunks = rebuild::serve(self.maintenance.clone(), request.into_inner()).await?;
         Ok(Response::new(boxed(chunks)))
     }
 

@@ -30,6 +30,7 @@ use super::read_latency::ReadKind;
 use crate::node::workers::WorkerPermit;
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
+use crate::service::read_state::Reads;
 use crate::write::code_of;
 
 /// How long a read waits for a read permit, or for the leader to start serving.
@@ -167,16 +168,17 @@ enum ReadStep<R: Read> {
 /// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
 /// account has capacity, and the caller must charge it before its next `await`.
 pub(super) async fn serve_read<R: Read>(
-    node: &Arc<Node>,
+    reads: &Arc<Reads>,
     request: &R,
     since: Millis,
     account: &Account,
 ) -> R::Reply {
+    let node = &reads.node;
     let deadline = tokio::time::Instant::now() + PERMIT_WAIT_TIMEOUT;
     let large_account = account.for_large_reads();
     let reservation = Arc::new(large_account.reservation(Stage::Storage));
     let mut is_bulky = false;
-    let mut is_large = is_known_to_be_large(node, request, since);
+    let mut is_large = is_known_to_be_large(reads, request, since);
     loop {
         let has_reserved = reservation.bytes() > 0;
         if is_large || is_bulky || has_reserved {
@@ -207,8 +209,9 @@ pub(super) async fn serve_read<R: Read>(
             }
 
             // Many reads can be on other threads at a time, so they are charged in advance.
-            let is_deferred =
-                is_long || request.is_long() || node.exceeds_page_cache.load(Ordering::Relaxed);
+            let is_deferred = is_long
+                || request.is_long()
+                || node.resources.exceeds_page_cache.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
             let work = |found, node: Arc<Node>| {
                 let memory =
@@ -220,7 +223,7 @@ pub(super) async fn serve_read<R: Read>(
                 None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
                 None if is_large => Ok(R::read(found, &node.log, &Unmetered)),
                 None => {
-                    let read = read_within(node, request, found, MAX_SMALL_REPLY_BYTES);
+                    let read = read_within(reads, request, found, MAX_SMALL_REPLY_BYTES);
                     if matches!(read, Err(ReadFailure::NeedsMemory(_))) {
                         is_large = true;
                         continue;
@@ -256,22 +259,22 @@ pub(super) async fn serve_read<R: Read>(
     }
 }
 
-fn is_known_to_be_large<R: Read>(node: &Node, request: &R, now: Millis) -> bool {
-    let is_large_key = |key| node.large_keys.contains(request.target(), key, now);
+fn is_known_to_be_large<R: Read>(reads: &Reads, request: &R, now: Millis) -> bool {
+    let is_large_key = |key| reads.large_keys.contains(request.target(), key, now);
     R::IS_LARGE || request.key().is_some_and(is_large_key)
 }
 
 /// Reads the rows on this thread. Fails with [`ReadFailure::NeedsMemory`] as soon as the reply exceeds the limit.
 fn read_within<R: Read>(
-    node: &Node,
+    reads: &Reads,
     request: &R,
     found: R::Found,
     max_reply_bytes: usize,
 ) -> Result<(R::Reply, usize), ReadFailure> {
     let allowance = SmallRead::new(max_reply_bytes);
-    let read = R::read(found, &node.log, &allowance);
+    let read = R::read(found, &reads.node.log, &allowance);
     if let Some(key) = request.key().filter(|_| allowance.has_found_large_value()) {
-        node.large_keys.insert(request.target(), key, Millis::now());
+        reads.large_keys.insert(request.target(), key, Millis::now());
     }
     read
 }
@@ -280,7 +283,8 @@ fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     let key = key_of(request.target());
     let is_short = || {
         let (view, start, end) = request.extent(node.shard(key).partitions.get(&key)?)?;
-        let may_block = view.has_runs() && node.exceeds_page_cache.load(Ordering::Relaxed);
+        let may_block =
+            view.has_runs() && node.resources.exceeds_page_cache.load(Ordering::Relaxed);
         Some(!may_block && view.count_between(start, end).ok()? <= SHORT_QUERY_ROWS)
     };
     request.is_long() && is_short() != Some(true)
@@ -296,22 +300,24 @@ pub(super) enum NotServed {
 
 /// Serves a read that arrived at `since` immediately, if its reply has at most `max_reply_bytes`, which must be small.
 pub(super) fn try_serve_read<R: Read>(
-    node: &Node,
+    reads: &Reads,
     request: &R,
     since: Millis,
     account: &Account,
     max_reply_bytes: usize,
 ) -> Result<R::Reply, NotServed> {
-    if request.is_long() || !account.has_capacity(0) || is_known_to_be_large(node, request, since) {
+    let node = &reads.node;
+    if request.is_long() || !account.has_capacity(0) || is_known_to_be_large(reads, request, since)
+    {
         return Err(NotServed::Deferred);
     }
 
     let mut step = locate_rows(node, request, since);
     if let ReadStep::Read(found, epoch, about) = step {
-        if node.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
+        if node.resources.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
             return Err(NotServed::Deferred);
         }
-        let read = read_within(node, request, found, max_reply_bytes);
+        let read = read_within(reads, request, found, max_reply_bytes);
         step = confirm_read::<R>(node, request, since, read, epoch, about);
     }
 
@@ -363,7 +369,7 @@ fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> 
         let parked = p.parked.clone().notified_owned();
         return ReadStep::Park(parked, loading.refusal(), about(p, true));
     }
-    if node.sites.awaits_first_copy(p, key.pid) {
+    if node.cluster.sites.awaits_first_copy(p, key.pid) {
         let text = "table is loading: the partition has not received its first copy from the other cluster";
         return ReadStep::Answer(R::reply(
             Err(Refusal::new(Code::TableLoading, text)),

@@ -14,16 +14,17 @@ use super::read::{self, Read, ReplyMetadata};
 use super::read_latency::ReadKind;
 use crate::node::Node;
 use crate::replica::LocalReplica;
+use crate::service::read_state::Reads;
 
 /// A request for the read position. It may refer to a dropped table.
 struct ReadPositionRequest(pb::Target);
 
 /// Returns the last visible offset, and the number of unclean elections so far.
-pub(crate) async fn leader_read_position(
-    node: Arc<Node>,
+pub(super) async fn leader_read_position(
+    reads: Arc<Reads>,
     target: pb::Target,
 ) -> Result<ReadPosition, Refusal> {
-    read::serve_read(&node, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
+    read::serve_read(&reads, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
 }
 
 impl Read for ReadPositionRequest {

@@ -414,7 +414,10 @@ impl Read for pb::AggregateRequest {
             key: self.key.as_deref(),
             start: self.start,
             end: self.end,
-            concurrent_writes: node.recent_writes.are_expected(node.log.end(), Instant::now()),
+            concurrent_writes: node
+                .resources
+                .recent_writes
+                .are_expected(node.log.end(), Instant::now()),
             cursor: &self.cursor,
         };
         let found = p.store.view_query(self.index, query, asked, node.time.now())?;

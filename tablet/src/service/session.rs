@@ -25,11 +25,12 @@ use super::large_reads::MAX_SMALL_REPLY_BYTES;
 use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
 use super::read_latency::{READ_KIND_COUNT, ReadKind};
 use super::{MAX_WATCHERS, watch_rows};
-use crate::admission::Inbox;
+use crate::admission::Admission;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::request::Request;
 use crate::admission::waiters::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
+use crate::service::read_state::Reads;
 use crate::write::submit;
 
 /// The memory that a waiting read takes besides its request.
@@ -45,8 +46,8 @@ const MAX_PARKED_SESSION_READS: usize = 1024;
 
 /// Serves one session until the client or the node ends it.
 pub(super) fn serve(
-    node: Arc<Node>,
-    inbox: Arc<Inbox>,
+    reads: Arc<Reads>,
+    admission: Arc<Admission>,
     mut rights: Option<SessionAuthorizer>,
     account: Account,
     reports_progress: bool,
@@ -85,7 +86,7 @@ pub(super) fn serve(
             let message = tokio::select! {
                 // On the bulk threads, the session must not poll the timer of a runtime that has stopped.
                 biased;
-                () = node.stop.cancelled() => break,
+                () = reads.node.stop.cancelled() => break,
                 () = &mut revoked => {
                     // The client may reconnect with other credentials.
                     let _ = end.send(Status::unauthenticated("the session has ended: log in again"));
@@ -118,11 +119,11 @@ pub(super) fn serve(
                         }
                         let refused = rights
                             .as_mut()
-                            .and_then(|r| authorize_call(&node, r, started, &call).err());
+                            .and_then(|r| authorize_call(&reads.node, r, started, &call).err());
                         match refused {
                             None => {
-                                let reads = SessionReadContext {
-                                    node: &node,
+                                let context = SessionReadContext {
+                                    reads: &reads,
                                     queue: &queue,
                                     parked: &parked,
                                     watching: &watching,
@@ -135,7 +136,7 @@ pub(super) fn serve(
                                     id: call.id,
                                     max_reply_bytes: call.max_reply_bytes,
                                 };
-                                let read = serve_call(reads, &inbox, caller.as_ref(), call);
+                                let read = serve_call(context, &admission, caller.as_ref(), call);
                                 read.into_iter().for_each(|kind| counts[kind as usize] += 1);
                             }
                             Some(refusal) => reject_call(&queue, call, refusal),
@@ -145,7 +146,7 @@ pub(super) fn serve(
                     // These reads are too short to time individually, so record the average.
                     let all: u32 = counts.iter().sum();
                     if all > 0 {
-                        node.reads.add_all(counts, started.elapsed() / all);
+                        reads.latencies.add_all(counts, started.elapsed() / all);
                     }
                 }
                 Ok(None) => break,
@@ -224,28 +225,29 @@ fn reject_call(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
 
 /// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
 fn serve_call(
-    reads: SessionReadContext<'_>,
-    inbox: &Inbox,
+    context: SessionReadContext<'_>,
+    admission: &Admission,
     caller: Option<&guard::Caller>,
     call: pb::Call,
 ) -> Option<ReadKind> {
-    let SessionReadContext { node, queue, id, .. } = reads;
+    let SessionReadContext { reads, queue, id, .. } = context;
+    let node = &reads.node;
     match call.kind {
         Some(call::Kind::Put(r)) => {
-            submit(node, inbox, Request::Put(r), Caller::Session(queue.clone(), id))
+            submit(node, admission, Request::Put(r), Caller::Session(queue.clone(), id))
         }
         Some(call::Kind::PutIfNewest(r)) => {
-            submit(node, inbox, r.into(), Caller::Session(queue.clone(), id))
+            submit(node, admission, r.into(), Caller::Session(queue.clone(), id))
         }
         Some(call::Kind::Delete(r)) => {
-            submit(node, inbox, Request::Delete(r), Caller::Session(queue.clone(), id))
+            submit(node, admission, Request::Delete(r), Caller::Session(queue.clone(), id))
         }
-        Some(call::Kind::Get(r)) => return reads.serve(r),
-        Some(call::Kind::Scan(r)) => return reads.serve(r),
-        Some(call::Kind::Count(r)) => return reads.serve(r),
-        Some(call::Kind::Traverse(r)) => return reads.serve(r),
-        Some(call::Kind::Aggregate(r)) => return reads.serve(r),
-        Some(call::Kind::Changes(r)) => reads.wait_for_rows(caller.cloned(), r),
+        Some(call::Kind::Get(r)) => return context.serve(r),
+        Some(call::Kind::Scan(r)) => return context.serve(r),
+        Some(call::Kind::Count(r)) => return context.serve(r),
+        Some(call::Kind::Traverse(r)) => return context.serve(r),
+        Some(call::Kind::Aggregate(r)) => return context.serve(r),
+        Some(call::Kind::Changes(r)) => context.wait_for_rows(caller.cloned(), r),
         None => Caller::Session(queue.clone(), id).answer(&rejected_write_reply(
             &Code::Malformed.into(),
             "",
@@ -257,7 +259,7 @@ fn serve_call(
 
 /// The context for serving one read of a session.
 struct SessionReadContext<'a> {
-    node: &'a Arc<Node>,
+    reads: &'a Arc<Reads>,
     queue: &'a BatchQueue<Answers>,
     parked: &'a Arc<Semaphore>,
     watching: &'a Arc<Semaphore>,
@@ -282,7 +284,7 @@ impl SessionReadContext<'_> {
             Ok(allowed @ 1..MAX_SMALL_REPLY_BYTES) => allowed,
             _ => MAX_SMALL_REPLY_BYTES,
         };
-        match read::try_serve_read(self.node, &request, since, self.account, limit) {
+        match read::try_serve_read(self.reads, &request, since, self.account, limit) {
             Ok(reply) => {
                 answer_within::<R>(self.queue, id, max_reply_bytes, reply);
                 return Some(R::KIND);
@@ -301,15 +303,15 @@ impl SessionReadContext<'_> {
             answer_read::<R>(self.queue, id, reply);
             return None;
         };
-        let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
+        let (reads, queue, started) = (self.reads.clone(), self.queue.clone(), Instant::now());
         let account = self.account.clone();
         let (request, charge) = detach_from_frame(request, self.waiting_account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = read::serve_read(&node, &request, since, &account) => {
-                    node.reads.add(R::KIND, started.elapsed(), 1);
+                reply = read::serve_read(&reads, &request, since, &account) => {
+                    reads.latencies.add(R::KIND, started.elapsed(), 1);
                     answer_within::<R>(&queue, id, max_reply_bytes, reply);
                 }
             }
@@ -326,13 +328,14 @@ impl SessionReadContext<'_> {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
-        let (node, queue, account) = (self.node.clone(), self.queue.clone(), self.account.clone());
+        let (reads, queue, account) =
+            (self.reads.clone(), self.queue.clone(), self.account.clone());
         let (request, charge) = detach_from_frame(request, self.waiting_account);
         self.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = watch_rows(&node, caller.as_ref(), request, &account) => {
+                reply = watch_rows(&reads, caller.as_ref(), request, &account) => {
                     answer_within::<pb::ChangesRequest>(&queue, id, max_reply_bytes, reply);
                 }
             }

@@ -12,6 +12,7 @@ use stela_types::wire;
 use tokio::time::Instant;
 
 use super::replica::{find, reply};
+use crate::background::Maintenance;
 use crate::node::Node;
 
 /// The default and maximum time to wait for a follower.
@@ -19,11 +20,11 @@ const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn make(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     request: pb::MakeSnapshotRequest,
 ) -> pb::MakeSnapshotReply {
     let key = PartitionKey::new(request.tid, request.pid);
-    let (status, offset) = match node.make_snapshot(key).await {
+    let (status, offset) = match maintenance.make_snapshot(key).await {
         Ok(offset) => (wire::ok(), offset.0),
         Err(refusal) => (wire::refused(&refusal), 0),
     };
@@ -31,13 +32,13 @@ pub(super) async fn make(
 }
 
 pub(super) async fn merge_runs(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     request: pb::ReplicaRequest,
 ) -> pb::MergeRunsReply {
     let key = PartitionKey::new(request.tid, request.pid);
-    let before = node.run_totals(key);
-    let merged = node.merge_now(key).await;
-    let after = node.run_totals(key);
+    let before = maintenance.run_totals(key);
+    let merged = maintenance.merge_now(key).await;
+    let after = maintenance.run_totals(key);
 
     pb::MergeRunsReply {
         status: merged.map_or_else(|refusal| wire::refused(&refusal), |()| wire::ok()),
@@ -104,7 +105,7 @@ fn follower_progress(
     let at = |(id, address): (&TabletId, &crate::node::Address)| {
         (address.endpoint == endpoint).then_some(*id)
     };
-    let peer = node.addresses.read().iter().find_map(at);
+    let peer = node.cluster.addresses.read().iter().find_map(at);
     let mut shard = node.shard(key);
     let p = find(&mut shard, key)?;
     if !p.core.leads() {

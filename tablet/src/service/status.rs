@@ -55,7 +55,8 @@ fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
 /// loads an empty replica must not wait for data that will never come.
 fn is_initial_sync_pending(node: &Node, p: &LocalReplica) -> bool {
     let is_led = p.core.view().is_some_and(|view| {
-        let leader = node.addresses.read().get(&view.leader).map(|address| address.incarnation);
+        let leader =
+            node.cluster.addresses.read().get(&view.leader).map(|address| address.incarnation);
         leader == Some(view.leader_incarnation)
     });
     is_led && p.awaits_initial_sync(node.tablet())
@@ -105,7 +106,7 @@ pub(super) fn followers(node: &Node, request: &pb::GetFollowerRequest) -> pb::Ge
         .core
         .followers()
         .filter_map(|follower| {
-            let endpoint = node.addresses.read().get(&follower.tablet)?.endpoint.clone();
+            let endpoint = node.cluster.addresses.read().get(&follower.tablet)?.endpoint.clone();
             Some(pb::FollowerRow { endpoint, offset: follower.acked.0 })
         })
         .collect();

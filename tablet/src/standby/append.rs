@@ -26,6 +26,7 @@ use super::reset::{self, Goal};
 use super::source::ttl_hash;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
+use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// The delay after a failed request.
@@ -52,8 +53,8 @@ pub(super) fn with_leader<T>(
 ) -> Option<T> {
     node.with_shard(key, |ShardContext { shard, work: pending, .. }| {
         let replica = shard.partitions.get_mut(&key)?;
-        let mut leader =
-            Leader::new(node, replica, key, node.sites.role()?).filter(Leader::is_copying)?;
+        let mut leader = Leader::new(node, replica, key, node.cluster.sites.role()?)
+            .filter(Leader::is_copying)?;
         Some(work(&mut leader, pending))
     })
 }
@@ -68,12 +69,13 @@ pub(super) fn record_problem(node: &Node, key: PartitionKey, problem: String) {
 
 /// Handles the reply of the tablet at `endpoint`. Returns whether more entries can be fetched immediately.
 pub(super) async fn accept(
-    node: &Arc<Node>,
+    standby: &Arc<Standby>,
     key: PartitionKey,
     endpoint: &str,
     data: pb::PartitionData,
 ) -> bool {
-    try_accept(node, key, endpoint, data).await.unwrap_or_else(|refusal| {
+    let node = &standby.node;
+    try_accept(standby, key, endpoint, data).await.unwrap_or_else(|refusal| {
         // The primary's leader may be about to commit its marker, which a switchover waits for.
         if refusal.code != Code::NotServing {
             record_problem(node, key, refusal.text);
@@ -83,11 +85,12 @@ pub(super) async fn accept(
 }
 
 async fn try_accept(
-    node: &Arc<Node>,
+    standby: &Arc<Standby>,
     key: PartitionKey,
     endpoint: &str,
     data: pb::PartitionData,
 ) -> Result<bool, Refusal> {
+    let node = &standby.node;
     let offer = data.offer.as_ref().ok_or(Malformed("offer"))?;
     if let Offer::Error(status) = offer {
         return wire::outcome(Some(status)).map(|()| false);
@@ -107,7 +110,7 @@ async fn try_accept(
     match next.transpose()? {
         Some(Next::Append) => {}
         Some(Next::Reset(goal)) => {
-            reset::start(node, key, goal);
+            reset::start(standby, key, goal);
             return Ok(false);
         }
         Some(Next::Wait) | None => return Ok(false),
@@ -173,7 +176,7 @@ fn decide(
 
     match *offer {
         Offer::Error(_) | Offer::NeedsAllMarkers(_) => Next::Wait,
-        _ if leader.is_paused(&node.sites.sources()) => Next::Wait,
+        _ if leader.is_paused(&node.cluster.sites.sources()) => Next::Wait,
         _ if leader.view.compare(&log, source) == Comparison::ReplaceAfter(Offset(0)) => {
             copy(source.last())
         }
@@ -235,9 +238,9 @@ fn check_capacity(
         table.columns.len() < data.columns as usize || table.indexes.len() < data.indexes as usize;
     if lacks_fields || data.ttl_hash.is_some_and(|hash| hash != ttl_hash(table)) {
         Err(Refusal::new(Code::StaleTable, "waiting for the table's new definition"))
-    } else if node.disk_low.load(Ordering::Relaxed) {
+    } else if node.resources.disk_low.load(Ordering::Relaxed) {
         Err(Code::DiskFull.into())
-    } else if node.is_out_of_memory(table.tid) {
+    } else if node.resources.is_out_of_memory(table.tid) {
         Err(Code::MemoryFull.into())
     } else {
         Ok(())

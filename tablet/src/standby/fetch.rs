@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::append::{self, RETRY_DELAY, with_leader};
 use super::compression::{MAX_MESSAGE_BYTES, decompress};
+use crate::admission::Admission;
 use crate::node::Node;
+use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// The minimum time between two requests while the standby keeps up. Batching saves CPU time on both sides.
@@ -37,18 +39,20 @@ pub(super) fn connect(node: &Node, endpoint: &str) -> Result<SourceClient<Channe
 }
 
 /// Fetches from the tablet at `endpoint` until the task is aborted.
-pub(super) async fn run(node: Arc<Node>, endpoint: String) {
-    let (mut client, mut last_error) = (connect(&node, &endpoint), None);
+pub(super) async fn run(standby: Arc<Standby>, admission: Arc<Admission>, endpoint: String) {
+    let node = &standby.node;
+    let (mut client, mut last_error) = (connect(node, &endpoint), None);
     loop {
-        node.backpressure.wait(&node.stop).await;
+        admission.backpressure.wait(&node.stop).await;
         let next_poll = Instant::now() + POLL_INTERVAL;
         let (keys, partitions): (Vec<_>, Vec<_>) =
-            due_requests(&node, &endpoint).into_iter().unzip();
+            due_requests(node, &endpoint).into_iter().unzip();
         if keys.is_empty() {
             sleep_until(next_poll).await;
             continue;
         }
-        let request = pb::FetchRequest { caller: node.sites.caller(node.level()), partitions };
+        let request =
+            pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
         let fetched = match &mut client {
             Ok(client) => fetch(client, request)
                 .await
@@ -60,7 +64,7 @@ pub(super) async fn run(node: Arc<Node>, endpoint: String) {
                 last_error = None;
                 let mut is_behind = false;
                 for (key, data) in keys.into_iter().zip(fetched.partitions) {
-                    is_behind |= append::accept(&node, key, &endpoint, data).await;
+                    is_behind |= append::accept(&standby, key, &endpoint, data).await;
                 }
                 if !is_behind {
                     sleep_until(next_poll).await;
@@ -68,7 +72,7 @@ pub(super) async fn run(node: Arc<Node>, endpoint: String) {
             }
             Err(error) => {
                 keys.into_iter()
-                    .for_each(|key| append::record_problem(&node, key, error.to_string()));
+                    .for_each(|key| append::record_problem(node, key, error.to_string()));
                 if last_error.replace(error.clone()).as_ref() != Some(&error) {
                     tracing::warn!(%error, "cannot fetch from the primary; will retry");
                 }
@@ -102,7 +106,7 @@ pub(super) async fn fetch_history(
         history_only: true,
     });
     let partitions = vec![partition.ok_or(Code::NotServing)?];
-    let request = pb::FetchRequest { caller: node.sites.caller(node.level()), partitions };
+    let request = pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
 
     let unreachable = |error: RemoteError| Refusal::new(Code::RpcFailed, error.to_string());
     let mut client = connect(node, endpoint).map_err(unreachable)?;
@@ -120,8 +124,8 @@ pub(super) async fn fetch_history(
 /// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the first
 /// ones may use up the reply.
 fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
-    let Some(role) = node.sites.standby_role() else { return Vec::new() };
-    let (sources, now, mut requests) = (node.sites.sources(), Millis::now(), Vec::new());
+    let Some(role) = node.cluster.sites.standby_role() else { return Vec::new() };
+    let (sources, now, mut requests) = (node.cluster.sites.sources(), Millis::now(), Vec::new());
     for mut shard in node.shards() {
         for (key, replica) in &mut shard.partitions {
             let Some(leader) = Leader::new(node, replica, *key, role) else { continue };

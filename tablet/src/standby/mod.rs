@@ -18,7 +18,10 @@ mod released;
 mod repair;
 mod reset;
 mod source;
+mod state;
 mod verify;
+
+pub(crate) use self::state::Standby;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +29,7 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::admission::Admission;
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
@@ -39,7 +43,8 @@ pub(crate) use self::verify::verify;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs one fetcher for each of the primary's tablets, and reports the progress, until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(standby: Arc<Standby>, admission: Arc<Admission>) {
+    let node = &standby.node;
     let mut tasks = JoinSet::new();
     let mut fetchers: BTreeMap<String, AbortHandle> = BTreeMap::new();
     let mut reporter = progress::Reporter::default();
@@ -48,9 +53,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
-        node.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
-        release_after_demotion(&node);
-        let sources = node.sites.sources();
+        node.cluster.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
+        release_after_demotion(node);
+        let sources = node.cluster.sites.sources();
         fetchers.retain(|endpoint, fetcher| {
             let is_needed = sources.endpoints.contains(endpoint);
             if !is_needed {
@@ -60,18 +65,19 @@ pub(crate) async fn run(node: Arc<Node>) {
         });
         while tasks.try_join_next().is_some() {}
         for endpoint in &sources.endpoints {
-            let start = || tasks.spawn(fetch::run(node.clone(), endpoint.clone()));
+            let start =
+                || tasks.spawn(fetch::run(standby.clone(), admission.clone(), endpoint.clone()));
             fetchers.entry(endpoint.clone()).or_insert_with(start);
         }
-        reporter.report(&node);
+        reporter.report(&standby);
     }
 }
 
 /// On a standby, releases the log once no replica ends with writes that this cluster has accepted as the primary. Until
 /// then, the log tells exactly which writes the new primary lacks.
 fn release_after_demotion(node: &Node) {
-    let Some(role) = node.sites.standby_role() else { return };
-    if node.sites.needed_log_position().is_none() {
+    let Some(role) = node.cluster.sites.standby_role() else { return };
+    if node.cluster.sites.needed_log_position().is_none() {
         return;
     }
 
@@ -82,6 +88,6 @@ fn release_after_demotion(node: &Node) {
             || last.is_some_and(|(_, marker)| marker.generation.primary == role.cluster())
     };
     if !node.shards().any(|shard| shard.partitions.values().any(may_have_own_writes)) {
-        node.sites.release_log();
+        node.cluster.sites.release_log();
     }
 }

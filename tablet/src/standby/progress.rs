@@ -6,8 +6,8 @@ use stela_proto::heartbeat as pb;
 
 use super::repair;
 use super::reset::{self, Goal};
-use crate::node::Node;
 use crate::replica::remote_state::Reset;
+use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// Collects the reports, and triggers a heartbeat when the nameserver is waiting for one of them.
@@ -18,9 +18,10 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn report(&mut self, node: &Arc<Node>) {
-        let Some(role) = node.sites.copying_role() else { return self.awaited = (0, 0) };
-        let sources = node.sites.sources();
+    pub(super) fn report(&mut self, standby: &Arc<Standby>) {
+        let node = &standby.node;
+        let Some(role) = node.cluster.sites.copying_role() else { return self.awaited = (0, 0) };
+        let sources = node.cluster.sites.sources();
         let mut partitions = Vec::new();
         let mut goals = Vec::new();
         for mut shard in node.shards() {
@@ -34,16 +35,16 @@ impl Reporter {
                 partitions.push(report(&leader));
             }
         }
-        goals.into_iter().for_each(|(key, goal)| reset::start(node, key, goal));
+        goals.into_iter().for_each(|(key, goal)| reset::start(standby, key, goal));
 
         let count = |is_awaited: fn(&&pb::StandbyReport) -> bool| {
             partitions.iter().filter(is_awaited).count()
         };
         let awaited = (count(|report| report.sealed), count(|report| report.wants_reset));
         let generation = Some(role.generation().into());
-        *node.sites.reports.lock() = Some(pb::StandbyReports { generation, partitions });
+        *standby.reports.lock() = Some(pb::StandbyReports { generation, partitions });
         if std::mem::replace(&mut self.awaited, awaited) != awaited {
-            node.report.notify_one();
+            node.signals.report.notify_one();
         }
     }
 }

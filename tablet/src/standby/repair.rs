@@ -17,7 +17,10 @@ pub(super) fn pending_goal(node: &Node, leader: &Leader<'_>) -> Option<Goal> {
     if leader.view.role.mode() == Mode::Standby || leader.repair.is_none() {
         return None;
     }
-    node.sites.source_of(leader.stream, leader.key.pid).map(|endpoint| Goal::Repair { endpoint })
+    node.cluster
+        .sites
+        .source_of(leader.stream, leader.key.pid)
+        .map(|endpoint| Goal::Repair { endpoint })
 }
 
 /// Returns the history of the standby's leader at `endpoint`, or finishes the repair if there is nothing to copy.

@@ -34,6 +34,7 @@ use super::append::{record_problem, with_leader};
 use super::compression::decompress;
 use super::fetch::connect;
 use super::repair;
+use crate::background::Maintenance;
 use crate::background::lost_found::PeerLog;
 use crate::background::snapshot::SnapshotError;
 use crate::node::{Node, ShardContext};
@@ -42,6 +43,7 @@ use crate::replica::remote_state::Reset;
 use crate::replication::rebuild::{
     self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
 };
+use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
@@ -75,19 +77,21 @@ struct Grant {
 }
 
 /// Starts a reset in the background, unless one is running.
-pub(super) fn start(node: &Arc<Node>, key: PartitionKey, goal: Goal) {
+pub(super) fn start(standby: &Arc<Standby>, key: PartitionKey, goal: Goal) {
+    let node = &standby.node;
     let begin = |leader: &mut Leader<'_>, _: &mut _| {
         let reset = &mut leader.replica.remote.reset;
         reset.is_none().then(|| *reset = Some(Reset::Preparing)).map(|()| leader.stream)
     };
     let Some(stream) = with_leader(node, key, begin).flatten() else { return };
-    let node = node.clone();
+    let standby = standby.clone();
     tokio::spawn(async move {
+        let node = &standby.node;
         let outcome = tokio::select! {
             () = node.stop.cancelled() => return,
-            outcome = run(&node, key, stream, goal) => outcome,
+            outcome = run(&standby, key, stream, goal) => outcome,
         };
-        if set_stage(&node, key, Some(Reset::Canceled)) == Some(Reset::Granted) {
+        if set_stage(node, key, Some(Reset::Canceled)) == Some(Reset::Granted) {
             // A replica that is being reloaded resumes when it has loaded.
             let mut shard = node.shard(key);
             let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
@@ -97,11 +101,11 @@ pub(super) fn start(node: &Arc<Node>, key: PartitionKey, goal: Goal) {
             Ok(()) | Err(RebuildError::Unwanted) => {}
             Err(error) => {
                 tracing::warn!(%key, %error, "cannot align the partition with the other cluster's; will retry");
-                record_problem(&node, key, error.to_string());
+                record_problem(node, key, error.to_string());
                 sleep(FAILURE_DELAY).await;
             }
         }
-        set_stage(&node, key, None);
+        set_stage(node, key, None);
     });
 }
 
@@ -119,7 +123,7 @@ pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
     }
     let me = context.node.tablet();
     let is_granted = (view.epoch, view.last_unclean) == (epoch.next().next(), view.epoch)
-        && (view.leader, view.leader_incarnation, view.surrendered) == (me, context.node.incarnation, Some(me))
+        && (view.leader, view.leader_incarnation, view.surrendered) == (me, context.node.cluster.incarnation, Some(me))
         // After a failover, the leader may have accepted writes.
         && (replica.core.epoch(), replica.core.last()) == (epoch, last)
         && !replica.health.is_suspended();
@@ -130,16 +134,19 @@ pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
 }
 
 async fn run(
-    node: &Arc<Node>,
+    standby: &Arc<Standby>,
     key: PartitionKey,
     stream: StreamId,
     goal: Goal,
 ) -> Result<(), RebuildError> {
+    let node = &standby.node;
     let failed = |error: SnapshotError| RebuildError::Refused(error.to_string());
     match goal {
         Goal::Save => {
-            let save = move |node: &Node| Ok(node.save_divergent_data(key, &PeerLog::default())?);
-            node.with_snapshot_lock(save).await.map_err(failed)?;
+            let save = move |maintenance: &Maintenance| {
+                Ok(maintenance.save_divergent_data(key, &PeerLog::default())?)
+            };
+            standby.maintenance.with_snapshot_lock(save).await.map_err(failed)?;
             with_leader(node, key, |leader, _| leader.replica.remote.fetch.is_saved = true);
             Ok(())
         }
@@ -148,16 +155,22 @@ async fn run(
                 leader.view.on_entries(&leader.log(), leader.replica.store.base(), &source)
             };
             let Grant { common, .. } = request_epoch(node, key, decide).await?;
-            node.with_snapshot_lock(move |node| rewind(node, key, common)).await.map_err(failed)
+            standby
+                .maintenance
+                .with_snapshot_lock(move |maintenance| rewind(maintenance, key, common))
+                .await
+                .map_err(failed)
         }
         Goal::Copy { endpoint, reaching, source } => {
-            copy_partition(RemoteLeader { node, key, stream, endpoint, reaching }, &source).await
+            copy_partition(standby, RemoteLeader { node, key, stream, endpoint, reaching }, &source)
+                .await
         }
         Goal::Repair { endpoint } => {
             let Some(source) = repair::history_to_copy(node, key, &endpoint).await? else {
                 return Ok(());
             };
             copy_partition(
+                standby,
                 RemoteLeader { node, key, stream, endpoint, reaching: source.last() },
                 &source,
             )
@@ -167,9 +180,13 @@ async fn run(
 }
 
 /// Replaces the partition with the sender's. After a failure, the files are kept if this tablet will try again.
-async fn copy_partition(sender: RemoteLeader<'_>, source: &History) -> Result<(), RebuildError> {
+async fn copy_partition(
+    standby: &Standby,
+    sender: RemoteLeader<'_>,
+    source: &History,
+) -> Result<(), RebuildError> {
     let RemoteLeader { node, key, .. } = sender;
-    let copied = replace(sender, source).await;
+    let copied = replace(standby, sender, source).await;
     if with_leader(node, key, |_, _| ()).is_none() && node.transfers.progress(key).is_none() {
         rebuild::remove_incoming_files(node, key)?;
     }
@@ -210,13 +227,18 @@ async fn request_epoch(
 }
 
 /// Saves and truncates the entries after `common`. The caller holds the snapshot lock.
-fn rewind(node: &Node, key: PartitionKey, common: Offset) -> Result<(), SnapshotError> {
+fn rewind(
+    maintenance: &Maintenance,
+    key: PartitionKey,
+    common: Offset,
+) -> Result<(), SnapshotError> {
+    let node = &maintenance.node;
     let can_truncate =
         |p: &LocalReplica| p.store.base() <= common && !p.snapshots.forbids_truncation(common);
     if !node.shard(key).partitions.get(&key).is_some_and(can_truncate) {
         return Err(SnapshotError::Aborted("a snapshot has been made of the entries to remove"));
     }
-    let last = node.save_divergent_data(key, &PeerLog { common, ..PeerLog::default() })?;
+    let last = maintenance.save_divergent_data(key, &PeerLog { common, ..PeerLog::default() })?;
     node.with_shard(key, |context| {
         // The next core continues the write numbers of the suspended one.
         let unsynced = context.shard.unsynced.iter().rfind(|unsynced| unsynced.key == key);
@@ -232,9 +254,13 @@ fn rewind(node: &Node, key: PartitionKey, common: Offset) -> Result<(), Snapshot
 }
 
 /// Fetches and installs the primary's snapshot. `source` is the history from the reply that offered it.
-async fn replace(sender: RemoteLeader<'_>, source: &History) -> Result<(), RebuildError> {
+async fn replace(
+    standby: &Standby,
+    sender: RemoteLeader<'_>,
+    source: &History,
+) -> Result<(), RebuildError> {
     let RemoteLeader { node, key, stream, reaching, .. } = sender;
-    let _permit = node.sites.incoming_copies.acquire().await;
+    let _permit = standby.incoming_copies.acquire().await;
     let transfer = Source { node, key, created: stream.0, sender };
     let offered = source.clone();
     let check = move |header: &Header| {
@@ -248,19 +274,20 @@ async fn replace(sender: RemoteLeader<'_>, source: &History) -> Result<(), Rebui
         Err(io::Error::other("the primary's snapshot is not the one that it has offered"))
     };
     let (path, header) = transfer.fetch_snapshot(check).await?;
-    let installed = install(node, key, &path, header, source).await;
+    let installed = install(&standby.maintenance, key, &path, header, source).await;
     // The runs stay after a failure, and the next snapshot probably shares most of them.
     fs::remove(node.files.disk(), &path)?;
     installed
 }
 
 async fn install(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     key: PartitionKey,
     path: &Path,
     header: Header,
     source: &History,
 ) -> Result<(), RebuildError> {
+    let node = &maintenance.node;
     let offset = header.offset;
     let decide = |leader: &Leader<'_>| match header.index_count()
         <= leader.replica.store.table().indexes.len()
@@ -273,7 +300,8 @@ async fn install(
     let repair = grant.repair;
     let local = blocking(move || localize(&owner, key, &fetched, grant)).await?;
     let is_granted = |p: &LocalReplica| p.remote.reset == Some(Reset::Granted);
-    let installed = node.install_snapshot(key, local.clone(), Some(common), is_granted).await;
+    let installed =
+        maintenance.install_snapshot(key, local.clone(), Some(common), is_granted).await;
     if fs::exists(&local) {
         fs::remove(node.files.disk(), &local)?;
     }
@@ -335,7 +363,7 @@ impl Sender for RemoteLeader<'_> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
         let FileRequest { snapshot_id, run_id, offset } = file;
         let (caller, stream, pid, reaching) =
-            (node.sites.caller(node.level()), stream.0, key.pid.0, reaching.0);
+            (node.cluster.sites.caller(node.level()), stream.0, key.pid.0, reaching.0);
         let request =
             pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id };
         let mut client =
@@ -345,8 +373,8 @@ impl Sender for RemoteLeader<'_> {
     }
 
     fn is_wanted(&self) -> bool {
-        let is_source =
-            self.node.sites.source_of(self.stream, self.key.pid).as_ref() == Some(&self.endpoint);
+        let is_source = self.node.cluster.sites.source_of(self.stream, self.key.pid).as_ref()
+            == Some(&self.endpoint);
         is_source
             && with_leader(self.node, self.key, |leader, _| leader.stream) == Some(self.stream)
     }

@@ -27,6 +27,7 @@ use super::compression::{MAX_MESSAGE_BYTES, compress};
 use super::verify;
 use crate::node::{Node, Shard, ShardContext};
 use crate::replication::rebuild::{FileRequest, OutgoingFile};
+use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
@@ -39,8 +40,8 @@ const COPY_CHUNK_BYTES: usize = 256 << 10;
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// Returns the gRPC service for the tablets of standby clusters.
-pub(crate) fn source_service(node: Arc<Node>) -> SourceServer<impl Source> {
-    SourceServer::new(SourceService(node))
+pub(crate) fn source_service(standby: Arc<Standby>) -> SourceServer<impl Source> {
+    SourceServer::new(SourceService(standby))
         .max_decoding_message_size(MAX_REQUEST_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -50,7 +51,7 @@ fn transfer_id(caller: Option<pb::Caller>) -> TabletId {
     TabletId(caller.unwrap_or_default().cluster as u32 | 1 << 31)
 }
 
-struct SourceService(Arc<Node>);
+struct SourceService(Arc<Standby>);
 
 impl SourceService {
     /// Checks that this cluster or the caller is the primary. Returns its role, and the local ID of each table.
@@ -58,7 +59,7 @@ impl SourceService {
         &self,
         caller: Option<&pb::Caller>,
     ) -> Result<(Role, BTreeMap<u64, TableId>), Status> {
-        if !caller.is_some_and(|caller| self.0.sites.is_member(caller)) {
+        if !caller.is_some_and(|caller| self.0.node.cluster.sites.is_member(caller)) {
             return Err(Status::failed_precondition(
                 "this tablet's cluster does not have that standby",
             ));
@@ -69,12 +70,14 @@ impl SourceService {
         };
         let role = self
             .0
+            .node
+            .cluster
             .sites
             .role()
             .filter(|role| role.mode() != Mode::Standby || is_from_primary(role));
         let role =
             role.ok_or_else(|| Status::unavailable("this tablet's cluster is not the primary"))?;
-        let control = self.0.control();
+        let control = self.0.node.control();
         let tables =
             control.tables.values().filter_map(|held| Some((held.table.stream?.0, held.table.tid)));
         Ok((role, tables.collect()))
@@ -82,7 +85,7 @@ impl SourceService {
 
     /// Rejects a standby that may not understand this tablet's entries and snapshots (X14).
     fn check_level(&self, caller: Option<&pb::Caller>) -> Result<(), Status> {
-        let own = self.0.level();
+        let own = self.0.node.level();
         let standby = level(caller.map_or(0, |caller| caller.level));
         if standby >= own {
             return Ok(());
@@ -103,10 +106,11 @@ impl SourceService {
         let key = tables.get(&stream).map(|tid| PartitionKey { tid: *tid, pid: PartitionId(pid) });
         let is_led = |key: &PartitionKey| {
             self.0
+                .node
                 .shard(*key)
                 .partitions
                 .get_mut(key)
-                .is_some_and(|p| Leader::new(&self.0, p, *key, role).is_some())
+                .is_some_and(|p| Leader::new(&self.0.node, p, *key, role).is_some())
         };
         key.filter(is_led)
             .ok_or_else(|| Status::unavailable("this tablet does not lead the partition"))
@@ -120,7 +124,7 @@ impl Source for SourceService {
         request: Request<pb::FetchRequest>,
     ) -> Result<Response<pb::FetchReply>, Status> {
         let pb::FetchRequest { caller, partitions } = request.into_inner();
-        let ((role, tables), node) = (self.accept(caller.as_ref())?, self.0.clone());
+        let ((role, tables), node) = (self.accept(caller.as_ref())?, self.0.node.clone());
         let collect = move || {
             let mut budget = MAX_REPLY_BYTES;
             let answer = |request: &pb::PartitionFetch| {
@@ -144,7 +148,7 @@ impl Source for SourceService {
             .map_err(|_| Status::unavailable("the tablet stops"))??;
         // The level may have risen while the entries were read.
         self.check_level(caller.as_ref())?;
-        self.0.sites.limiter.take(compressed.len()).await;
+        self.0.limiter.take(compressed.len()).await;
         Ok(Response::new(pb::FetchReply { compressed }))
     }
 
@@ -154,21 +158,22 @@ impl Source for SourceService {
     ) -> Result<Response<BoxStream<pb::CopyChunk>>, Status> {
         let pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id } =
             request.into_inner();
-        let (key, node) = (self.accept_partition(caller.as_ref(), stream, pid)?, self.0.clone());
-        let permit = node.sites.outgoing_copies.clone().acquire_owned().await;
+        let (key, standby) = (self.accept_partition(caller.as_ref(), stream, pid)?, self.0.clone());
+        let permit = standby.outgoing_copies.clone().acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("the tablet stops"))?;
         let peer = transfer_id(caller);
         let wanted = FileRequest { snapshot_id, run_id, offset };
         let file =
-            OutgoingFile::open(node.clone(), key, peer, wanted, Offset(reaching), permit).await?;
+            OutgoingFile::open(&standby.maintenance, key, peer, wanted, Offset(reaching), permit)
+                .await?;
         self.check_level(caller.as_ref())?;
-        let chunks = stream::try_unfold((file, node), async |(mut file, node)| {
+        let chunks = stream::try_unfold((file, standby), async |(mut file, standby)| {
             if file.is_finished() {
                 return Ok(None);
             }
             let compressed = compress(&file.read_chunk(COPY_CHUNK_BYTES).await?)?;
-            node.sites.limiter.take(compressed.len()).await;
-            Ok(Some((pb::CopyChunk { compressed }, (file, node))))
+            standby.limiter.take(compressed.len()).await;
+            Ok(Some((pb::CopyChunk { compressed }, (file, standby))))
         });
         Ok(Response::new(Box::pin(chunks)))
     }

@@ -23,8 +23,10 @@ use tokio::time::Instant;
 
 use super::append::with_leader;
 use super::fetch::{connect, fetch_history};
+use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
+use crate::standby::Standby;
 
 /// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
 const MAX_ATTEMPTS: u32 = 20;
@@ -34,18 +36,19 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Compares a partition that this standby's tablet leads with the primary's.
-pub(crate) async fn verify(node: &Arc<Node>, key: PartitionKey) -> VerifyStandbyReply {
+pub(crate) async fn verify(standby: &Arc<Standby>, key: PartitionKey) -> VerifyStandbyReply {
+    let node = &standby.node;
     if let Err(refusal) = catch_up(node, key).await {
         return VerifyStandbyReply { status: wire::refused(&refusal), ..Default::default() };
     }
 
-    let mut outcome = compare(node, key).await;
+    let mut outcome = compare(standby, key).await;
     for _ in 1..MAX_ATTEMPTS {
         if !outcome.as_ref().is_err_and(|refusal| refusal.code == Code::Behind) {
             break;
         }
         tokio::time::sleep(RETRY_DELAY).await;
-        outcome = compare(node, key).await;
+        outcome = compare(standby, key).await;
     }
     outcome.unwrap_or_else(|refusal| VerifyStandbyReply {
         status: wire::refused(&refusal),
@@ -59,7 +62,10 @@ fn not_led() -> Refusal {
 
 fn source_of(node: &Node, stream: StreamId, key: PartitionKey) -> Result<String, Refusal> {
     let text = "the standby does not know the primary's leader of the partition";
-    node.sites.source_of(stream, key.pid).ok_or_else(|| Refusal::new(Code::NotServing, text))
+    node.cluster
+        .sites
+        .source_of(stream, key.pid)
+        .ok_or_else(|| Refusal::new(Code::NotServing, text))
 }
 
 /// Waits until this standby has committed every entry that the primary has now.
@@ -89,7 +95,8 @@ async fn catch_up(node: &Node, key: PartitionKey) -> Result<(), Refusal> {
     }
 }
 
-async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyReply, Refusal> {
+async fn compare(standby: &Arc<Standby>, key: PartitionKey) -> Result<VerifyStandbyReply, Refusal> {
+    let node = &standby.node;
     let found = with_leader(node, key, |leader, _| {
         (leader.stream, leader.committed(), leader.replica.store.table().clone())
     });
@@ -100,7 +107,7 @@ async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyRep
     let remote = async {
         let history = Some((&history).into());
         let request = pb::ChecksumRequest {
-            caller: node.sites.caller(node.level()),
+            caller: node.cluster.sites.caller(node.level()),
             stream: stream.0,
             pid: key.pid.0,
             history,
@@ -112,7 +119,7 @@ async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyRep
             .into_inner();
         wire::outcome(reply.status.as_ref()).map(|()| reply.indexes)
     };
-    let (own, primary) = tokio::try_join!(checksums(node, key, &history), remote)?;
+    let (own, primary) = tokio::try_join!(checksums(standby, key, &history), remote)?;
     // An index that only one side knows is about to be added or deleted on the other.
     let compare_index = |own: &pb::IndexChecksum| {
         let primary = primary.iter().find(|other| other.index == own.index)?;
@@ -133,13 +140,14 @@ async fn compare(node: &Arc<Node>, key: PartitionKey) -> Result<VerifyStandbyRep
 /// # Errors
 /// Returns [`Code::Behind`] if this replica cannot reconstruct that state.
 pub(crate) async fn checksums(
-    node: &Arc<Node>,
+    standby: &Arc<Standby>,
     key: PartitionKey,
     history: &History,
 ) -> Result<Vec<pb::IndexChecksum>, Refusal> {
-    let (plan, pin) = capture(node, key, history)?;
+    let node = &standby.node;
+    let (plan, pin) = capture(&standby.maintenance, key, history)?;
     let permit =
-        node.sites.verifications.clone().acquire_owned().await.map_err(|_| Code::NotServing)?;
+        standby.verifications.clone().acquire_owned().await.map_err(|_| Code::NotServing)?;
     let node = node.clone();
     let computed = tokio::task::spawn_blocking(move || {
         let _held = (permit, pin);
@@ -159,11 +167,12 @@ pub(crate) async fn checksums(
 
 /// Captures the snapshot and the log from which the state at the end of `history` can be built.
 fn capture(
-    node: &Node,
+    maintenance: &Maintenance,
     key: PartitionKey,
     history: &History,
 ) -> Result<(StoreRebuild, Pin), Refusal> {
-    let (pin, to) = (node.pin(node.log.start()), history.last());
+    let node = &maintenance.node;
+    let (pin, to) = (maintenance.pin(node.log.start()), history.last());
     let shard = node.shard(key);
     let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
     let mut table = Table::clone(replica.store.table());

@@ -5,6 +5,9 @@
 
 pub mod error;
 pub(crate) mod first_contact;
+mod parts;
+
+pub(crate) use self::parts::Parts;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +37,6 @@ use tonic::service::Routes;
 
 use self::error::StartError;
 use self::first_contact::{await_cluster, probe_nameservers};
-use crate::admission::Inbox;
 use crate::background::resource_limits::ResourceMonitor;
 use crate::background::{expiry, log_compaction, scrub, size_sampling, tick};
 use crate::config::Config;
@@ -42,9 +44,9 @@ use crate::directory::files::{Files, Identity};
 use crate::directory::level::DirectoryLevel;
 use crate::nameserver::error::JoinError;
 use crate::nameserver::{drops, heartbeat, leaderless, removal};
-use crate::node::{Control, Node};
+use crate::node::{Control, Membership, Node};
 use crate::replication::{rebuild, stream};
-use crate::service::{Service, http};
+use crate::service::http;
 use crate::{standby, write};
 
 /// Runs a tablet until `stop` is cancelled; `ready` is called when it is registered and serves.
@@ -153,16 +155,16 @@ async fn run_all(
     let (stop_requested, stop) = (stop, CancellationToken::new());
     // Cancelling on return also aborts a running snapshot.
     let _stopped = stop.clone().drop_guard();
-    let (node, pending) = open(config, disk, files, stop.clone())?;
+    let (parts, pending) = open(config, disk, files, stop.clone())?;
     let loading = tokio::task::spawn_blocking({
-        let node = node.clone();
-        move || node.load(pending)
+        let maintenance = parts.maintenance.clone();
+        move || maintenance.load(pending)
     });
-    let outcome = serve(&node, listener, address, ready, &stop_requested).await;
+    let outcome = serve(&parts, listener, address, ready, &stop_requested).await;
     stop.cancel();
     // Wait for loading to stop. A panic in that task has already exited the process.
     let _ = loading.await;
-    let closing = tokio::task::spawn_blocking(move || close(&node));
+    let closing = tokio::task::spawn_blocking(move || close(&parts.node));
     let _ = closing.await;
     outcome.map_err(|e| match e {
         ServeError::Outcast(reason) => reason.into(),
@@ -206,7 +208,7 @@ pub(crate) fn open(
     disk: Disk,
     files: Files,
     stop: CancellationToken,
-) -> Result<(Arc<Node>, Vec<PendingLoad>), StartError> {
+) -> Result<(Parts, Vec<PendingLoad>), StartError> {
     let directory =
         |e: io::Error| StartError::Directory { dir: config.dir.clone(), why: e.to_string() };
     let options = log::Options { segment_bytes: config.segment_bytes, ..Default::default() };
@@ -237,15 +239,9 @@ pub(crate) fn open(
     }
     config.guard.set_cluster_id(&fences.cluster_id);
     let control = Control::new(tables, fences);
-    let node = Node::new(
-        config.clone(),
-        heartbeat::generate_incarnation(),
-        files,
-        log,
-        stop,
-        control,
-        marked,
-    );
+    let cluster = Membership::new(heartbeat::generate_incarnation(), marked);
+    let parts = Parts::new(Node::new(config.clone(), files, log, stop, cluster, control));
+    let node = &parts.node;
     let here: Vec<_> = node
         .control()
         .tables
@@ -264,12 +260,12 @@ pub(crate) fn open(
         tracing::warn!(%key, "found a replica of an unknown partition; it is kept and not served");
         node.shard(key).orphans.insert(key, orphan);
     }
-    if let Err(error) = node.remove_unfinished_merges() {
+    if let Err(error) = parts.maintenance.remove_unfinished_merges() {
         tracing::warn!(%error, "cannot remove the output of an interrupted merge");
     }
     // Intact replicas do not need the extra snapshots that a crash left behind.
     node.keys().into_iter().for_each(|key| node.remove_obsolete_snapshots(key));
-    Ok((node, pending))
+    Ok((parts, pending))
 }
 
 /// Opens the snapshots of all partitions and verifies every checksum.
@@ -287,18 +283,18 @@ enum ServeError {
 }
 
 async fn serve(
-    node: &Arc<Node>,
+    parts: &Parts,
     listener: TcpListener,
     address: SocketAddr,
     ready: ReadyCallback<'_>,
     stop_requested: &CancellationToken,
 ) -> Result<(), ServeError> {
-    let inbox = Arc::new(Inbox::new(node.shard_count()));
-    let service = Service::new(node.clone(), inbox.clone());
+    let Parts { node, admission, maintenance, utilization, streams, standby, applier } = parts;
+    let service = parts.service();
     let mut routes = Routes::builder();
     routes.add_service(service.tablet()).add_service(service.replication());
     service.add_session_route(&mut routes);
-    routes.add_service(standby::source_service(node.clone()));
+    routes.add_service(standby::source_service(standby.clone()));
     discovery::attach(&mut routes, "stela.tablet.Tablet");
     let own = Arc::downgrade(node);
     let gateway = Gateway::new(move || {
@@ -321,22 +317,22 @@ async fn serve(
 
     let mut tasks = tokio::task::JoinSet::new();
     for at in 0..node.shard_count() {
-        tasks.spawn(write::drain(node.clone(), inbox.clone(), at));
+        tasks.spawn(write::drain(node.clone(), admission.clone(), at));
         tasks.spawn(forward_sync_notifications(node.clone(), at));
         tasks.spawn(node.clone().run_deferred_work(at));
     }
-    tasks.spawn(stream::maintain_follower_streams(node.clone()));
-    tasks.spawn(stream::serve_links(node.clone(), opened));
-    tasks.spawn(tick::tick(node.clone()));
-    tasks.spawn(drops::run(node.clone()));
+    tasks.spawn(stream::maintain_follower_streams(streams.clone()));
+    tasks.spawn(stream::serve_links(streams.clone(), opened));
+    tasks.spawn(tick::tick(maintenance.clone(), admission.clone(), utilization.clone()));
+    tasks.spawn(drops::run(applier.clone()));
     tasks.spawn(leaderless::run(node.clone()));
     tasks.spawn(expiry::run_expiry_scans(node.clone()));
-    tasks.spawn(rebuild::run(node.clone()));
-    tasks.spawn(removal::run(node.clone()));
-    tasks.spawn(standby::run(node.clone()));
-    tasks.spawn(log_compaction::run_log_compaction(node.clone()));
+    tasks.spawn(rebuild::run(maintenance.clone()));
+    tasks.spawn(removal::run(maintenance.clone()));
+    tasks.spawn(standby::run(standby.clone(), admission.clone()));
+    tasks.spawn(log_compaction::run_log_compaction(maintenance.clone()));
     for lane in crate::background::merge_scheduler::LANES {
-        tasks.spawn(crate::background::merge_scheduler::run(node.clone(), lane));
+        tasks.spawn(crate::background::merge_scheduler::run(maintenance.clone(), lane));
     }
     tasks.spawn(ResourceMonitor::start(node.clone()).run());
     if node.config.disk_reserve > 0 {
@@ -351,11 +347,11 @@ async fn serve(
     }
     let mut server = std::pin::pin!(server);
     // Heartbeats get their own thread, so that data work cannot delay them.
-    let heartbeat = on_own_thread("heartbeat", heartbeat::run(node.clone(), registered));
+    let heartbeat = on_own_thread("heartbeat", heartbeat::run(parts.heartbeats(), registered));
     let mut heartbeat = std::pin::pin!(heartbeat.fuse());
     let mut handed_over = std::pin::pin!(async {
         stop_requested.cancelled().await;
-        node.lifecycle.hand_over(|| node.report.notify_one()).await;
+        node.cluster.lifecycle.hand_over(|| node.signals.report.notify_one()).await;
     });
     let mut ready = Some(ready);
     let ended = loop {

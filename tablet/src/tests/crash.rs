@@ -9,6 +9,7 @@ use super::image::{Cut, Image};
 use super::install::{diverged_follower, leader_snapshot};
 use super::*;
 use crate::directory::files::Fences;
+use crate::start::Parts;
 
 /// The directories of a tablet.
 const DIRS: [&str; 5] = ["", "tables", "log", "lost+found", "snapshots/7_1"];
@@ -60,7 +61,7 @@ pub(super) fn check_every_crash_point(
         }
         for cut in Cut::ALL {
             let dir = disks.cut(cut, &mut random);
-            let node = open_on(Disk::real(), config(dir.path()));
+            let node = open_on(Disk::real(), config(dir.path())).node;
             check(dir.path(), &node, &format!("{cut:?} after step {step}, {op:?}"));
             tried += 1;
         }
@@ -79,16 +80,16 @@ async fn a_power_cut_while_a_snapshot_is_made_loses_nothing() {
     for n in 0..40 {
         run.put("k", n, &[n as u8; 4000]).await;
     }
-    run.node.make_snapshot(KEY).await.unwrap();
-    run.node.compact_log(&mut |_| true).await;
+    run.maintenance.make_snapshot(KEY).await.unwrap();
+    run.maintenance.compact_log(&mut |_| true).await;
     for n in 40..80 {
         run.put("k", n, &[n as u8; 4000]).await;
     }
     let before = observe(&run.node, KEY, &["k"]);
     let from = recorder.len();
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     let start = run.node.log.start();
-    run.node.compact_log(&mut |_| true).await;
+    run.maintenance.compact_log(&mut |_| true).await;
     assert!(run.node.log.start() > start, "the log is given back");
     let tried = check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         assert_eq!(snapshots(dir).len(), 1, "a start removes all others: {at}");
@@ -106,7 +107,7 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     let disk = Disk::recording(recorder.clone());
     let run = Running::on(disk.clone(), dir.path());
     diverged_follower(&run, 7).await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     run.lead(KEY, 3).await;
     run.put("k", 8, b"own 8").await;
     run.assign(KEY, 4, TabletId(2), schemaless_table());
@@ -118,7 +119,7 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     let file = dir.path().join("snapshots").join(KEY.to_string()).join("incoming");
     stela_common::fs::replace(&disk, &file, stela_common::fs::read(&plain_file).unwrap()).unwrap();
     let from = recorder.len();
-    run.node.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
+    run.maintenance.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
     let (mut was, mut is) = (0, 0);
     let counts = std::cell::RefCell::new((&mut was, &mut is));
     check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
@@ -180,8 +181,8 @@ impl BusyRun {
             run.put(key, ts, &value).await;
             acknowledged.push((recorder.len(), key, ts));
             match random.random_range(0..20) {
-                0 => drop(run.node.make_snapshot(KEY).await.unwrap()),
-                1 => run.node.compact_log(&mut |_| true).await,
+                0 => drop(run.maintenance.make_snapshot(KEY).await.unwrap()),
+                1 => run.maintenance.compact_log(&mut |_| true).await,
                 2 => {
                     let fences = Fences { decision: ts, ..run.node.files.fences().unwrap() };
                     run.node.files.set_fences(&fences).unwrap();
@@ -228,8 +229,8 @@ fn missing<'a>(
     let mut expected = expected.peekable();
     expected.peek()?;
     let node = match start::open(config(dir), Disk::real(), files, CancellationToken::new()) {
-        Ok((node, pending)) => {
-            node.load(pending);
+        Ok((Parts { node, maintenance, .. }, pending)) => {
+            maintenance.load(pending);
             node
         }
         Err(e) => return Some(format!("it does not open: {e}")),

@@ -16,7 +16,7 @@ async fn new_definition_is_applied_and_persisted_only_for_the_same_creation() {
             tables: vec![Arc::new(table.clone())],
             ..NameserverUpdate::default()
         };
-        assignments::apply(&run.node, told).unwrap();
+        assignments::apply(&run.applier, told).unwrap();
         let least = |key| run.node.shard(key).partitions[&key].store.table().options.min_insync;
         let known = [KEY, other].map(least);
         (known, run.node.files.tables().unwrap()[&KEY.tid].table.options.min_insync)

@@ -43,8 +43,8 @@ async fn with_short_log(dir: &Path) -> Running {
     for n in 1..=40 {
         run.put("k", n, &[1; 8000]).await;
     }
-    run.node.make_snapshot(KEY).await.unwrap();
-    run.node.compact_log(&mut |_| true).await;
+    run.maintenance.make_snapshot(KEY).await.unwrap();
+    run.maintenance.compact_log(&mut |_| true).await;
     run.put("k", 41, b"v").await;
     assert!(run.node.shard(KEY).partitions[&KEY].entries.floor() > Offset(2));
     run
@@ -59,7 +59,7 @@ fn leader(epoch: u64, last: u64) -> PeerLog {
 async fn saving_divergent_data_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
-    let set_aside = |there: &PeerLog| run.node.save_divergent_data(KEY, there);
+    let set_aside = |there: &PeerLog| run.maintenance.save_divergent_data(KEY, there);
     assert_eq!(set_aside(&leader(1, 50)).unwrap(), Offset(41));
     assert_eq!(saved(dir.path()), [""; 0], "the leader has all");
     for _ in 0..2 {
@@ -85,9 +85,9 @@ async fn corrupt_replica_saves_everything_the_leader_may_lack() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
     run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
-    run.node.save_divergent_data(KEY, &leader(1, 40)).unwrap();
+    run.maintenance.save_divergent_data(KEY, &leader(1, 40)).unwrap();
     assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
-    run.node.save_divergent_data(KEY, &leader(1, 39)).unwrap();
+    run.maintenance.save_divergent_data(KEY, &leader(1, 39)).unwrap();
     let names = saved(dir.path());
     assert!(names.len() == 3 && names.iter().any(|name| name.ends_with(".snap")), "{names:?}");
     // A corrupt replica keeps its snapshots, because one may have data that another lacks.

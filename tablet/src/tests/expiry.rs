@@ -49,7 +49,7 @@ async fn the_leader_removes_expired_rows_through_the_log() {
     assert!(last > Offset(10), "an entry removes them");
     running.kill().await;
     // A replica that reads the log has the same rows, whatever time to live it knows.
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     node.shard(KEY).partitions.get_mut(&KEY).unwrap().store.set_table(Arc::new(schemaless_table()));
     assert_eq!(observe_all(&node, &["k"]).rows.len(), 3);
 }

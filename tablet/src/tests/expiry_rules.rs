@@ -55,7 +55,7 @@ impl Running {
     async fn redefine(&self, table: Table) {
         let table = Table { partition_num: 0, ..table };
         let update = NameserverUpdate { tables: vec![Arc::new(table)], ..Default::default() };
-        assignments::apply(&self.node, update).unwrap();
+        assignments::apply(&self.applier, update).unwrap();
         until("reads are served", || !self.with_replica(LocalReplica::are_reads_blocked)).await;
     }
 
@@ -68,7 +68,7 @@ impl Running {
     }
 
     pub(super) async fn flush(&self) {
-        self.node.make_snapshot(KEY).await.unwrap();
+        self.maintenance.make_snapshot(KEY).await.unwrap();
     }
 
     /// Sweeps, and waits until the rules that this has logged are applied.
@@ -83,13 +83,13 @@ impl Running {
         self.sweep().await;
         self.sweep().await;
         for _ in 0..MAX_FLUSHES {
-            self.node.compact_log(&mut |_| true).await;
+            self.maintenance.compact_log(&mut |_| true).await;
             if !self.with_replica(|replica| replica.store.needs_trimming(0)) {
                 break;
             }
         }
-        while let Some((_, plan)) = next_merge(&self.node, LANES[1], &BTreeMap::new()) {
-            self.node.merge(plan).await.unwrap();
+        while let Some((_, plan)) = next_merge(&self.maintenance, LANES[1], &BTreeMap::new()) {
+            self.maintenance.merge(plan).await.unwrap();
         }
     }
 
@@ -353,7 +353,7 @@ async fn a_few_expired_rows_are_freed_if_they_have_most_of_the_bytes() {
         running.put(&format!("large{n}"), START - 100 * MINUTE_MS, &noise).await;
     }
     running.flush().await;
-    let run_bytes = || running.node.run_totals(KEY).bytes;
+    let run_bytes = || running.maintenance.run_totals(KEY).bytes;
     let before = run_bytes();
 
     running.set_ttl(minutes(60)).await;

@@ -22,7 +22,7 @@ pub(super) async fn leader_snapshot(
     for n in 1..=puts {
         run.request(KEY, (5, n), vec![row("k", n, format!("leader {n}").as_bytes())]).await;
     }
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     let file = snapshots(dir.path()).pop().unwrap();
     stela_common::fs::write(to, stela_common::fs::read(file).unwrap()).unwrap();
     observe(&run.node, KEY, &["k"])
@@ -50,8 +50,9 @@ async fn leader_snapshot_replaces_local_data() {
     let leader = leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
     diverged_follower(&run, 7).await;
-    run.node.make_snapshot(KEY).await.unwrap();
-    let installed = run.node.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
+    run.maintenance.make_snapshot(KEY).await.unwrap();
+    let installed =
+        run.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
     assert_eq!(installed, Ok(Offset(20)));
     assert!(!stela_common::fs::exists(&file), "it is the tablet's own now");
     let expected = ObservedState { applied: Offset(20), ..leader };
@@ -73,12 +74,12 @@ async fn leader_snapshot_replaces_local_data() {
     run.lead(KEY, 3).await;
     assert_eq!(run.request(KEY, (5, 20), vec![row("k", 20, b"again")]).await, 20, "R32");
     assert_eq!(run.put("k", 21, b"own").await, 21);
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     let names: Vec<_> = snapshots(dir.path());
     assert!(names.len() == 1 && names[0].extension().unwrap() == "snap", "{names:?}");
     let before = observe(&run.node, KEY, &["k"]);
     run.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), before);
 }
 
@@ -90,11 +91,11 @@ async fn leader_snapshot_repairs_corrupt_replica() {
     let run = Running::on(Disk::real(), dir.path());
     diverged_follower(&run, 7).await;
     run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
-    run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
+    run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     let expected = ObservedState { applied: Offset(20), ..leader };
     assert_eq!(observe(&run.node, KEY, &["k"]), expected);
     run.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), expected);
 }
 
@@ -106,18 +107,22 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
     diverged_follower(&run, 7).await;
     let before = observe(&run.node, KEY, &["k"]);
     let refused = |file: &Path| {
-        let (node, file) = (run.node.clone(), file.to_owned());
-        async move { node.install_snapshot(KEY, file, None, |_| true).await.unwrap_err().text }
+        let (maintenance, file) = (run.maintenance.clone(), file.to_owned());
+        async move { maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err().text }
     };
     leader_snapshot(&file, 3, |table| table.created_index += 1).await;
     assert!(refused(&file).await.ends_with("it is of another creation of the table"));
     leader_snapshot(&file, 3, |_| {}).await;
-    let other =
-        run.node.install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true).await;
+    let other = run
+        .maintenance
+        .install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true)
+        .await;
     assert_eq!(other.unwrap_err().code, Code::TableNotFound);
     run.assign(PartitionKey::new(7, 0), 2, LEADER, schemaless_table());
-    let other =
-        run.node.install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true).await;
+    let other = run
+        .maintenance
+        .install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true)
+        .await;
     assert!(other.unwrap_err().text.ends_with("it is of partition 7_1"));
     let good = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &good[..good.len() / 2]).unwrap();
@@ -128,7 +133,7 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
     // A leader has nothing to fetch.
     stela_common::fs::write(&file, &good).unwrap();
     run.lead(KEY, 3).await;
-    let leads = run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap_err();
+    let leads = run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err();
     assert_eq!(leads.code, Code::TableIsLeader);
     run.put("k", 99, b"goes on").await;
 }
@@ -146,8 +151,9 @@ async fn snapshot_with_unknown_index_waits_for_definition() {
     let run = Running::on(Disk::real(), dir.path());
     diverged_follower(&run, 7).await;
     let before = observe(&run.node, KEY, &["k"]);
-    let install =
-        async || run.node.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
+    let install = async || {
+        run.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await
+    };
     let reason = install().await.unwrap_err().text;
     assert!(reason.contains("does not know yet of an index"), "{reason}");
     assert!(stela_common::fs::exists(&file), "it is tried again with the same file");
@@ -165,13 +171,13 @@ async fn missing_installed_snapshot_is_corruption() {
     leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
     diverged_follower(&run, 7).await;
-    run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
+    run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     run.stop().await;
     let file = snapshots(dir.path()).pop().unwrap();
     let bytes = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &bytes[..100]).unwrap();
     let reason = || {
-        let node = open_on(Disk::real(), config(dir.path()));
+        let node = open_on(Disk::real(), config(dir.path())).node;
         node.log.close().unwrap();
         observe(&node, KEY, &[]).quarantine.unwrap()
     };
@@ -186,21 +192,21 @@ async fn a_dropped_table_leaves_no_snapshot() {
     let run = Running::on(Disk::real(), dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"v").await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     let told = NameserverUpdate {
         drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }],
         ..NameserverUpdate::default()
     };
-    assignments::apply(&run.node, told).unwrap();
+    assignments::apply(&run.applier, told).unwrap();
     until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;
     assert_eq!(
         stela_common::fs::read_dir(dir.path().join("snapshots")).unwrap(),
         [] as [PathBuf; 0]
     );
-    let gone = run.node.make_snapshot(KEY).await.unwrap_err();
+    let gone = run.maintenance.make_snapshot(KEY).await.unwrap_err();
     assert_eq!(gone.code, Code::TableNotFound);
     run.stop().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert!(node.keys().is_empty() && node.shards().all(|shard| shard.orphans.is_empty()));
 }
 
@@ -213,13 +219,13 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     leader_snapshot(&file, 20, |_| {}).await;
     let run = Running::on(Disk::recording(recorder.clone()), dir.path());
     diverged_follower(&run, 7).await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     let files = snapshots(dir.path());
     recorder.slow(true);
     let end = run.node.log.end();
-    let node = run.node.clone();
+    let maintenance = run.maintenance.clone();
     let installing =
-        tokio::spawn(async move { node.install_snapshot(KEY, file, None, |_| true).await });
+        tokio::spawn(async move { maintenance.install_snapshot(KEY, file, None, |_| true).await });
     until("it is in the log", || run.node.log.end() > end).await;
     // Without the wait for the sync, the installation would finish immediately.
     tokio::time::sleep(Duration::from_millis(50)).await;

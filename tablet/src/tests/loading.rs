@@ -9,7 +9,6 @@ use tonic::Request as Call;
 
 use super::*;
 use crate::nameserver::directives::DropOrder;
-use crate::service::Service;
 
 const ROWS: u64 = 600;
 
@@ -22,11 +21,11 @@ async fn waiting(dir: &Path) -> (Running, Vec<PendingLoad>) {
     }
     run.kill().await;
     let files = Files::new(Disk::real(), dir.to_owned());
-    let (node, pending) =
+    let (parts, pending) =
         start::open(config(dir), Disk::real(), files, CancellationToken::new()).unwrap();
-    node.set_tablet_id(ME);
+    parts.node.set_tablet_id(ME);
     assert_eq!(pending.len(), 1, "it is not loaded at once");
-    (Running::new(node), pending)
+    (Running::new(parts), pending)
 }
 
 fn code(status: &Option<Status>) -> Option<Code> {
@@ -46,7 +45,7 @@ async fn put(run: &Running) -> pb::PutReply {
 async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
-    let service = Service::new(run.node.clone(), run.inbox.clone());
+    let service = run.service();
     let state = async || {
         let all = pb::GetTableStatusRequest { tid: None, pid: None };
         service.get_table_status(Call::new(all)).await.unwrap().into_inner().rows.pop().unwrap()
@@ -77,7 +76,7 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
         assert!(service.get(Call::new(get)).now_or_never().is_none(), "{from:?}");
     }
 
-    run.node.load(pending);
+    run.maintenance.load(pending);
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.serving()).await;
     assert_eq!(observe(&run.node, KEY, &["k"]).rows.len() as u64, ROWS);
     assert_eq!(state().await.state, "kTableNormal");
@@ -94,7 +93,7 @@ async fn definition_change_during_loading_is_kept() {
     changed.indexes[0].ttl = Ttl { lat: 3, ..Ttl::default() };
     changed.indexes[0].ttl.kind = stela_types::schema::TtlKind::Latest;
     run.assign(KEY, 2, ME, changed);
-    run.node.load(pending);
+    run.maintenance.load(pending);
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.serving()).await;
     assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 3);
 }
@@ -113,7 +112,7 @@ async fn leader_ack_table_applies_nothing_while_loading() {
         (p.applied, p.store.records())
     };
     assert_eq!(held(&run), (Offset(0), 0));
-    run.node.load(pending);
+    run.maintenance.load(pending);
     until("it shows all", || held(&run) == (Offset(ROWS), ROWS)).await;
 }
 
@@ -123,14 +122,14 @@ async fn table_dropped_during_loading_stays_dropped() {
     let (run, pending) = waiting(dir.path()).await;
     let created = schemaless_table().created_index;
     assignments::apply(
-        &run.node,
+        &run.applier,
         NameserverUpdate {
             drops: vec![DropOrder { tid: KEY.tid, created_index: created }],
             ..NameserverUpdate::default()
         },
     )
     .unwrap();
-    run.node.load(pending);
+    run.maintenance.load(pending);
     assert!(run.node.keys().is_empty());
     until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;
 }
@@ -140,6 +139,6 @@ async fn a_tablet_that_stops_does_not_wait_until_all_is_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
     run.node.stop.cancel();
-    run.node.load(pending);
+    run.maintenance.load(pending);
     assert!(run.node.shard(KEY).partitions[&KEY].loading().is_some(), "it was given up");
 }

@@ -25,9 +25,9 @@ async fn write_and_save(running: &Running, flush: u64) {
         let value: Vec<u8> = [number].into_iter().chain(noise).flat_map(u64::to_le_bytes).collect();
         running.put("k", 5, &value).await;
     }
-    running.node.make_snapshot(KEY).await.unwrap();
-    running.node.compact_log(&mut |_| true).await;
-    running.node.save_divergent_data(KEY, &PeerLog::default()).unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    running.maintenance.compact_log(&mut |_| true).await;
+    running.maintenance.save_divergent_data(KEY, &PeerLog::default()).unwrap();
 }
 
 /// Lists the snapshots and the runs that are not part of one.

@@ -28,7 +28,7 @@ macro_rules! ask {
     ($($name:ident($request:ident);)*) => {
         impl AdminClient {
             fn of(run: &Running) -> Self {
-                Self(Service::new(run.node.clone(), run.inbox.clone()))
+                Self(run.service())
             }
 
             $(async fn $name(&self, request: pb::$request) -> (i32, String) {
@@ -140,13 +140,13 @@ async fn no_snapshot_is_made_while_they_are_paused() {
         desk.make_snapshot(make).await,
         is(105, "snapshots of the table are paused: use recoversnapshot")
     );
-    run.node.compact_log(&mut |_| true).await;
+    run.maintenance.compact_log(&mut |_| true).await;
     assert!(snapshots(dir.path()).is_empty());
     for _ in 0..2 {
         assert_eq!(desk.recover_snapshot(ONE).await, is(OK.0, OK.1));
         assert_eq!(desk.state().await.state, "kTableNormal");
     }
-    run.node.compact_log(&mut |_| true).await;
+    run.maintenance.compact_log(&mut |_| true).await;
     assert_eq!(snapshots(dir.path()).len(), 1);
 
     run.node.shard(KEY).partitions.get_mut(&KEY).unwrap().snapshots.begin(Offset(0));
@@ -161,13 +161,13 @@ async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
     let desk = AdminClient::of(&run);
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
     let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9), is_offline: false };
-    run.node.addresses.write().insert(TabletId(2), there);
+    run.node.cluster.addresses.write().insert(TabletId(2), there);
     run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(103, "table is follower"));
     run.lead(KEY, 2).await;
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(107, "snapshot is not paused"));
     run.put("k", 1, b"v").await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(desk.pause_snapshot(ONE).await, is(OK.0, OK.1));
     for stranger in ["b:1", "c:1", "127.0.0.1:1"] {
         let (code, text) = desk.send_snapshot(send(stranger)).await;
@@ -195,7 +195,7 @@ async fn expired_rows_come_back_while_expiry_is_off() {
     assert_eq!(desk.set_expire(expire(false)).await, is(OK.0, OK.1));
     assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
     // The setting also survives a snapshot, which replaces the live store.
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
     assert_eq!(desk.set_expire(expire(true)).await, is(OK.0, OK.1));
     assert_eq!(rows(), 2);

@@ -23,11 +23,11 @@ async fn a_requested_merge_frees_rows_that_are_too_few_for_the_policies() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader_with_few_old_rows(dir.path()).await;
     running.set_ttl(minutes(60)).await;
-    let before = running.node.run_totals(KEY);
+    let before = running.maintenance.run_totals(KEY);
 
-    running.node.merge_now(KEY).await.unwrap();
+    running.maintenance.merge_now(KEY).await.unwrap();
 
-    let after = running.node.run_totals(KEY);
+    let after = running.maintenance.run_totals(KEY);
     assert!(before.runs == 3 && after.runs == 1 && after.bytes < before.bytes, "{after:?}");
     assert_eq!(running.stored_rows(), 2970);
     assert_eq!(running.node.shard(KEY).partitions[&KEY].store.reclaimable_bytes(), 0);
@@ -39,10 +39,10 @@ async fn a_requested_merge_frees_rows_that_are_too_few_for_the_policies() {
 async fn a_second_requested_merge_rewrites_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader_with_few_old_rows(dir.path()).await;
-    running.node.merge_now(KEY).await.unwrap();
+    running.maintenance.merge_now(KEY).await.unwrap();
     let files = run_files(dir.path());
 
-    running.node.merge_now(KEY).await.unwrap();
+    running.maintenance.merge_now(KEY).await.unwrap();
 
     assert_eq!(run_files(dir.path()), files);
 }
@@ -54,7 +54,7 @@ async fn a_requested_merge_on_a_full_disk_fails_and_keeps_the_runs() {
     let full = Config { disk_reserve: u64::MAX / 2, ..config(dir.path()) };
     let running = leader(full, 2, minutes(60)).await;
 
-    assert_eq!(running.node.merge_now(KEY).await.unwrap_err().code, Code::DiskFull);
+    assert_eq!(running.maintenance.merge_now(KEY).await.unwrap_err().code, Code::DiskFull);
 
     assert_eq!(run_files(dir.path()).len(), 3);
     assert_eq!(running.times("k101"), [START]);

@@ -60,7 +60,8 @@ use crate::nameserver::directives::NameserverUpdate;
 use crate::nameserver::{assignments, drops, report};
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::{start, write};
+use crate::start::{self, Parts};
+use crate::write;
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(1) };
 const ME: TabletId = TabletId(1);
@@ -75,21 +76,28 @@ fn config(dir: &Path) -> Config {
 }
 
 /// Opens the tablet in a directory, and starts none of its tasks.
-fn open_on(disk: Disk, config: Config) -> Arc<Node> {
+fn open_on(disk: Disk, config: Config) -> Parts {
     let files = Files::new(disk.clone(), config.dir.clone());
     stela_common::fs::create_dir_all(&disk, config.dir.join("tables")).unwrap();
-    let (node, pending) = start::open(config, disk, files, CancellationToken::new()).unwrap();
-    node.load(pending);
-    node.set_tablet_id(ME);
+    let (parts, pending) = start::open(config, disk, files, CancellationToken::new()).unwrap();
+    parts.maintenance.load(pending);
+    parts.node.set_tablet_id(ME);
     // A tablet keeps its log until a nameserver has told it that there are no standby clusters.
-    node.sites.update(&stela_proto::heartbeat::HeartbeatDown::default()).unwrap();
-    node
+    parts.node.cluster.sites.update(&stela_proto::heartbeat::HeartbeatDown::default()).unwrap();
+    parts
 }
 
 /// A running tablet.
 struct Running {
-    node: Arc<Node>,
-    inbox: Arc<Inbox>,
+    parts: Parts,
+}
+
+impl std::ops::Deref for Running {
+    type Target = Parts;
+
+    fn deref(&self) -> &Parts {
+        &self.parts
+    }
 }
 
 impl Drop for Running {
@@ -104,16 +112,16 @@ fn row(key: &str, ts: u64, value: &[u8]) -> pb::Row {
 }
 
 impl Running {
-    fn new(node: Arc<Node>) -> Self {
-        let inbox = Arc::new(Inbox::new(node.shard_count()));
+    fn new(parts: Parts) -> Self {
+        let Parts { node, admission, maintenance, utilization, applier, .. } = &parts;
         for at in 0..node.shard_count() {
-            tokio::spawn(write::drain(node.clone(), inbox.clone(), at));
+            tokio::spawn(write::drain(node.clone(), admission.clone(), at));
             tokio::spawn(start::forward_sync_notifications(node.clone(), at));
             tokio::spawn(node.clone().run_deferred_work(at));
         }
-        tokio::spawn(tick::tick(node.clone()));
-        tokio::spawn(drops::run(node.clone()));
-        Self { node, inbox }
+        tokio::spawn(tick::tick(maintenance.clone(), admission.clone(), utilization.clone()));
+        tokio::spawn(drops::run(applier.clone()));
+        Self { parts }
     }
 
     fn on(disk: Disk, dir: &Path) -> Self {
@@ -135,9 +143,9 @@ impl Running {
     ) {
         // Disable the check of a key's partition, so that tests can use any key.
         let table = Table { partition_num: 0, ..table };
-        let mine = self.node.incarnation;
+        let mine = self.node.cluster.incarnation;
         let run = |tablet| if tablet == ME { mine } else { Incarnation(9) };
-        self.node.extend_lease(Millis::now().plus(Duration::from_secs(3600)));
+        self.node.lease.extend(Millis::now().plus(Duration::from_secs(3600)));
         let member = |t: &TabletId| Member { tablet: *t, incarnation: run(*t), untrusted: false };
         let mut replicas = in_sync.to_vec();
         replicas.retain(|t| *t != ME);
@@ -161,7 +169,7 @@ impl Running {
             views: vec![(Arc::new(table), view)],
             ..NameserverUpdate::default()
         };
-        assignments::apply(&self.node, told).unwrap();
+        assignments::apply(&self.applier, told).unwrap();
     }
 
     async fn lead(&self, key: PartitionKey, epoch: u64) {
@@ -176,7 +184,7 @@ impl Running {
 
     async fn submit(&self, request: Request) -> pb::PutReply {
         let (sender, receiver) = oneshot::channel();
-        self.inbox.offer(request, Caller::Unary(sender));
+        self.admission.inbox.offer(request, Caller::Unary(sender));
         receiver.await.unwrap()
     }
 
@@ -299,7 +307,7 @@ async fn the_manual_has_every_metric() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     let mut text = MetricsText::for_request(&axum::http::HeaderMap::new());
-    running.node.metrics(&mut text);
+    running.service().metrics(&mut text);
     let manual = include_str!("../../../docs/reference/metrics.md");
     assert_eq!(text.missing_in(manual, "stela_"), [""; 0], "in docs/reference/metrics.md");
     assert_eq!(text.missing_in("", "stela_tablet_rows"), ["stela_tablet_rows"]);

@@ -382,9 +382,12 @@ impl Scenario {
             return false;
         }
         let start = self.rng.random_range(0..runs);
-        let plan = node.plan_merge(KEY, index, start..self.rng.random_range(start + 1..=runs));
+        let maintenance = self.running.maintenance.clone();
+        let plan =
+            maintenance.plan_merge(KEY, index, start..self.rng.random_range(start + 1..=runs));
         let Some(plan) = plan else { return false };
-        let (merged, ()) = tokio::join!(node.merge(plan), self.write(MAX_CONCURRENT_REQUESTS));
+        let (merged, ()) =
+            tokio::join!(maintenance.merge(plan), self.write(MAX_CONCURRENT_REQUESTS));
         match merged {
             // The concurrent deletions can remove an entire input.
             Err(snapshot::SnapshotError::Aborted(_)) => false,
@@ -470,7 +473,7 @@ async fn agrees(replace: Replace, level: Level, steps: u64) {
         done += limit as u64;
         match scene.rng.random_range(0..60) {
             choice if choice == 0 || (has_runs && choice >= 50) => {
-                scene.running.node.make_snapshot(KEY).await.unwrap();
+                scene.running.maintenance.make_snapshot(KEY).await.unwrap();
                 snapshots += 1;
             }
             4..10 if has_runs => merges += u32::from(scene.merge().await),

@@ -66,23 +66,23 @@ fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
 async fn pauses_end_while_a_decision_waits_but_not_for_a_lease() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
-    let must_hurry = || run.node.decisions_waiting.load(Ordering::Relaxed);
+    let must_hurry = || run.applier.decisions_waiting.load(Ordering::Relaxed);
     let decision = || HeartbeatDown { views: vec![Default::default()], ..HeartbeatDown::default() };
     let mut queue = DecisionQueue::default();
 
-    queue.add(&run.node, decision(), NameserverUpdate::default());
-    queue.add(&run.node, HeartbeatDown::default(), NameserverUpdate::default());
+    queue.add(&run.applier, decision(), NameserverUpdate::default());
+    queue.add(&run.applier, HeartbeatDown::default(), NameserverUpdate::default());
     assert!(!must_hurry());
 
-    queue.add(&run.node, decision(), NameserverUpdate::default());
+    queue.add(&run.applier, decision(), NameserverUpdate::default());
     assert!(must_hurry());
 
     // Once the first two messages are applied, the decision itself is in progress.
-    assert!(queue.next(&run.node).await.is_ok());
+    assert!(queue.next(&run.applier).await.is_ok());
     assert!(must_hurry());
-    assert!(queue.next(&run.node).await.is_ok());
+    assert!(queue.next(&run.applier).await.is_ok());
     assert!(!must_hurry());
 
-    queue.discard_and_wait(&run.node).await;
+    queue.discard_and_wait(&run.applier).await;
     assert!(must_hurry(), "the next nameserver may have decisions");
 }

@@ -25,7 +25,7 @@ async fn leader_on_full_disk(dir: &Path) -> Running {
 
     let running = leader(without_space(dir), 2, minutes(0)).await;
     running.put_keys(0..100, |_| START + 1).await;
-    assert_eq!(running.node.make_snapshot(KEY).await.unwrap_err().code, Code::DiskFull);
+    assert_eq!(running.maintenance.make_snapshot(KEY).await.unwrap_err().code, Code::DiskFull);
     running
 }
 
@@ -55,7 +55,7 @@ async fn the_run_of_expired_or_deleted_rows_is_deleted_without_a_flush() {
         } else {
             expire_old_rows(&running).await;
         }
-        running.node.compact_log(&mut |_| true).await;
+        running.maintenance.compact_log(&mut |_| true).await;
 
         assert_eq!(run_files(dir.path()).len(), 1, "deleted: {is_deleted}");
         assert_eq!(running.times("k7"), [START + 1, START]);
@@ -83,10 +83,10 @@ async fn a_run_stays_while_the_replay_of_a_conditional_put_needs_it() {
     };
     let expected = Expected::Row { ts: OLD, hash: hash(b"expected") };
     assert_eq!(running.submit(Request::PutIfNewest(put, expected)).await.status.unwrap().code, 0);
-    running.node.make_snapshot(KEY).await.unwrap_err();
+    running.maintenance.make_snapshot(KEY).await.unwrap_err();
 
     expire_old_rows(&running).await;
-    running.node.compact_log(&mut |_| true).await;
+    running.maintenance.compact_log(&mut |_| true).await;
     running.kill().await;
 
     let running = leader(config(dir.path()), 3, minutes(0)).await;

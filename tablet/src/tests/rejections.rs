@@ -1,16 +1,15 @@
 //! Requests that a leader rejects: the reply gives the reason, and nothing is stored.
 
+use futures::FutureExt as _;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use stela_common::fs::Recorder;
+use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::code::Code;
 use stela_types::schema::{Options, limits};
 
-use futures::FutureExt as _;
-use futures::stream::{FuturesUnordered, StreamExt as _};
-use stela_proto::tablet::tablet_server::Tablet as _;
-
 use super::*;
-use crate::admission::MAX_INBOX_BYTES;
-use crate::service::{MAX_PARKED_READS, Service};
+use crate::admission::{Admission, MAX_INBOX_BYTES};
+use crate::service::MAX_PARKED_READS;
 use crate::write::MAX_WAITING_WRITES;
 
 fn put(key: &str, value: Bytes) -> Request {
@@ -49,7 +48,7 @@ async fn reads_beyond_the_queue_limit_get_busy() {
     // The other member never connects: this one leads, and does not serve.
     run.assign_in_sync(KEY, (1, 1), &[ME, TabletId(2)], schemaless_table());
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.leads()).await;
-    let service = Service::new(run.node.clone(), run.inbox.clone());
+    let service = run.service();
     let get = || {
         let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
         let request = pb::GetRequest { target, key: "k".into(), ..Default::default() };
@@ -106,7 +105,9 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     let mut answers = Vec::new();
     while run.node.shard(KEY).partitions[&KEY].waiting.len() < MAX_WAITING_WRITES {
         assert!(answers.len() < 2 * MAX_WAITING_WRITES, "it does not even admit them");
-        answers.extend((0..1000).map(|_| offer(&run.inbox, put("k", Bytes::from_static(b"v")))));
+        answers.extend(
+            (0..1000).map(|_| offer(&run.admission.inbox, put("k", Bytes::from_static(b"v")))),
+        );
         tokio::task::yield_now().await;
     }
     let refused = run.submit(put("k", Bytes::from_static(b"v"))).await;
@@ -127,7 +128,7 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let key = Bytes::from_static(b"k");
     let count =
         pb::CountRequest { target, key, from: pb::ReadFrom::Any.into(), ..Default::default() };
-    let service = Service::new(running.node.clone(), running.inbox.clone());
+    let service = running.service();
     let code = async || {
         let reply = service.count(tonic::Request::new(count.clone())).await.unwrap().into_inner();
         Code::from_number(reply.status.unwrap().code)
@@ -177,7 +178,7 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
     let offset = run.request(KEY, (7, 1), rows()).await;
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
     // Nothing drains this inbox.
-    let inbox = Inbox::new(1);
+    let admission = Admission::new(1);
     let retry = |seq| {
         let put = pb::PutRequest {
             target,
@@ -188,7 +189,7 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
             ..Default::default()
         };
         let (sender, mut receiver) = oneshot::channel();
-        write::submit(&run.node, &inbox, put.into(), Caller::Unary(sender));
+        write::submit(&run.node, &admission, put.into(), Caller::Unary(sender));
         receiver.try_recv().ok().map(|reply| reply.offset)
     };
     assert_eq!((retry(1), retry(2)), (Some(offset), None));

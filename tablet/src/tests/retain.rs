@@ -24,7 +24,7 @@ async fn write(running: &Running, kib: u64, seed: u64) {
 }
 
 async fn keep_short(running: &Running) {
-    running.node.compact_log(&mut |_| true).await;
+    running.maintenance.compact_log(&mut |_| true).await;
 }
 
 /// The log may be as long as the snapshots together, and `log_keep` in any case.
@@ -165,7 +165,7 @@ async fn a_pin_keeps_the_log_until_it_goes() {
     let run = running(dir.path());
     run.lead(KEY, 1).await;
     let start = run.node.log.start();
-    let pin = run.node.pin(start);
+    let pin = run.maintenance.pin(start);
     for round in 0..3 {
         write(&run, 800, round * 1000).await;
         keep_short(&run).await;
@@ -192,7 +192,7 @@ async fn snapshots_are_made_when_they_are_due() {
     run.put("k", 10, b"v").await;
     keep_short(&run).await;
     assert_eq!(base(), Offset(10));
-    run.node.compact_log(&mut |_| panic!("nothing is due")).await;
+    run.maintenance.compact_log(&mut |_| panic!("nothing is due")).await;
 }
 
 /// Trimming the log in the middle of already truncated entries is not corruption.
@@ -202,7 +202,7 @@ async fn partly_trimmed_truncated_entries_are_not_corruption() {
     let run = running(dir.path());
     run.lead(KEY, 1).await;
     run.put("k", 1, b"kept").await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     write(&run, 300, 10).await;
     run.node.with_shard(KEY, |context| {
         let node = &run.node;
@@ -234,7 +234,7 @@ async fn partly_trimmed_truncated_entries_are_not_corruption() {
     keep_short(&run).await;
     assert!(run.node.log.start() > voided);
     run.kill().await;
-    let node = open_on(Disk::real(), config);
+    let node = open_on(Disk::real(), config).node;
     let after = observe(&node, KEY, &["k"]);
     assert_eq!((after.last, after.quarantine), (Offset(1), None));
 }

@@ -62,8 +62,8 @@ impl Running {
     }
 
     async fn merge_all(&self) -> Result<(), snapshot::SnapshotError> {
-        let plan = self.node.plan_merge(KEY, 0, 0..run_count(&self.node, 0));
-        self.node.merge(plan.unwrap()).await
+        let plan = self.maintenance.plan_merge(KEY, 0, 0..run_count(&self.node, 0));
+        self.maintenance.merge(plan.unwrap()).await
     }
 }
 
@@ -76,7 +76,7 @@ async fn leader_with_runs(disk: Disk, config: Config) -> Running {
             running.delete("l").await;
         }
         running.put_batch(batch).await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
     }
     assert_eq!(run_count(&running.node, 0), 3);
     running
@@ -106,10 +106,10 @@ async fn power_cut_during_a_flush_loses_nothing() {
         running.put("k", n, &[n as u8; 4000]).await;
     }
     let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(run_count(&running.node, 0), 2);
     let start = running.node.log.start();
-    running.node.compact_log(&mut |_| true).await;
+    running.maintenance.compact_log(&mut |_| true).await;
     assert!(running.node.log.start() > start, "the flushed log must be deleted");
     assert_power_cuts_lose_nothing(dir.path(), &recorder.ops(), from, &before);
 }
@@ -120,13 +120,13 @@ async fn power_cut_during_a_merge_loses_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let recorder = Arc::new(Recorder::new().without_physical_sync());
         let running = leader_with_runs(Disk::recording(recorder.clone()), config(dir.path())).await;
-        let plan = running.node.plan_merge(KEY, 0, 0..3).unwrap();
+        let plan = running.maintenance.plan_merge(KEY, 0, 0..3).unwrap();
         if has_unflushed_changes {
             running.delete("m").await;
             running.put_batch(3).await;
         }
         let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
-        running.node.merge(plan).await.unwrap();
+        running.maintenance.merge(plan).await.unwrap();
         assert!(run_count(&running.node, 0) < 3);
         assert_eq!(observe(&running.node, KEY, &KEYS), before);
         assert_power_cuts_lose_nothing(dir.path(), &recorder.ops(), from, &before);
@@ -137,16 +137,16 @@ async fn power_cut_during_a_merge_loses_nothing() {
 async fn merge_keeps_the_flushes_and_deletions_since_its_plan() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader_with_runs(Disk::real(), config(dir.path())).await;
-    let plan = running.node.plan_merge(KEY, 0, 0..2).unwrap();
+    let plan = running.maintenance.plan_merge(KEY, 0, 0..2).unwrap();
     running.delete("k").await;
     running.put_batch(3).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let before = observe(&running.node, KEY, &KEYS);
-    running.node.merge(plan).await.unwrap();
+    running.maintenance.merge(plan).await.unwrap();
     assert_eq!((run_count(&running.node, 0), &observe(&running.node, KEY, &KEYS)), (3, &before));
     assert_no_stray_files(dir.path(), &running.node, "after the merge");
     running.kill().await;
-    assert_eq!(observe_all(&open_on(Disk::real(), config(dir.path())), &KEYS), before);
+    assert_eq!(observe_all(&open_on(Disk::real(), config(dir.path())).node, &KEYS), before);
 }
 
 /// Makes one write operation of a flush or a merge fail with a full disk, after `successes` others.
@@ -179,7 +179,7 @@ async fn full_disk_during_a_flush_or_merge_changes_nothing() {
             fill_disk_after(&recorder, failures);
             let outcome = match is_merge {
                 true => running.merge_all().await.map_err(Into::into),
-                false => running.node.make_snapshot(KEY).await.map(drop),
+                false => running.maintenance.make_snapshot(KEY).await.map(drop),
             };
             recorder.heal();
             assert_eq!(observe(&running.node, KEY, &KEYS), before);
@@ -192,7 +192,7 @@ async fn full_disk_during_a_flush_or_merge_changes_nothing() {
         assert_eq!(run_count(&running.node, 0), runs_afterwards);
     }
     running.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe_all(&node, &KEYS), before);
     assert_no_stray_files(dir.path(), &node, "after a restart");
 }
@@ -205,17 +205,17 @@ async fn full_snapshot_is_converted_to_runs_in_the_background() {
     let running = start_at(Level(3), Disk::real(), config.clone());
     running.lead(KEY, 1).await;
     running.put_batch(0).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!((snapshots(dir.path()).len(), run_count(&running.node, 0)), (1, 0));
     let before = observe(&running.node, KEY, &KEYS);
     running.node.raise_level(RUNS_LEVEL).unwrap();
-    tokio::spawn(log_compaction::run_log_compaction(running.node.clone()));
+    tokio::spawn(log_compaction::run_log_compaction(running.maintenance.clone()));
     until("the rows are in a run", || run_count(&running.node, 0) == 1).await;
     until("the full snapshot is removed", || snapshots(dir.path()).len() == 2).await;
     assert_no_stray_files(dir.path(), &running.node, "after the conversion");
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     running.kill().await;
-    assert_eq!(observe_all(&open_on(Disk::real(), config), &KEYS), before);
+    assert_eq!(observe_all(&open_on(Disk::real(), config).node, &KEYS), before);
 }
 
 #[tokio::test]
@@ -233,12 +233,12 @@ async fn large_memtable_is_flushed_in_slices() {
         }
     }
     let before = observe(&running.node, KEY, &KEYS);
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert!(run_count(&running.node, 0) >= 3, "{} runs", run_count(&running.node, 0));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     assert_no_stray_files(dir.path(), &running.node, "after the flush");
     running.kill().await;
-    assert_eq!(observe_all(&open_on(Disk::real(), config), &KEYS), before);
+    assert_eq!(observe_all(&open_on(Disk::real(), config).node, &KEYS), before);
 }
 
 #[tokio::test]
@@ -250,12 +250,12 @@ async fn power_cut_during_a_conversion_in_slices_loses_nothing() {
     let running = start_at(Level(3), Disk::recording(recorder.clone()), config);
     running.lead(KEY, 1).await;
     running.put_batch(0).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running.delete("l").await;
     running.put_batch(1).await;
     running.node.raise_level(RUNS_LEVEL).unwrap();
     let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     // Each key of the full snapshot is a slice, and so is the log. The run of the deleted key is dropped.
     assert_eq!((run_count(&running.node, 0), &observe(&running.node, KEY, &KEYS)), (3, &before));
     assert_no_stray_files(dir.path(), &running.node, "after the conversion");
@@ -274,13 +274,13 @@ async fn conversion_is_not_sliced_before_a_deletion_by_position() {
         table.indexes[1].name = "second".into();
         running.lead_table(KEY, 1, table).await;
         running.put_batch(0).await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
         running.put_batch(1).await;
         if has_deletion {
             running.delete("l").await;
         }
         running.node.raise_level(RUNS_LEVEL).unwrap();
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
         assert_eq!(run_count(&running.node, 0), if has_deletion { 1 } else { 4 });
     }
 }
@@ -294,7 +294,7 @@ async fn flush_is_not_sliced_if_deleted_rows_might_not_fit_on_the_disk() {
     running.delete("k").await;
     let (shard, reserve) = (running.node.shard(KEY), running.node.config.disk_reserve);
     let slice_bytes =
-        |free| running.node.flush_slice_bytes(&shard.partitions[&KEY].store, reserve + free);
+        |free| running.maintenance.flush_slice_bytes(&shard.partitions[&KEY].store, reserve + free);
     assert_eq!([4000, 8000].map(slice_bytes), [None, Some(24 << 20)]);
 }
 
@@ -306,10 +306,10 @@ async fn runs_are_merged_in_the_background() {
     let running = leader_with_runs(Disk::real(), config).await;
     for batch in 3..12 {
         running.put_batch(batch).await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
     }
     let before = observe(&running.node, KEY, &KEYS);
-    tokio::spawn(merge_scheduler::run(running.node.clone(), merge_scheduler::LANES[0]));
+    tokio::spawn(merge_scheduler::run(running.maintenance.clone(), merge_scheduler::LANES[0]));
     until("runs are merged", || run_files(dir.path()).len() < 12).await;
     assert!(run_count(&running.node, 0) < 12);
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
@@ -327,15 +327,15 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
     let (now, mut kept) = (running.node.time.now(), Vec::new());
     for ts in [now, now - 120 * MINUTE_MS] {
         running.request(KEY, (0, 0), KEYS.map(|key| row(key, ts, b"v")).into()).await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
         if ts == now {
             kept = run_files(dir.path());
         }
     }
     assert_eq!(run_files(dir.path()).len(), 2);
     tokio::spawn(expiry::run_expiry_scans(running.node.clone()));
-    tokio::spawn(log_compaction::run_log_compaction(running.node.clone()));
-    tokio::spawn(merge_scheduler::run(running.node.clone(), merge_scheduler::LANES[0]));
+    tokio::spawn(log_compaction::run_log_compaction(running.maintenance.clone()));
+    tokio::spawn(merge_scheduler::run(running.maintenance.clone(), merge_scheduler::LANES[0]));
     until("the expired run is deleted", || run_files(dir.path()) == kept).await;
     let times: Vec<_> = observe(&running.node, KEY, &KEYS).rows.iter().map(|row| row.1).collect();
     assert_eq!(times, [now; 3]);
@@ -376,7 +376,7 @@ async fn inspect_finds_a_corrupt_run() {
         random.fill_bytes(&mut value);
         running.put("k", ts, &value).await;
     }
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running.stop().await;
     let corruption = || -> Vec<String> {
         inspect::inspect(dir.path()).unwrap().into_iter().filter_map(|item| item.damage).collect()
@@ -416,9 +416,9 @@ async fn leader_manifest_and_runs_replace_local_data() {
     let dir = tempfile::tempdir().unwrap();
     let running = start_at(RUNS_LEVEL, Disk::real(), config(dir.path()));
     diverged_follower(&running, 2).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let (manifest, runs, leader) = receive_manifest(&running.node).await;
-    let installed = running.node.install_snapshot(KEY, manifest, None, |_| true).await;
+    let installed = running.maintenance.install_snapshot(KEY, manifest, None, |_| true).await;
     assert_eq!(installed, Ok(leader.last));
     assert_eq!(observe(&running.node, KEY, &KEYS), leader);
     assert!(!runs.iter().any(fs::exists), "the runs must be moved");
@@ -431,12 +431,12 @@ async fn leader_manifest_and_runs_replace_local_data() {
     running.lead(KEY, 3).await;
     running.merge_all().await.unwrap();
     running.put_batch(3).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let before = observe(&running.node, KEY, &KEYS);
     assert_eq!((run_count(&running.node, 0), before.rows.len()), (2, leader.rows.len() + 30));
     assert_no_stray_files(dir.path(), &running.node, "after a merge and a flush");
     running.kill().await;
-    assert_eq!(observe_all(&open_on(Disk::real(), config(dir.path())), &KEYS), before);
+    assert_eq!(observe_all(&open_on(Disk::real(), config(dir.path())).node, &KEYS), before);
 }
 
 #[tokio::test]
@@ -444,12 +444,13 @@ async fn manifest_with_a_corrupt_or_missing_run_is_not_installed() {
     let dir = tempfile::tempdir().unwrap();
     let running = start_at(RUNS_LEVEL, Disk::real(), config(dir.path()));
     diverged_follower(&running, 2).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let before = observe(&running.node, KEY, &KEYS);
     for spoil in [corrupt, |run: &Path| fs::remove_file(run).unwrap()] {
         let (manifest, runs, _) = receive_manifest(&running.node).await;
         spoil(&runs[1]);
-        let error = running.node.install_snapshot(KEY, manifest, None, |_| true).await.unwrap_err();
+        let error =
+            running.maintenance.install_snapshot(KEY, manifest, None, |_| true).await.unwrap_err();
         assert!(error.text.contains(".run"), "{error}");
         assert_eq!(observe(&running.node, KEY, &KEYS), before);
         assert_no_stray_files(dir.path(), &running.node, &error.text);
@@ -462,11 +463,11 @@ async fn power_cut_while_runs_are_installed_leaves_the_old_or_the_new_rows() {
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let running = start_at(RUNS_LEVEL, Disk::recording(recorder.clone()), config(dir.path()));
     diverged_follower(&running, 2).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let old = observe(&running.node, KEY, &KEYS);
     let (manifest, _, new) = receive_manifest(&running.node).await;
     let from = recorder.len();
-    running.node.install_snapshot(KEY, manifest, None, |_| true).await.unwrap();
+    running.maintenance.install_snapshot(KEY, manifest, None, |_| true).await.unwrap();
     let installed = std::cell::Cell::new(0);
     // The disk model has no renames between directories, so the files arrive in the partition's directory instead.
     let (incoming, target) =

@@ -15,7 +15,7 @@ async fn start_leader(dir: &Path, epoch: u64) -> Running {
 async fn add_runs(running: &Running, count: u64) {
     for ts in 1..=count {
         running.put("k", ts, b"value").await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
     }
 }
 

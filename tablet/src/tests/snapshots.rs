@@ -9,9 +9,9 @@ use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
-use crate::background::backlog;
 use crate::background::merge_scheduler::{LANES, next_merge};
 use crate::background::snapshot::SnapshotKind;
+use crate::background::{Maintenance, backlog};
 use crate::node::workers::Priority;
 use crate::write::write_internal_entry;
 
@@ -37,16 +37,20 @@ async fn restart_from_snapshot_equals_restart_from_log() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
-    assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(0)), "nothing was written yet");
+    assert_eq!(
+        running.maintenance.make_snapshot(KEY).await,
+        Ok(Offset(0)),
+        "nothing was written yet"
+    );
     fill(&running, 0, 100).await;
     assert_eq!(running.request(KEY, (5, 1), vec![row("k1", 500, b"once")]).await, 103);
     let before = observe(&running.node, KEY, &KEYS);
-    assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(103)));
+    assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(103)));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     assert_eq!(base(&running.node), 103);
     // Write after the snapshot, then make a second one.
     fill(&running, 100, 200).await;
-    assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(205)));
+    assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(205)));
     assert_eq!(snapshots(dir.path()).len(), 1, "the one before is gone");
     fill(&running, 200, 230).await;
     let before = observe(&running.node, KEY, &KEYS);
@@ -77,7 +81,7 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
     let mut n = 300;
     for _ in 0..5 {
         let began = n;
-        let mut making = std::pin::pin!(running.node.make_snapshot(KEY));
+        let mut making = std::pin::pin!(running.maintenance.make_snapshot(KEY));
         loop {
             tokio::select! {
                 made = &mut making => {
@@ -96,7 +100,7 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
     running.put("k0", 1, b"last").await;
     let before = observe(&running.node, KEY, &KEYS);
     running.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe_all(&node, &KEYS), before);
 }
 
@@ -125,10 +129,10 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
         (0..2).map(|i| store.scan(&node.log, i, b"a1", range, 0).unwrap().rows).collect::<Vec<_>>()
     };
     let before = scan_both(&running.node);
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(scan_both(&running.node), before);
     running.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!((scan_both(&node), base(&node)), (before, 39));
 }
 
@@ -152,7 +156,7 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3
     })
     .await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running
         .node
         .shard(KEY)
@@ -177,7 +181,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     for n in 0..30 {
         run.put("k0", 1000 + n, &[b'x'; 8000]).await;
     }
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     fill(&run, 100, 110).await;
     let before = observe(&run.node, KEY, &KEYS);
     run.stop().await;
@@ -187,7 +191,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     bad[40] ^= 1;
     stela_common::fs::write(&file, &bad).unwrap();
     // The log still has all entries.
-    let node = open_on(Disk::real(), config.clone());
+    let node = open_on(Disk::real(), config.clone()).node;
     assert_eq!(observe_all(&node, &KEYS), before);
     drop(node);
 
@@ -195,11 +199,11 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     config.log_keep = 1;
     let run = Running::new(open_on(Disk::real(), config.clone()));
     let start = run.node.log.start();
-    run.node.compact_log(&mut |_| false).await;
+    run.maintenance.compact_log(&mut |_| false).await;
     assert!(run.node.log.start() > start);
     run.stop().await;
     let quarantined = || {
-        let node = open_on(Disk::real(), config.clone());
+        let node = open_on(Disk::real(), config.clone()).node;
         let reason = observe(&node, KEY, &[]).quarantine.unwrap();
         let may_wait = node.shard(KEY).partitions[&KEY].core.may_wait(Millis::now());
         assert_eq!(may_wait, Err(stela_replica::message::Refusal::Quarantined));
@@ -213,7 +217,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     stela_common::fs::remove_file(&file).unwrap();
     assert!(quarantined().starts_with("the log does not have its entries after 0"));
     stela_common::fs::write(&file, &good).unwrap();
-    let node = open_on(Disk::real(), config.clone());
+    let node = open_on(Disk::real(), config.clone()).node;
     assert_eq!(observe_all(&node, &KEYS), before);
 }
 
@@ -223,13 +227,13 @@ async fn a_snapshot_of_another_creation_is_not_taken() {
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     fill(&running, 0, 10).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running.stop().await;
     let files = Files::new(Disk::real(), dir.path().to_owned());
     let mut held = files.tables().unwrap().remove(&KEY.tid).unwrap();
     held.table.created_index += 1;
     files.set_table(&held).unwrap();
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert!(
         observe(&node, KEY, &[]).quarantine.unwrap().ends_with("of another creation of the table")
     );
@@ -242,7 +246,7 @@ async fn truncation_below_commit_offset_rebuilds_request_ids() {
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     running.request(KEY, (5, 1), vec![row("k0", 1, b"a")]).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running.request(KEY, (5, 2), vec![row("k0", 2, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("k0", 3, b"c")]).await;
     let node = &running.node;
@@ -287,7 +291,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
     let running = Running::on(Disk::recording(recorder.clone()), dir.path());
     running.lead(KEY, 1).await;
     fill(&running, 0, 60).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     fill(&running, 60, 100).await;
     let (before, files) = (observe(&running.node, KEY, &KEYS), snapshots(dir.path()));
     let mut failed = 0;
@@ -313,7 +317,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
             left -= 1;
             (left == -1).then(|| std::io::ErrorKind::StorageFull.into())
         });
-        let made = running.node.make_snapshot(KEY).await;
+        let made = running.maintenance.make_snapshot(KEY).await;
         recorder.heal();
         assert_eq!(observe(&running.node, KEY, &KEYS), before);
         if base(&running.node) > 60 + 2 {
@@ -338,7 +342,7 @@ async fn log_corruption_covered_by_snapshot_is_harmless() {
     running.lead(other, 1).await;
     running.put("k0", 1, b"in the snapshot").await;
     running.request(other, (0, 0), vec![row("k0", 1, b"in no snapshot")]).await;
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     running.put("k0", 2, b"behind the snapshot").await;
     running.request(other, (0, 0), vec![row("k0", 2, b"whole")]).await;
     running.lead(other, 2).await;
@@ -351,7 +355,7 @@ async fn log_corruption_covered_by_snapshot_is_harmless() {
         let at = bytes.windows(text.len()).position(|w| w == text).unwrap();
         bytes[at] ^= 1;
         stela_common::fs::write(&segment, &bytes).unwrap();
-        let node = open_on(Disk::real(), config(dir.path()));
+        let node = open_on(Disk::real(), config(dir.path())).node;
         (observe_all(&node, &KEYS), observe(&node, other, &[]).quarantine.is_some())
     };
     let (mine, others) = with_damage(b"in the snapshot");
@@ -381,7 +385,7 @@ async fn snapshot_excludes_uncommitted_entries() {
     running.request(KEY, (5, 3), vec![row("k0", 3, b"not committed")]).await;
     let before = observe(&running.node, KEY, &KEYS);
     assert_eq!((before.rows.len(), before.applied), (3, Offset(3)));
-    assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(1)));
+    assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(1)));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     let node = &running.node;
     {
@@ -432,10 +436,10 @@ async fn deletion_through_dropped_index_persists() {
         )
     };
     until("its rows are gone", || left(&run.node) == (5, 0, None)).await;
-    run.node.make_snapshot(KEY).await.unwrap();
+    run.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(left(&run.node), (5, 0, None));
     run.kill().await;
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(left(&node), (5, 0, None));
 }
 
@@ -469,13 +473,13 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
 }
 
 /// Returns whether the tablet wants to snapshot the replica now.
-async fn is_snapshot_due(node: &Arc<Node>) -> bool {
+async fn is_snapshot_due(maintenance: &Arc<Maintenance>) -> bool {
     let mut is_due = false;
     let mut decline = |_| {
         is_due = true;
         false
     };
-    node.make_due_snapshots(&mut decline).await;
+    maintenance.make_due_snapshots(&mut decline).await;
     is_due
 }
 
@@ -504,7 +508,7 @@ async fn flush_other_rows(running: &Running, runs: usize) {
     let value = row::encode(&table_with_ts_index().columns, &values).unwrap();
     for _ in 0..runs {
         running.request(KEY, (0, 0), vec![row("other", 1, &value)]).await;
-        running.node.make_snapshot(KEY).await.unwrap();
+        running.maintenance.make_snapshot(KEY).await.unwrap();
     }
 }
 
@@ -523,16 +527,16 @@ async fn a_long_deletion_postpones_a_flush_unless_memory_is_short() {
             config.runs.memtable_bytes = 512 << 10;
         }
         let running = leader_with_large_key(config).await;
-        assert!(is_snapshot_due(&running.node).await);
+        assert!(is_snapshot_due(&running.maintenance).await);
 
         let during_deletion = async {
             await_long_entry(&running.node).await;
-            is_snapshot_due(&running.node).await
+            is_snapshot_due(&running.maintenance).await
         };
         let (was_due, ()) = tokio::join!(during_deletion, running.delete("k"));
 
         assert_eq!(was_due, is_memory_short);
-        assert!(is_snapshot_due(&running.node).await);
+        assert!(is_snapshot_due(&running.maintenance).await);
     }
 }
 
@@ -546,7 +550,8 @@ async fn a_long_deletion_postpones_a_merge_unless_there_are_too_many_runs() {
         }
         let running = leader_with_large_key(config).await;
         let node = &running.node;
-        let is_merge_due = || next_merge(node, LANES[0], &Default::default()).is_some();
+        let is_merge_due =
+            || next_merge(&running.maintenance, LANES[0], &Default::default()).is_some();
 
         flush_other_rows(&running, 6).await;
         assert!(is_merge_due());
@@ -568,11 +573,11 @@ async fn a_merge_waits_for_a_long_deletion_and_flushes_it() {
     let running = leader_with_large_key(config(dir.path())).await;
     let node = &running.node;
     flush_other_rows(&running, 2).await;
-    let plan = node.plan_merge(KEY, 0, 0..2).unwrap();
+    let plan = running.maintenance.plan_merge(KEY, 0, 0..2).unwrap();
 
     let during_deletion = async {
         await_long_entry(node).await;
-        node.merge(plan).await.unwrap();
+        running.maintenance.merge(plan).await.unwrap();
     };
     tokio::join!(during_deletion, running.delete("k"));
 
@@ -592,8 +597,8 @@ async fn a_flush_yields_to_requests_unless_memory_is_short() {
         let mut config = config(dir.path());
         config.runs.memtable_bytes = memtable_bytes;
         let running = leader_with_large_key(config).await;
-        backlog::update(&running.node);
-        assert_eq!(running.node.snapshot_demand.is_urgent(), is_urgent);
+        backlog::update(&running.maintenance, &running.admission);
+        assert_eq!(running.maintenance.snapshot_demand.is_urgent(), is_urgent);
     }
 }
 
@@ -606,7 +611,7 @@ async fn a_flush_that_a_caller_waits_for_repeats_its_runs_at_the_normal_priority
     // The flush locks the budget after each run, so it cannot begin the run of the second index yet.
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (report_lock, is_locked) = tokio::sync::oneshot::channel();
-    let holder = node.clone();
+    let holder = running.maintenance.clone();
     std::thread::spawn(move || {
         let _budget = holder.budget.lock();
         report_lock.send(()).unwrap();
@@ -619,13 +624,13 @@ async fn a_flush_that_a_caller_waits_for_repeats_its_runs_at_the_normal_priority
         until("the flush has begun a run", || !run_files().is_empty()).await;
         let first_attempt = run_files();
         let release_for_caller = async {
-            until("the caller waits", || node.snapshot_demand.is_urgent()).await;
+            until("the caller waits", || running.maintenance.snapshot_demand.is_urgent()).await;
             drop(release);
         };
-        tokio::join!(node.make_snapshot(KEY), release_for_caller).0.unwrap();
+        tokio::join!(running.maintenance.make_snapshot(KEY), release_for_caller).0.unwrap();
         first_attempt
     };
-    let automatic = node.make_snapshot_at(KEY, Priority::Low);
+    let automatic = running.maintenance.make_snapshot_at(KEY, Priority::Low);
     let (flushed, first_attempt) = tokio::join!(automatic, request_meanwhile);
 
     assert_eq!(flushed.unwrap().0, base(node));
@@ -633,7 +638,7 @@ async fn a_flush_that_a_caller_waits_for_repeats_its_runs_at_the_normal_priority
     runs::assert_no_stray_files(dir.path(), node, "after the repeated flush");
     let stored = |index| node.shard(KEY).partitions[&KEY].store.stored(index, b"k").unwrap();
     assert_eq!([stored(0), stored(1)], [40_000; 2]);
-    assert!(!node.snapshot_demand.is_urgent());
+    assert!(!running.maintenance.snapshot_demand.is_urgent());
 }
 
 #[tokio::test]
@@ -668,7 +673,8 @@ async fn a_flush_does_not_restart_a_long_deletion() {
     let during_deletion = async {
         await_long_entry(node).await;
         // The test's only thread waits for the flush, so the live store makes no progress meanwhile.
-        let flush = || node.snapshot(KEY, &SnapshotKind::Committed(Priority::Low)).unwrap();
+        let flush =
+            || running.maintenance.snapshot(KEY, &SnapshotKind::Committed(Priority::Low)).unwrap();
         std::thread::scope(|scope| scope.spawn(flush).join().unwrap());
         assert_eq!([stored(0), stored(1)], [0, 0]);
     };
@@ -676,6 +682,6 @@ async fn a_flush_does_not_restart_a_long_deletion() {
 
     let replica_is_idle = !node.shard(KEY).partitions[&KEY].store.is_partly_applied();
     assert!(replica_is_idle);
-    assert_eq!(node.make_snapshot(KEY).await.unwrap().0, base(node));
+    assert_eq!(running.maintenance.make_snapshot(KEY).await.unwrap().0, base(node));
     assert_eq!([stored(0), stored(1)], [0, 0]);
 }

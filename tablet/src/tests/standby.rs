@@ -20,7 +20,7 @@ const OWN_CLUSTER: ClusterId = ClusterId(1);
 fn set_primary(running: &Running, primary: ClusterId) {
     let generation = Some(Generation::first(primary).into());
     let role = Some(ReplicationRole { cluster: OWN_CLUSTER.0, generation, ..Default::default() });
-    running.node.sites.update(&HeartbeatDown { role, ..Default::default() }).unwrap();
+    running.node.cluster.sites.update(&HeartbeatDown { role, ..Default::default() }).unwrap();
 }
 
 /// Starts a primary's tablet that leads a replicated table in `epoch`.
@@ -39,7 +39,7 @@ fn history(running: &Running) -> History {
 
 /// Returns the row count and the checksum of the first index, as of the end of `history`.
 async fn checksum(running: &Running, history: &History) -> Result<(u64, u64), Code> {
-    let sums = checksums(&running.node, KEY, history).await.map_err(|refusal| refusal.code)?;
+    let sums = checksums(&running.standby, KEY, history).await.map_err(|refusal| refusal.code)?;
     Ok((sums[0].rows, sums[0].checksum))
 }
 
@@ -58,7 +58,7 @@ async fn each_epoch_starts_with_a_marker_that_survives_flushes_and_restarts() {
             1 => running.kill().await,
             2 => running.stop().await,
             _ => {
-                running.node.make_snapshot(KEY).await.unwrap();
+                running.maintenance.make_snapshot(KEY).await.unwrap();
                 running.kill().await;
             }
         }
@@ -124,7 +124,7 @@ async fn checksum_depends_on_neither_later_writes_nor_flushes() {
     let unflushed = checksum(&running, &history(&running)).await;
     assert_eq!(unflushed.map(|(rows, _)| rows), Ok(2));
 
-    running.node.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(checksum(&running, &history(&running)).await, unflushed);
     assert_eq!(checksum(&running, &earlier).await, Err(Code::Behind));
 }

@@ -25,7 +25,7 @@ async fn the_outcomes_of_conditional_puts_survive_every_restart() {
         let stored = put_if_absent(&running, "a").await;
         let skipped = put_if_absent(&running, "a").await;
         if is_flushed {
-            running.node.make_snapshot(KEY).await.unwrap();
+            running.maintenance.make_snapshot(KEY).await.unwrap();
         }
         let deleted_later = put_if_absent(&running, "b").await;
         running.delete("b").await;
@@ -74,7 +74,7 @@ async fn the_index_checkpoint_of_an_earlier_version_is_removed() {
     let checkpoint = dir.path().join("index.checkpoint");
     stela_common::fs::write(&checkpoint, b"STELACKP").unwrap();
 
-    let node = open_on(Disk::real(), config(dir.path()));
+    let node = open_on(Disk::real(), config(dir.path())).node;
 
     assert_eq!(observe_all(&node, &["a"]).rows.len(), 1);
     assert!(!stela_common::fs::exists(checkpoint));
@@ -94,7 +94,7 @@ fn fences_keep_log_end_of_first_unregistered_start() {
     };
     files.create(&identity).unwrap();
     let start = || {
-        let node = open_on(Disk::real(), config(dir.path()));
+        let node = open_on(Disk::real(), config(dir.path())).node;
         let log_end = node.control().fences.log_end;
         (log_end, node.log.synced())
     };

@@ -22,7 +22,7 @@ use stela_replica::message;
 use stela_shard::batch::{PendingWork, Record};
 use stela_shard::dedup::RequestStatus;
 use stela_shard::replica::RequestId;
-use stela_shard::writes::{self, Admission};
+use stela_shard::writes;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 use crate::admission::large_write::{EncodedWrite, MAX_SMALL_WRITE_BYTES};
 use crate::admission::request::Request;
 use crate::admission::waiters::{Caller, Waiter, condition_unmet_reply, rejected_write_reply};
-use crate::admission::{Inbox, QueuedWrite, WritePermit};
+use crate::admission::{Admission, QueuedWrite, WritePermit};
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
 
@@ -44,7 +44,7 @@ pub(crate) const MAX_WAITING_WRITES: usize = 65_536;
 const DELETE_ONCE_LEVEL: Level = Level(4);
 
 /// Queues a write in the inbox. A retry of a write that is already in the log adds nothing to it, and skips the queue.
-pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: Caller) {
+pub(crate) fn submit(node: &Node, admission: &Admission, mut request: Request, caller: Caller) {
     let bytes = request.bytes();
     let is_large = bytes > MAX_SMALL_WRITE_BYTES;
     let encoded = if is_large { encode_in_advance(node, &mut request) } else { None };
@@ -57,27 +57,27 @@ pub(crate) fn submit(node: &Node, inbox: &Inbox, mut request: Request, caller: C
     let skips_queue =
         request.is_retry() && node.shard(key).partitions.get(&key).is_some_and(is_in_log);
     if !skips_queue {
-        return inbox.offer_encoded(request, encoded, bytes, caller);
+        return admission.inbox.offer_encoded(request, encoded, bytes, caller);
     }
     let write = QueuedWrite { request, encoded, caller, bytes, permit: None };
-    node.with_shard(key, |context| admit(context, write, &mut None));
+    node.with_shard(key, |context| admit(context, admission, write, &mut None));
 }
 
 /// Handles the writes to one shard until the node stops.
-pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
+pub async fn drain(node: Arc<Node>, admission: Arc<Admission>, at: usize) {
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = inbox.wait(at) => {}
+            () = admission.inbox.wait(at) => {}
         }
-        node.backpressure.wait(&node.stop).await;
+        admission.backpressure.wait(&node.stop).await;
         // Let other tasks queue their writes before this batch is taken.
         tokio::task::yield_now().await;
-        let writes = inbox.take(&node, at);
+        let writes = admission.inbox.take(&admission.write_activity, node.time.now(), at);
         if writes.len() > 0 {
             node.with_shard_at(at, |context| {
                 let mut last_table = None;
-                writes.for_each(|write| admit(context, write, &mut last_table));
+                writes.for_each(|write| admit(context, &admission, write, &mut last_table));
             });
             tokio::task::yield_now().await;
         }
@@ -86,9 +86,22 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
 
 /// Validates a write, and either adds it to the section's batch or answers it. `last_table` is the table of the
 /// previous write that was added.
-fn admit(context: &mut ShardContext<'_>, write: QueuedWrite, last_table: &mut Option<TableId>) {
+fn admit(
+    context: &mut ShardContext<'_>,
+    admission: &Admission,
+    write: QueuedWrite,
+    last_table: &mut Option<TableId>,
+) {
     let QueuedWrite { request, encoded, caller, bytes, permit } = write;
-    admit_request(context, &request, encoded.as_deref(), bytes, caller, permit, last_table);
+    admit_request(
+        context,
+        admission,
+        (&request, encoded.as_deref()),
+        bytes,
+        caller,
+        permit,
+        last_table,
+    );
 
     // Freeing a million rows would double the time for which the shard is locked.
     if bytes > MAX_SMALL_WRITE_BYTES && encoded.is_none() {
@@ -98,8 +111,8 @@ fn admit(context: &mut ShardContext<'_>, write: QueuedWrite, last_table: &mut Op
 
 fn admit_request(
     context: &mut ShardContext<'_>,
-    request: &Request,
-    encoded: Option<&EncodedWrite>,
+    admission: &Admission,
+    (request, encoded): (&Request, Option<&EncodedWrite>),
     bytes: usize,
     caller: Caller,
     permit: Option<WritePermit>,
@@ -190,22 +203,26 @@ fn admit_request(
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }
         // Deletions are admitted: they free memory.
-        RequestStatus::New if node.disk_low.load(Ordering::Relaxed) && request.put().is_some() => {
+        RequestStatus::New
+            if node.resources.disk_low.load(Ordering::Relaxed) && request.put().is_some() =>
+        {
             return refuse(waiter.caller, &Code::DiskFull.into(), epoch);
         }
-        RequestStatus::New if node.is_out_of_memory(key.tid) && request.put().is_some() => {
+        RequestStatus::New
+            if node.resources.is_out_of_memory(key.tid) && request.put().is_some() =>
+        {
             return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
         }
         _ => {}
     }
-    let is_metered = node.has_quotas.load(Ordering::Relaxed)
+    let is_metered = admission.has_quotas.load(Ordering::Relaxed)
         && verdict == RequestStatus::New
         && request.is_subject_to_quotas();
     let metered_table = is_metered.then(|| p.store.table().clone());
     if let Some(table) = &metered_table {
         // The request ID has not been recorded yet, so the client can send the put again.
         let is_continuation = request.put().is_some_and(|put| put.continuation);
-        let checked = node.quotas.lock().check(&table.db, bytes, is_continuation, since);
+        let checked = admission.quotas.lock().check(&table.db, bytes, is_continuation, since);
         if let Err(refusal) = checked {
             return refuse(waiter.caller, &refusal, epoch);
         }
@@ -216,20 +233,22 @@ fn admit_request(
         return refuse(waiter.caller, &code.into(), epoch);
     }
     match writes::admit(context, key, (id, verdict), body, waiter) {
-        Admission::Waits => {
+        writes::Admission::Waits => {
             if let Some(table) = metered_table {
-                node.quotas.lock().charge(&table.db, bytes, since);
+                admission.quotas.lock().charge(&table.db, bytes, since);
             }
             if last_table.replace(key.tid) != Some(key.tid) {
-                node.write_activity.lock().record(key.tid, since);
+                admission.write_activity.lock().record(key.tid, since);
             }
         }
-        Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
-        Admission::Unknown(waiter) => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
-        Admission::Refused(refusal, waiter) => {
+        writes::Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
+        writes::Admission::Unknown(waiter) => {
+            refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch)
+        }
+        writes::Admission::Refused(refusal, waiter) => {
             refuse(waiter.caller, &code_of(refusal).into(), epoch);
         }
-        Admission::Done(offset, waiter) => {
+        writes::Admission::Done(offset, waiter) => {
             let Some(p) = context.shard.partitions.get(&key) else { return };
             // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
             let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {

@@ -58,7 +58,7 @@ impl<'a> Leader<'a> {
         state.appended.1.truncate(last);
 
         // A primary stays closed until the order is withdrawn, because its next leader would repeat the repair.
-        let order = node.sites.repair(stream, key.pid);
+        let order = node.cluster.sites.repair(stream, key.pid);
         let is_open = |order: &RepairOrder| order.id != replica.remote.repaired;
         let consent = match order
             .as_ref()
@@ -144,7 +144,7 @@ impl<'a> Leader<'a> {
 }
 
 fn view(node: &Node, role: Role, epoch: Epoch, consent: Consent) -> LeaderView {
-    let nonce = (node.level() >= REPAIR_LEVEL).then_some(node.sites.nonce);
+    let nonce = (node.level() >= REPAIR_LEVEL).then_some(node.cluster.sites.nonce);
     LeaderView { role, epoch, nonce, consent }
 }
 
@@ -161,8 +161,8 @@ pub(crate) fn prepare_write(
     if replica.store.table().stream.is_none() {
         return Ok(());
     }
-    let mut leader =
-        Leader::new(node, replica, key, node.sites.writable_role()?).ok_or(Code::NotServing)?;
+    let mut leader = Leader::new(node, replica, key, node.cluster.sites.writable_role()?)
+        .ok_or(Code::NotServing)?;
     if leader.view.is_repairing() {
         let text = "the partition is being repaired from a standby: see stela replication status";
         return Err(Refusal::new(Code::NotServing, text));
@@ -182,5 +182,5 @@ pub(crate) fn may_answer_retry(node: &Node, replica: &LocalReplica) -> bool {
     let is_writable = |role| {
         view(node, role, replica.core.epoch(), Consent::None).is_writable(committed.last_marker())
     };
-    node.sites.role().is_some_and(is_writable)
+    node.cluster.sites.role().is_some_and(is_writable)
 }

@@ -14,10 +14,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
 use stela_types::level::Level;
 use stela_types::wire::Malformed;
-use tokio::sync::Semaphore;
 
 use self::retention::LogRetention;
-use crate::node::transfer::{ByteRateLimiter, MAX_CONCURRENT_TRANSFERS};
 use crate::replica::LocalReplica;
 
 /// The primary's partitions that a standby fetches.
@@ -50,32 +48,17 @@ pub(crate) struct Sites {
     /// The nonce of the markers that this process writes (X3).
     pub(crate) nonce: NonZeroU64,
     retention: Mutex<LogRetention>,
-    /// The reports for the next heartbeat.
-    pub(crate) reports: Mutex<Option<heartbeat::StandbyReports>>,
-    /// Limits the compressed bytes that are sent to standbys.
-    pub(crate) limiter: ByteRateLimiter,
-    /// Limits the snapshots that are sent to standbys, separately from those for this cluster's own followers.
-    pub(crate) outgoing_copies: Arc<Semaphore>,
-    /// Limits the snapshots that are fetched from the primary.
-    pub(crate) incoming_copies: Semaphore,
-    /// Limits the verifications, each of which holds a copy of a memtable.
-    pub(crate) verifications: Arc<Semaphore>,
 }
 
 impl Sites {
-    /// Creates the state with a limit of `bytes_s` outgoing bytes per second; 0 disables the limit.
-    pub(crate) fn new(bytes_s: u64) -> Self {
+    /// Creates the state of a tablet that knows of no other cluster yet.
+    pub(crate) fn new() -> Self {
         Self {
             role: RwLock::default(),
             sources: RwLock::default(),
             repairs: RwLock::default(),
             nonce: rand::random(),
             retention: Mutex::default(),
-            reports: Mutex::default(),
-            limiter: ByteRateLimiter::new(bytes_s),
-            outgoing_copies: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
-            incoming_copies: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
-            verifications: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -178,11 +161,6 @@ impl Sites {
         let Some(stream) = replica.store.table().stream else { return false };
         let is_copied = || self.standby_role().is_some() || self.repair(stream, pid).is_some();
         replica.store.markers().of(stream).is_empty() && is_copied()
-    }
-
-    /// Takes the reports that no heartbeat has carried yet.
-    pub(crate) fn take_reports(&self) -> Option<heartbeat::StandbyReports> {
-        self.reports.lock().take()
     }
 
     /// Records where the log starts and ends at the cluster time `now`.

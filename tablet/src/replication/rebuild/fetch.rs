@@ -186,7 +186,7 @@ impl<S: Sender> Source<'_, S> {
                         (chunk.snapshot_id, chunk.total),
                     )?,
                 };
-                part.append(&chunk.data).inspect_err(|e| receiver.note_write_error(e))?;
+                part.append(&chunk.data).inspect_err(|e| receiver.resources.note_write_error(e))?;
                 Ok(part)
             });
             let appended = appended.await?;

@@ -16,6 +16,7 @@ use tonic::transport::Endpoint;
 
 use super::fetch::{Chunks, FileRequest, Sender, Source};
 use super::partial_file;
+use crate::background::Maintenance;
 use crate::node::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotRequest};
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
@@ -62,21 +63,22 @@ impl From<io::Error> for RebuildError {
 }
 
 /// Fetches the snapshots that replicas need, and releases data retained too long for followers, until the node stops.
-pub async fn run(node: Arc<Node>) {
-    remove_stale_partial_files(&node);
-    if let Err(e) = crate::backup::remove_restore_leftovers(&node) {
+pub async fn run(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
+    remove_stale_partial_files(node);
+    if let Err(e) = crate::backup::remove_restore_leftovers(node) {
         tracing::warn!(error = %e, "cannot remove the files of an interrupted restore");
     }
     loop {
-        while let Some((key, want)) = start_next_transfer(&node) {
-            tokio::spawn(run_attempt(node.clone(), key, want));
+        while let Some((key, want)) = start_next_transfer(node) {
+            tokio::spawn(run_attempt(maintenance.clone(), key, want));
         }
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.transfers.wake.notified() => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        release_stale_sources(&node);
+        release_stale_sources(node);
     }
 }
 
@@ -110,13 +112,14 @@ fn release_stale_sources(node: &Node) {
     }
 }
 
-async fn run_attempt(node: Arc<Node>, key: PartitionKey, want: SnapshotRequest) {
+async fn run_attempt(maintenance: Arc<Maintenance>, key: PartitionKey, want: SnapshotRequest) {
+    let node = &maintenance.node;
     let outcome = tokio::select! {
         () = node.stop.cancelled() => return,
-        outcome = rebuild(&node, key, want) => outcome,
+        outcome = rebuild(&maintenance, key, want) => outcome,
     };
     if !node.shard(key).partitions.contains_key(&key) {
-        remove_stale_partial_files(&node);
+        remove_stale_partial_files(node);
     }
     let peer = want.peer;
     let mut jobs = node.transfers.jobs.lock();
@@ -171,7 +174,7 @@ impl Sender for Leader<'_> {
             pid: key.pid.0,
             created_index,
             tablet: node.tablet().0,
-            incarnation: node.incarnation.0,
+            incarnation: node.cluster.incarnation.0,
             to_tablet: want.peer.0,
             to_incarnation: want.incarnation.0,
             snapshot_id,
@@ -190,14 +193,15 @@ impl Sender for Leader<'_> {
 
 /// Fetches and installs the leader's snapshot. The replica then rejoins at the snapshot's last offset.
 async fn rebuild(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     key: PartitionKey,
     want: SnapshotRequest,
 ) -> Result<(), RebuildError> {
+    let node = &maintenance.node;
     let (created, address) = {
         let shard = node.shard(key);
         let p = shard.partitions.get(&key).ok_or(RebuildError::Unwanted)?;
-        (p.store.table().created_index, node.addresses.read().get(&want.peer).cloned())
+        (p.store.table().created_index, node.cluster.addresses.read().get(&want.peer).cloned())
     };
     let address = address
         .filter(|a| a.incarnation == want.incarnation)
@@ -208,7 +212,8 @@ async fn rebuild(
         source.fetch_snapshot(move |header| check(header, key, created, want)).await?;
     let (id, offset) = (header.id, header.offset);
     let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
-    let installed = node.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
+    let installed =
+        maintenance.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
     installed.map_err(|reason| match fs::exists(&path) {
         true => RebuildError::Transient(reason.text),
         false => RebuildError::Refused(reason.text),

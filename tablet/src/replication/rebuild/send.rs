@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::fetch::FileRequest;
+use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
 use crate::node::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
@@ -25,10 +26,11 @@ use crate::node::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSourc
 /// Fails if the request is meant for another tablet, this tablet does not lead the partition, or too many transfers are
 /// running.
 pub async fn serve(
-    node: Arc<Node>,
+    maintenance: Arc<Maintenance>,
     request: pb::FetchRequest,
 ) -> Result<impl Stream<Item = Result<pb::FetchChunk, Status>> + Send + 'static, Status> {
-    check(&node, &request)?;
+    let node = &maintenance.node;
+    check(node, &request)?;
     let permit = node.transfers.sending.clone().try_acquire_owned().map_err(|_| {
         Status::resource_exhausted(format!(
             "{MAX_CONCURRENT_TRANSFERS} snapshot transfers are already running: retry later"
@@ -38,7 +40,7 @@ pub async fn serve(
     let peer = TabletId(request.tablet);
     let pb::FetchRequest { snapshot_id, run_id, offset, .. } = request;
     let wanted = FileRequest { snapshot_id, run_id, offset };
-    let file = OutgoingFile::open(node, key, peer, wanted, Offset(0), permit).await?;
+    let file = OutgoingFile::open(&maintenance, key, peer, wanted, Offset(0), permit).await?;
     Ok(futures::stream::try_unfold(file, async |mut file| {
         if file.is_finished() {
             return Ok(None);
@@ -57,7 +59,8 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
     if request.cluster != node.config.cluster {
         return refuse(format!("this is cluster {}", node.config.cluster));
     }
-    if (request.to_tablet, request.to_incarnation) != (node.tablet().0, node.incarnation.0) {
+    if (request.to_tablet, request.to_incarnation) != (node.tablet().0, node.cluster.incarnation.0)
+    {
         return refuse("meant for another tablet or incarnation".into());
     }
     let key = PartitionKey::new(request.tid, request.pid);
@@ -95,12 +98,13 @@ async fn verify(node: &Node, key: PartitionKey, file: &Arc<MappedFile>) -> Resul
 
 /// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29).
 async fn start_transfer(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     key: PartitionKey,
     peer: TabletId,
     reaching: Offset,
 ) -> Result<SnapshotSource, Status> {
-    let (snapshot, pin) = newest_usable_snapshot(node, key, reaching).await?;
+    let node = &maintenance.node;
+    let (snapshot, pin) = newest_usable_snapshot(maintenance, key, reaching).await?;
     verify(node, key, snapshot.file()).await?;
     let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
     let total = snapshot.total_bytes().max(row_bytes);
@@ -120,10 +124,11 @@ async fn start_transfer(
 /// Returns the newest snapshot that includes `reaching` and from which the log continues, and a pin that retains that
 /// log. Makes a snapshot if necessary.
 async fn newest_usable_snapshot(
-    node: &Arc<Node>,
+    maintenance: &Arc<Maintenance>,
     key: PartitionKey,
     reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
+    let node = &maintenance.node;
     let usable = || {
         let (snapshot, log_from) = {
             let shard = node.shard(key);
@@ -134,7 +139,7 @@ async fn newest_usable_snapshot(
                 .filter(|s| s.header().offset >= p.entries.last_trimmed().max(reaching))?;
             (snapshot.clone(), p.needs_log_from().unwrap_or_else(|| node.log.end()))
         };
-        let pin = node.pin(log_from);
+        let pin = maintenance.pin(log_from);
         // The log may have been trimmed just before it was pinned.
         (log_from >= node.log.start()).then_some((snapshot, pin))
     };
@@ -142,7 +147,7 @@ async fn newest_usable_snapshot(
         if let Some(found) = usable() {
             return Ok(found);
         }
-        let made = node.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
+        let made = maintenance.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
         if made == Offset(0) {
             return Err(Status::unavailable(format!(
                 "nothing of partition {key} is committed yet"
@@ -170,13 +175,14 @@ impl OutgoingFile {
     /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot that
     /// includes `reaching`.
     pub(crate) async fn open(
-        node: Arc<Node>,
+        maintenance: &Arc<Maintenance>,
         key: PartitionKey,
         peer: TabletId,
         request: FileRequest,
         reaching: Offset,
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, Status> {
+        let node = &maintenance.node;
         let known =
             node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
         let (id, file, from) = match known {
@@ -186,20 +192,20 @@ impl OutgoingFile {
                 let Some(run) = runs.find(|run| run.id() == request.run_id) else {
                     return Err(Status::not_found("the snapshot has been replaced"));
                 };
-                verify(&node, key, run.file()).await?;
+                verify(node, key, run.file()).await?;
                 (run.id(), run.file().clone(), request.offset)
             }
             known => {
                 let source = match known {
                     Some(source) => source,
-                    None => start_transfer(&node, key, peer, reaching).await?,
+                    None => start_transfer(maintenance, key, peer, reaching).await?,
                 };
                 let from = if source.id == request.snapshot_id { request.offset } else { 0 };
                 tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
                 (source.id, source.snapshot.file().clone(), from)
             }
         };
-        Ok(Self { node, key, peer, id, file, next: from, _permit: permit })
+        Ok(Self { node: Arc::clone(node), key, peer, id, file, next: from, _permit: permit })
     }
 
     pub(crate) fn is_finished(&self) -> bool {

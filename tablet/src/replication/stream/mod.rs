@@ -13,6 +13,9 @@ mod link;
 mod receive;
 mod send;
 mod silence;
+mod state;
+
+pub(crate) use self::state::Streams;
 
 pub use receive::{serve, serve_links};
 pub use send::maintain_follower_streams;

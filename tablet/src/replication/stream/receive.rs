@@ -28,32 +28,33 @@ use super::fragments::Reassembler;
 use super::link::Link;
 use super::silence::SilenceTimer;
 use crate::admission::batch_queue::BatchQueue;
-use crate::node::{Incoming, Node};
+use crate::node::Incoming;
 use crate::replica::ReceivedRecord;
+use crate::replication::stream::Streams;
 
 /// Serves a gRPC stream opened by a leader of an older version.
 ///
 /// # Errors
 /// Fails if the first message is missing, or is meant for another cluster, tablet or incarnation (R3).
 pub async fn serve(
-    node: Arc<Node>,
+    streams: Arc<Streams>,
     frames: Streaming<pb::ToFollower>,
 ) -> Result<impl Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
     let queue = BatchQueue::<LeaderOutbox>::default();
     let answers = queue.stream().map(|b| Ok(b.into_message()));
-    let following = FollowerStream::accept(node, frames, queue).await?;
+    let following = FollowerStream::accept(streams, frames, queue).await?;
     tokio::spawn(following.run());
     Ok(answers)
 }
 
 /// Serves the links that leaders open.
-pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<listen::Link>) {
+pub async fn serve_links(streams: Arc<Streams>, mut links: mpsc::UnboundedReceiver<listen::Link>) {
     while let Some(link) = links.recv().await {
-        let (node, guard) = (node.clone(), node.config.guard.clone());
+        let (streams, guard) = (streams.clone(), streams.node.config.guard.clone());
         let follow = async move |wire| {
             let queue = BatchQueue::<LeaderOutbox>::default();
             let answers = queue.stream().map(LeaderOutbox::into_message);
-            match FollowerStream::accept(node, Link::new(wire, answers), queue).await {
+            match FollowerStream::accept(streams, Link::new(wire, answers), queue).await {
                 Ok(following) => following.run().await,
                 Err(error) => {
                     static MESSAGES: RateLimit = RateLimit::new();
@@ -78,10 +79,11 @@ struct FollowerStream<Frames> {
 impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStream<Frames> {
     /// Performs the handshake and registers the stream. `queue` carries the replies to the leader.
     async fn accept(
-        node: Arc<Node>,
+        streams: Arc<Streams>,
         mut frames: Frames,
         queue: BatchQueue<LeaderOutbox>,
     ) -> Result<Self, Status> {
+        let node = &streams.node;
         let first = timeout(STREAM_IDLE_TIMEOUT, frames.next()).await.ok().flatten().transpose()?;
         let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         let open =
@@ -90,31 +92,34 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
         if open.cluster != *cluster {
             return Err(Status::failed_precondition(format!("this is cluster {cluster}")));
         }
-        if open.to_tablet != tablet.0 || open.to_incarnation != node.incarnation.0 || tablet.0 == 0
+        if open.to_tablet != tablet.0
+            || open.to_incarnation != node.cluster.incarnation.0
+            || tablet.0 == 0
         {
             return Err(Status::failed_precondition("meant for another tablet or incarnation"));
         }
         let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
-        node.lifecycle.on_leader_connected();
-        let conn = node.next_conn_id();
+        node.cluster.lifecycle.on_leader_connected();
+        let conn = streams.next_conn_id();
         queue.fill(|b| {
             b.open = Some(pb::Open {
                 cluster: cluster.clone(),
                 tablet: tablet.0,
-                incarnation: node.incarnation.0,
+                incarnation: node.cluster.incarnation.0,
                 to_tablet: peer.0,
                 to_incarnation: incarnation.0,
             });
         });
         let incoming = Incoming { peer, incarnation, queue };
         node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
-        let silence = node.silence_timers.start(peer, incarnation);
-        Ok(Self { open: ConnectionGuard { node, conn, peer }, frames, first, silence })
+        let silence = streams.silence_timers.start(peer, incarnation);
+        Ok(Self { open: ConnectionGuard { streams, conn, peer }, frames, first, silence })
     }
 
     /// Handles the leader's messages until the stream ends.
     async fn run(mut self) {
-        let ConnectionGuard { node, conn, peer } = &self.open;
+        let ConnectionGuard { streams, conn, peer } = &self.open;
+        let node = &streams.node;
         let (mut logged_corrupt, mut next) = (BTreeSet::new(), self.first);
         let mut fragments = Reassembler::default();
         let mut idle_timer = interval(node.config.keep_alive);
@@ -125,10 +130,10 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
-            node.backpressure.wait(&node.stop).await;
+            streams.admission.backpressure.wait(&node.stop).await;
             let handled = fragments
                 .receive(&mut next)
-                .and_then(|()| handle_frame(node, *conn, *peer, next, &mut logged_corrupt));
+                .and_then(|()| handle_frame(streams, *conn, *peer, next, &mut logged_corrupt));
             if let Err(e) = handled {
                 tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
                 return;
@@ -161,14 +166,16 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
 
 /// Unregisters a connection when its task ends for any reason.
 struct ConnectionGuard {
-    node: Arc<Node>,
+    streams: Arc<Streams>,
     conn: Conn,
     peer: TabletId,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.node.with_each_shard(|context| leader_disconnected(context, self.conn, self.peer));
+        self.streams
+            .node
+            .with_each_shard(|context| leader_disconnected(context, self.conn, self.peer));
     }
 }
 
@@ -206,12 +213,13 @@ fn parse_run(run: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidRun> {
 }
 
 fn handle_frame(
-    node: &Node,
+    streams: &Streams,
     conn: Conn,
     peer: TabletId,
     frame: pb::ToFollower,
     logged_corrupt: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
+    let node = &streams.node;
     let mut runs: Vec<(&pb::Run, Vec<ReceivedRecord>)> = Vec::new();
     for run in &frame.runs {
         let key = key(run.tid, run.pid);
@@ -219,7 +227,7 @@ fn handle_frame(
             Ok(received) => {
                 // Entries that a leader generates itself have no session, and no client waits for them.
                 if received.iter().any(|record| record.request.session != 0) {
-                    node.write_activity.lock().record(key.tid, Instant::now());
+                    streams.admission.write_activity.lock().record(key.tid, Instant::now());
                 }
                 runs.push((run, received));
             }

@@ -26,6 +26,7 @@ use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT};
 use crate::admission::batch_queue::BatchQueue;
 use crate::node::transfer::CopyThrottle;
 use crate::node::{Address, Node, Outgoing};
+use crate::replication::stream::{SilenceTimers, Streams};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for opening a link to a nearby tablet, including mutual authentication.
@@ -40,19 +41,20 @@ const OFFLINE_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 const LINK_LEVEL: Level = Level(3);
 
 /// Maintains a stream to every tablet that follows a partition led by this one, until the node stops.
-pub async fn maintain_follower_streams(node: Arc<Node>) {
+pub async fn maintain_follower_streams(streams: Arc<Streams>) {
+    let node = &streams.node;
     let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let wanted = followers_wanted(&node);
+        let wanted = followers_wanted(node);
         tasks.retain(|_, t| !t.is_finished());
         for peer in wanted {
             tasks
                 .entry(peer)
-                .or_insert_with(|| tokio::spawn(maintain_follower_stream(node.clone(), peer)));
+                .or_insert_with(|| tokio::spawn(maintain_follower_stream(streams.clone(), peer)));
         }
         tokio::select! {
             () = node.stop.cancelled() => break,
-            () = node.peers.notified() => {}
+            () = node.signals.peers.notified() => {}
             // A task that ended because it was not needed may be needed again by now.
             () = tokio::time::sleep(Duration::from_millis(500)) => {}
         }
@@ -70,14 +72,15 @@ fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
     wanted
 }
 
-async fn maintain_follower_stream(node: Arc<Node>, peer: TabletId) {
+async fn maintain_follower_stream(streams: Arc<Streams>, peer: TabletId) {
+    let node = &streams.node;
     loop {
-        if !followers_wanted(&node).contains(&peer) {
+        if !followers_wanted(node).contains(&peer) {
             return;
         }
-        let address = node.addresses.read().get(&peer).cloned();
+        let address = node.cluster.addresses.read().get(&peer).cloned();
         if let Some(address) = address
-            && let Err(e) = run_stream(&node, peer, &address).await
+            && let Err(e) = run_stream(&streams, peer, &address).await
         {
             tracing::debug!(%peer, endpoint = %address.endpoint, error = %e, "stream to a follower ended");
         }
@@ -107,7 +110,12 @@ impl Drop for ConnectionGuard<'_> {
 }
 
 /// Opens a stream to a follower and runs it until it breaks.
-async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
+async fn run_stream(
+    streams: &Arc<Streams>,
+    peer: TabletId,
+    address: &Address,
+) -> Result<(), Status> {
+    let node = &streams.node;
     let wire = if node.level() >= LINK_LEVEL {
         open_link(node, peer, address).await?
     } else {
@@ -123,11 +131,11 @@ async fn run_stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Resu
             }
         };
         tokio::select! {
-            ended = replicate(node, peer, address, None) => return ended,
+            ended = replicate(streams, peer, address, None) => return ended,
             wire = link_after_raise => wire,
         }
     };
-    replicate(node, peer, address, Some(wire)).await
+    replicate(streams, peer, address, Some(wire)).await
 }
 
 async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wire, Status> {
@@ -152,12 +160,13 @@ fn record_distance(node: &Node, peer: TabletId, round_trip: Duration) {
 
 /// Replicates over a link, or over gRPC if there is none.
 async fn replicate(
-    node: &Arc<Node>,
+    streams: &Arc<Streams>,
     peer: TabletId,
     address: &Address,
     link: Option<Wire>,
 ) -> Result<(), Status> {
-    let conn = node.next_conn_id();
+    let node = &streams.node;
+    let conn = streams.next_conn_id();
     let queues: Vec<BatchQueue<FollowerOutbox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
     // Messages that belong to no partition use the first shard's queue.
@@ -165,13 +174,20 @@ async fn replicate(
         b.open = Some(pb::Open {
             cluster: node.config.cluster.clone(),
             tablet: node.tablet().0,
-            incarnation: node.incarnation.0,
+            incarnation: node.cluster.incarnation.0,
             to_tablet: peer.0,
             to_incarnation: address.incarnation.0,
         });
     });
     let frames = FrameStream::new(node, conn, &queues, node.transfers.throttle(peer));
-    let stream = LeaderStream { node, peer, address, conn, queues: &queues };
+    let stream = LeaderStream {
+        node,
+        silence_timers: &streams.silence_timers,
+        peer,
+        address,
+        conn,
+        queues: &queues,
+    };
     match link {
         Some(wire) => stream.run(Link::new(wire, frames)).await,
         None => {
@@ -201,6 +217,7 @@ async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, St
 /// A stream to a follower.
 struct LeaderStream<'a> {
     node: &'a Arc<Node>,
+    silence_timers: &'a SilenceTimers,
     peer: TabletId,
     address: &'a Address,
     conn: Conn,
@@ -241,7 +258,7 @@ impl LeaderStream<'_> {
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
         keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
-        let silence = node.silence_timers.start(self.peer, self.address.incarnation);
+        let silence = self.silence_timers.start(self.peer, self.address.incarnation);
         let mut commits_wait = false;
         let mut piggyback_timer = std::pin::pin!(sleep(COMMIT_PIGGYBACK_DELAY));
         let mut stop = std::pin::pin!(node.stop.cancelled());
@@ -279,7 +296,7 @@ impl LeaderStream<'_> {
 
     fn has_timed_out(&self, silence: Duration) -> bool {
         let is_offline =
-            || self.node.addresses.read().get(&self.peer).is_some_and(|a| a.is_offline);
+            || self.node.cluster.addresses.read().get(&self.peer).is_some_and(|a| a.is_offline);
         silence > STREAM_IDLE_TIMEOUT || (silence > OFFLINE_SILENCE_TIMEOUT && is_offline())
     }
 
