@@ -149,7 +149,7 @@ impl FuzzHarness {
     /// # Panics
     /// Panics if the entry does not survive re-encoding, or the store differs from its snapshot.
     pub fn entry(&self, body: &[u8]) {
-        let (_, _) = (entry::admitted_at(body), entry::without_request_id(body));
+        let (_, _) = (entry::accepted_at(body), entry::without_request_id(body));
         let Ok(entry) = Entry::parse(body) else { return };
         let again = reencode(&entry, body);
         let read = Entry::parse(&again).expect("what was written is an entry");
@@ -261,10 +261,10 @@ impl FuzzHarness {
         let mut store = Store::new(Arc::new(table));
         let expected = (flags & 16 != 0).then_some(Expected::Nothing);
         let put = pb::PutRequest::decode(input).map(|request| {
-            (request.rows.len(), store.put(&request, expected.as_ref(), format, 9, level))
+            (request.rows.len(), store.encode_put(&request, expected.as_ref(), format, 9, level))
         });
         let delete = pb::DeleteRequest::decode(input)
-            .map(|request| (0, store.delete(&request, format, 9, level)));
+            .map(|request| (0, store.encode_delete(&request, format, 9, level)));
         for (rows, body) in [put, delete].into_iter().flatten() {
             let Ok(body) = body else { continue };
             let entry = Entry::parse(&body).expect("an admitted request is an entry");
@@ -425,7 +425,7 @@ fn split_input(input: &[u8]) -> Option<(u8, [u8; 2], Value, &[u8])> {
 /// Re-encodes a parsed entry.
 fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
     let (session, seq) = (entry.session(), entry.seq());
-    let now = entry::admitted_at(body);
+    let now = entry::accepted_at(body);
     let mut to = match entry.content() {
         Content::Rows(mut rows) => match rows.when() {
             when if rows.terms().is_some() => {

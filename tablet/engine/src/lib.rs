@@ -47,7 +47,7 @@
 //! let dimensions = vec![Dimension { index: 0, key: "oslo".into() }];
 //! let rows = vec![Row { time: 100, dimensions, value: "21.5".into() }];
 //! let request = PutRequest { rows, ..Default::default() };
-//! let entry = store.put(&request, None, Format::Summed, now, Level::FIRST)?;
+//! let entry = store.encode_put(&request, None, Format::Summed, now, Level::FIRST)?;
 //! store.apply(&log, append_to_log(&entry)?, &entry)?;
 //!
 //! // Read: capture a view of the key, find the row, and read its value.
@@ -83,7 +83,7 @@
 //! |---|---|
 //! | Open | [`Store::new`], [`Store::load`] |
 //! | Configure | [`Store::set_table`], [`Store::set_expires`] |
-//! | Encode a write | [`Store::put`], [`Store::delete`] |
+//! | Encode a write | [`Store::encode_put`], [`Store::encode_delete`] |
 //! | Apply an entry | [`Store::apply`]; under a lock, [`Store::apply_step`] and [`Store::take_pending_read`] |
 //! | Get, scan, count | [`Store::view_for_get`], [`Store::view_key`] |
 //! | Traverse, aggregate | [`Store::view_page`], [`Store::view_query`] |

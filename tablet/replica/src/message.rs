@@ -180,7 +180,7 @@ pub enum Input {
     },
     /// The tablet has connected to another leading nameserver, which does not know the pending proposal.
     NameserverChanged,
-    /// Stop admitting writes, let the pending ones commit, then surrender leadership (R12).
+    /// Stop accepting writes, let the pending ones commit, then surrender leadership (R12).
     Drain {
         /// The epoch to surrender.
         epoch: Epoch,
@@ -371,7 +371,7 @@ pub enum Output {
     TakesPart,
 }
 
-/// The reason why a write is not admitted or a read is not served.
+/// The reason why a write is not accepted or a read is not served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// The replica is not the leader.

@@ -41,13 +41,13 @@ impl Backlog {
     }
 
     /// Records a batch that was shipped outside the limit, after which `unshipped` entries remain.
-    pub fn on_exempt_run(&mut self, entries: usize, bytes: usize, unshipped: u64) {
+    pub fn on_exempt_batch(&mut self, entries: usize, bytes: usize, unshipped: u64) {
         self.entries = self.entries.min(unshipped);
         self.entry_bytes = bytes.checked_div(entries).unwrap_or(self.entry_bytes);
     }
 
     /// Records a batch that was shipped within the limit.
-    pub fn on_throttled_run(&mut self, entries: usize, bytes: usize) {
+    pub fn on_throttled_batch(&mut self, entries: usize, bytes: usize) {
         self.entries = self.entries.saturating_sub(entries as u64);
         self.entry_bytes = bytes.checked_div(entries).unwrap_or(self.entry_bytes);
     }
@@ -63,7 +63,7 @@ mod tests {
     fn an_idle_partition_has_no_exempt_entries() {
         let mut backlog = Backlog::new(1000);
         assert_eq!(backlog.exempt_bytes(1000), 0);
-        backlog.on_throttled_run(100, 100 * ENTRY_BYTES);
+        backlog.on_throttled_batch(100, 100 * ENTRY_BYTES);
         assert_eq!(backlog.exempt_bytes(900), 0);
     }
 
@@ -75,12 +75,12 @@ mod tests {
         let mut unshipped = 1000;
         let mut rounds = 0;
         while !backlog.is_empty() {
-            backlog.on_throttled_run(LIMIT_PER_ROUND, LIMIT_PER_ROUND * ENTRY_BYTES);
+            backlog.on_throttled_batch(LIMIT_PER_ROUND, LIMIT_PER_ROUND * ENTRY_BYTES);
             unshipped = unshipped + APPENDED_PER_ROUND - LIMIT_PER_ROUND as u64;
             let exempt = (backlog.exempt_bytes(unshipped) / ENTRY_BYTES).min(unshipped as usize);
             assert_eq!(exempt as u64, APPENDED_PER_ROUND);
             unshipped -= exempt as u64;
-            backlog.on_exempt_run(exempt, exempt * ENTRY_BYTES, unshipped);
+            backlog.on_exempt_batch(exempt, exempt * ENTRY_BYTES, unshipped);
             rounds += 1;
         }
         assert_eq!((rounds, unshipped), (10, 0));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use stela_replica::core::Admitted;
+use stela_replica::core::Accepted;
 use stela_replica::message::{Output, Write};
 use stela_storage::log::{AppendError, Position};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -20,7 +20,7 @@ pub enum Record<R: Replica> {
     /// A new entry from a client write.
     New {
         /// The assigned offset and epoch.
-        admitted: Admitted,
+        accepted: Accepted,
         /// The payload. Its request ID is already recorded for deduplication.
         body: R::Body,
         /// The caller that waits for the acknowledgement.
@@ -102,12 +102,12 @@ fn on_record_written<H: Host>(
 ) {
     let replica = host.shard().partitions.get_mut(&key);
     let write = match record {
-        Record::New { admitted, waiter, .. } => {
+        Record::New { accepted, waiter, .. } => {
             if let Some(replica) = replica {
-                replica.appended(admitted.offset, admitted.epoch, position);
+                replica.appended(accepted.offset, accepted.epoch, position);
             }
-            on_client_write_appended(host, key, admitted.offset, waiter);
-            admitted.write
+            on_client_write_appended(host, key, accepted.offset, waiter);
+            accepted.write
         }
         Record::Received { entry, write } => {
             if let Some(replica) = replica {
@@ -178,13 +178,13 @@ fn on_append_failed<H: Host>(
     let mut failed_partitions = BTreeSet::new();
     for (key, record) in records.into_iter().rev() {
         match record {
-            Record::New { admitted, waiter, .. } => {
+            Record::New { accepted, waiter, .. } => {
                 let mut waiters = vec![waiter];
                 if let Some(replica) = host.shard().partitions.get_mut(&key) {
-                    replica.core.revoke(admitted);
-                    replica.dedup.truncated(Offset(admitted.offset.0.saturating_sub(1)));
+                    replica.core.revoke(accepted);
+                    replica.dedup.truncated(Offset(accepted.offset.0.saturating_sub(1)));
                     // Retries of this write may have arrived in the same batch.
-                    waiters.extend(replica.waiting.remove(admitted.offset));
+                    waiters.extend(replica.waiting.remove(accepted.offset));
                 }
                 host.fail_waiters(key, waiters, WriteFailure::NotWritten(error));
             }

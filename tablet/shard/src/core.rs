@@ -1,7 +1,7 @@
 //! The interface of the replication state machine. It lets the same driver run the production core and the mutated
 //! cores of the simulation.
 
-use stela_replica::core::{Admitted, Env, Replica};
+use stela_replica::core::{Accepted, Env, Replica};
 use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
 use stela_replica::slow_followers::FollowerLatencies;
@@ -67,8 +67,8 @@ core! {
     }
     changes {
         fn step(now: Millis, env: &Env<'_>, input: Input, outputs: &mut Vec<Output>);
-        fn admit(level: Ack, now: Millis) -> Result<Admitted, Refusal>;
-        fn revoke(admitted: Admitted);
+        fn accept_write(level: Ack, now: Millis) -> Result<Accepted, Refusal>;
+        fn revoke(accepted: Accepted);
         fn extend_lease(until: Millis) -> bool;
     }
 }

@@ -1,11 +1,11 @@
 //! Deduplicates retried writes by their request IDs (R32). The state is determined by the partition's log alone.
 //!
 //! **Invariants**
-//! * For each session, the last [`SEQUENCE_WINDOW`] sequence numbers are remembered with their offsets. For each
+//! * For each session, the last [`REMEMBERED_SEQUENCES`] sequence numbers are remembered with their offsets. For each
 //!   partition, the [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never
 //!   time.
 //! * Sequence number 0 marks a single-request session. These are remembered separately, for the last
-//!   [`SINGLE_REQUEST_WINDOW`] entries.
+//!   [`SINGLE_REQUEST_LIFETIME`] entries.
 //! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
 //!   commit, because committed entries are never truncated.
 //! * The same log therefore yields the same state on a leader, on a follower, and after a restart.
@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 use stela_types::ids::Offset;
 
 /// The number of sequence numbers that are remembered per session.
-pub const SEQUENCE_WINDOW: u64 = 64;
+pub const REMEMBERED_SEQUENCES: u64 = 64;
 /// The number of sessions that are remembered per partition.
 pub const MAX_SESSIONS: usize = 256;
 
 /// The number of log entries for which a single-request session is remembered.
-pub const SINGLE_REQUEST_WINDOW: u64 = 1 << 16;
+pub const SINGLE_REQUEST_LIFETIME: u64 = 1 << 16;
 
 /// The result of looking up a request ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,7 +76,7 @@ impl SingleRequests {
     }
 
     fn committed(&mut self, to: Offset) {
-        let is_expired = |(offset, _): &(Offset, u64)| offset.0 + SINGLE_REQUEST_WINDOW <= to.0;
+        let is_expired = |(offset, _): &(Offset, u64)| offset.0 + SINGLE_REQUEST_LIFETIME <= to.0;
         while let Some((offset, session)) = self.order.front().copied().filter(is_expired) {
             self.order.pop_front();
             self.forget(offset, session);
@@ -91,7 +91,7 @@ impl SingleRequests {
 }
 
 /// A fast hasher for session IDs, which clients choose at random. Deliberate collisions have a bounded cost, because
-/// [`MAX_SESSIONS`] and [`SINGLE_REQUEST_WINDOW`] limit the size of the maps.
+/// [`MAX_SESSIONS`] and [`SINGLE_REQUEST_LIFETIME`] limit the size of the maps.
 #[derive(Default)]
 struct SessionHasher(u64);
 
@@ -268,7 +268,7 @@ impl Dedup {
             let is_new = seq == 1 && !(is_retry && self.forgotten > 0);
             return if is_new { RequestStatus::New } else { RequestStatus::Unknown };
         };
-        if seq.saturating_add(SEQUENCE_WINDOW) <= state.highest {
+        if seq.saturating_add(REMEMBERED_SEQUENCES) <= state.highest {
             return RequestStatus::Unknown;
         }
 
@@ -374,7 +374,7 @@ impl Dedup {
             while state
                 .seen
                 .front()
-                .is_some_and(|(seq, _)| seq.saturating_add(SEQUENCE_WINDOW) <= highest)
+                .is_some_and(|(seq, _)| seq.saturating_add(REMEMBERED_SEQUENCES) <= highest)
             {
                 state.seen.pop_front();
             }
@@ -438,7 +438,7 @@ mod tests {
                 let new = seq == 1 && !(again && sessions.forgotten);
                 return if new { RequestStatus::New } else { RequestStatus::Unknown };
             };
-            if seq + SEQUENCE_WINDOW <= *seqs.last_key_value().unwrap().0 {
+            if seq + REMEMBERED_SEQUENCES <= *seqs.last_key_value().unwrap().0 {
                 return RequestStatus::Unknown;
             }
             match seqs.get(&seq) {
@@ -575,9 +575,9 @@ mod tests {
         let mut dedup = Dedup::default();
         dedup.appended(Offset(1), 7, 0);
         dedup.appended(Offset(2), 8, 0);
-        dedup.committed(Offset(SINGLE_REQUEST_WINDOW));
+        dedup.committed(Offset(SINGLE_REQUEST_LIFETIME));
         assert_eq!(dedup.lookup(7, 0, false), RequestStatus::Committed(Offset(1)));
-        dedup.committed(Offset(SINGLE_REQUEST_WINDOW + 1));
+        dedup.committed(Offset(SINGLE_REQUEST_LIFETIME + 1));
         assert_eq!(dedup.lookup(7, 0, true), RequestStatus::New);
         assert_eq!(dedup.lookup(8, 0, true), RequestStatus::Committed(Offset(2)));
         assert_eq!(

@@ -5,7 +5,7 @@
 //!   tablet and the simulation implement.
 //! * [`step`](mod@step) runs critical sections, [`batch`] writes their records, and [`outputs`] executes the outputs of
 //!   the cores.
-//! * [`writes`] admits writes, [`waiting`] tracks the callers that wait for them, and [`restart`] suspends and resumes
+//! * [`writes`] accepts writes, [`waiting`] tracks the callers that wait for them, and [`restart`] suspends and resumes
 //!   replicas.
 //! * [`streams`] handles connections to other tablets. [`outbox`] queues messages, [`wire`] converts them, and
 //!   [`frame`] frames them. [`backlog`] decides which entries of a lagging follower are throttled.

@@ -222,7 +222,7 @@ impl ShipCursor {
 
     /// Returns the header of a batch of entries that starts at the cursor, and advances the cursor past `last`, the
     /// batch's last entry.
-    pub fn run<C: Core>(
+    pub fn batch_header<C: Core>(
         &mut self,
         key: PartitionKey,
         core: &C,

@@ -187,7 +187,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
     }
 
     /// Applies the committed entries with `apply`, until one refers to an unknown index. That cannot happen on a
-    /// leader, which received the table definition with its election and admits no such entry.
+    /// leader, which received the table definition with its election and accepts no such entry.
     ///
     /// Stops early if `out_of_time` returns `true`, which leaves the replica [behind](Replica::is_behind). Returns the
     /// offset of an entry that has just become blocked on an unknown index.

@@ -14,9 +14,9 @@ use super::waiting::Waiter as _;
 /// The maximum number of callers that wait for one write, counting retries.
 const MAX_WAITERS_PER_WRITE: usize = 64;
 
-/// The outcome of admitting a write. The waiter is returned if it must be answered immediately.
+/// The outcome of accepting a write. The waiter is returned if it must be answered immediately.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Admission<W> {
+pub enum WriteStatus<W> {
     /// The write is appended, or waits for its original attempt, which is in the log.
     Waits,
     /// The write is a retry whose original attempt is committed at this offset.
@@ -29,19 +29,19 @@ pub enum Admission<W> {
     Refused(Refusal, W),
 }
 
-/// Admits a write, given its request ID and deduplication status. A retry is never appended again (R32), and is only
+/// Accepts a write, given its request ID and deduplication status. A retry is never appended again (R32), and is only
 /// answered by a leader that may acknowledge (R9, R36).
-pub fn admit<H: Host>(
+pub fn enqueue<H: Host>(
     host: &mut H,
     key: PartitionKey,
     (id, status): (RequestId, RequestStatus),
     body: <H::Replica as Replica>::Body,
     waiter: host::Waiter<H>,
-) -> Admission<host::Waiter<H>> {
+) -> WriteStatus<host::Waiter<H>> {
     let now = host.now();
     let shard = host.shard();
     let Some(replica) = shard.partitions.get_mut(&key) else {
-        return Admission::Refused(Refusal::NotLeader, waiter);
+        return WriteStatus::Refused(Refusal::NotLeader, waiter);
     };
 
     let status = match status {
@@ -59,28 +59,28 @@ pub fn admit<H: Host>(
     };
 
     match status {
-        RequestStatus::Unknown => Admission::Unknown(waiter),
-        RequestStatus::New => match replica.core.admit(waiter.level(), now) {
-            Ok(admitted) => {
-                replica.dedup.appended(admitted.offset, id.session, id.seq);
-                host.work().write(key, Record::New { admitted, body, waiter });
-                Admission::Waits
+        RequestStatus::Unknown => WriteStatus::Unknown(waiter),
+        RequestStatus::New => match replica.core.accept_write(waiter.level(), now) {
+            Ok(accepted) => {
+                replica.dedup.appended(accepted.offset, id.session, id.seq);
+                host.work().write(key, Record::New { accepted, body, waiter });
+                WriteStatus::Waits
             }
-            Err(refusal) => Admission::Refused(refusal, waiter),
+            Err(refusal) => WriteStatus::Refused(refusal, waiter),
         },
         RequestStatus::Pending(offset) => match replica.core.may_wait(now) {
             Ok(()) if replica.waiting.count(offset) >= MAX_WAITERS_PER_WRITE => {
-                Admission::Busy(waiter)
+                WriteStatus::Busy(waiter)
             }
             Ok(()) => {
                 shard.wait(key, offset, waiter);
-                Admission::Waits
+                WriteStatus::Waits
             }
-            Err(refusal) => Admission::Refused(refusal, waiter),
+            Err(refusal) => WriteStatus::Refused(refusal, waiter),
         },
         RequestStatus::Committed(offset) => match replica.core.may_acknowledge(now) {
-            Ok(()) => Admission::Done(offset, waiter),
-            Err(refusal) => Admission::Refused(refusal, waiter),
+            Ok(()) => WriteStatus::Done(offset, waiter),
+            Err(refusal) => WriteStatus::Refused(refusal, waiter),
         },
     }
 }

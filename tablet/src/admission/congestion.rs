@@ -134,7 +134,7 @@ impl CongestionLimit {
         self.round.was_full = true;
     }
 
-    pub(crate) fn on_acknowledged(&mut self, level: Ack, admitted_at: Instant, now: Instant) {
+    pub(crate) fn on_acknowledged(&mut self, level: Ack, accepted_at: Instant, now: Instant) {
         // Replicated writes measure the whole pipeline, so the faster ones must not end their rounds.
         let is_recent = |at: Instant| now.duration_since(at) < self.bases[0].target() * 2;
         if level == Ack::All {
@@ -142,12 +142,12 @@ impl CongestionLimit {
         } else if self.last_replicated.is_some_and(is_recent) {
             return;
         }
-        let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(admitted_at));
+        let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(accepted_at));
 
         let (total, count) = &mut self.round.acknowledged[at];
         (*total, *count) = (*total + latency, *count + 1);
         let latency = *total / *count;
-        if self.round.started.is_some_and(|since| admitted_at < since) {
+        if self.round.started.is_some_and(|since| accepted_at < since) {
             return;
         }
         self.recent[at].add(latency);
@@ -192,8 +192,8 @@ mod tests {
         let (mut window, start) = (CongestionLimit::default(), Instant::now());
         let (mut elapsed, mut largest) = (Duration::ZERO, 0);
         while elapsed < ms(60 * PERIOD_MS) {
-            let (period, admitted_at) = (elapsed.as_millis() as u64 / PERIOD_MS, start + elapsed);
-            window.enter_period(period, admitted_at);
+            let (period, accepted_at) = (elapsed.as_millis() as u64 / PERIOD_MS, start + elapsed);
+            window.enter_period(period, accepted_at);
             if period == 59 {
                 largest = largest.max(window.limit());
             }
@@ -203,9 +203,9 @@ mod tests {
             elapsed += latency(window.limit());
             // An occasional write that only the leader acknowledges must make no difference.
             if elapsed.as_millis().is_multiple_of(7) {
-                window.on_acknowledged(Ack::Leader, admitted_at, admitted_at + ms(1));
+                window.on_acknowledged(Ack::Leader, accepted_at, accepted_at + ms(1));
             }
-            window.on_acknowledged(Ack::All, admitted_at, start + elapsed);
+            window.on_acknowledged(Ack::All, accepted_at, start + elapsed);
         }
         largest
     }
@@ -246,9 +246,9 @@ mod tests {
         let (mut window, start) = (CongestionLimit::default(), Instant::now());
         let mut now = start;
         while window.drain_rounds > 0 {
-            let admitted_at = now;
+            let accepted_at = now;
             now += if now < start + ms(250) { ms(40) } else { ms(4) };
-            window.on_acknowledged(Ack::All, admitted_at, now);
+            window.on_acknowledged(Ack::All, accepted_at, now);
         }
         assert_eq!(window.target_latency(), Duration::from_micros(5_400));
     }

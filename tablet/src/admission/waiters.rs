@@ -164,7 +164,7 @@ pub struct Waiter {
     /// The acknowledgement level that the write requires.
     pub level: Ack,
     /// When the write was admitted.
-    pub admitted_at: Instant,
+    pub accepted_at: Instant,
     /// The write's part of its table's window, if windows apply.
     pub(crate) permit: Option<WritePermit>,
 }

@@ -18,7 +18,7 @@ use futures::stream::BoxStream;
 use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, Kind};
-use stela_engine::entry::{Content, Entry, admitted_at, without_request_id};
+use stela_engine::entry::{Content, Entry, accepted_at, without_request_id};
 use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use stela_engine::read::traverse::PageRequest;
 use stela_engine::snapshot::Header;
@@ -241,7 +241,7 @@ async fn append_log_chunk(
             if record.kind != Kind::Entry {
                 return Err(corrupt());
             }
-            if until != 0 && admitted_at(record.body) > until {
+            if until != 0 && accepted_at(record.body) > until {
                 break;
             }
             if let Err(too_low) = &accepts_rules

@@ -16,7 +16,7 @@ use stela_backup::chunk::{BackupChunk, ChunkWriter};
 use stela_backup::lease::BackupLease;
 use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, RecordRef};
-use stela_engine::entry::admitted_at;
+use stela_engine::entry::accepted_at;
 use stela_engine::format::RUNS_LEVEL;
 use stela_engine::recovery::offset_index::{self, OffsetIndex};
 use stela_engine::snapshot::{CHUNKS_PER_READ, MappedFile, RunFile, Snapshot};
@@ -332,7 +332,7 @@ impl PartitionBackupTask {
         let Some(first) = first.first() else { return Ok(None) };
         let mut chunk = BackupChunk {
             first: from.0,
-            since: admitted_at(first.body()),
+            since: accepted_at(first.body()),
             ..BackupChunk::default()
         };
         let mut writer = self.start_chunk(&to.to_string(), "log", MAX_LOG_CHUNK_BYTES).await?;
@@ -342,7 +342,7 @@ impl PartitionBackupTask {
             let write = move |out: &mut Vec<u8>| {
                 let batch = entries.read(next, READ_BATCH_BYTES)?;
                 batch.iter().for_each(|record| out.extend_from_slice(record.raw()));
-                let newest = batch.iter().map(|record| admitted_at(record.body())).max();
+                let newest = batch.iter().map(|record| accepted_at(record.body())).max();
                 Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
             };
             let before = writer.uncompressed_len();
@@ -393,7 +393,7 @@ impl CommittedEntryReader {
                 return Err(io::Error::other(text));
             }
         }
-        let late = |record: &RecordRef| self.until != 0 && admitted_at(record.body()) > self.until;
+        let late = |record: &RecordRef| self.until != 0 && accepted_at(record.body()) > self.until;
         records.truncate(records.iter().position(late).unwrap_or(records.len()));
         Ok(records)
     }

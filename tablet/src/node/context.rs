@@ -113,10 +113,10 @@ impl ShardContext<'_> {
             BatchRecord::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
         };
         match record {
-            Record::New { admitted, .. } => {
-                let lag = admitted.offset.0.saturating_sub(admitted.commit.0);
+            Record::New { accepted, .. } => {
+                let lag = accepted.offset.0.saturating_sub(accepted.commit.0);
                 let lag = u32::try_from(lag).unwrap_or(u32::MAX);
-                new(Kind::Entry, admitted.offset, admitted.epoch, lag)
+                new(Kind::Entry, accepted.offset, accepted.epoch, lag)
             }
             Record::Received { entry, .. } => BatchRecord::Raw(&entry.raw),
             Record::Epoch { epoch, first, .. } => new(Kind::EpochStart, *first, *epoch, 0),
@@ -268,7 +268,7 @@ impl Host for ShardContext<'_> {
             };
             let existed = ignored.then(|| condition_unmet_reply(&answer));
             for waiter in waiters {
-                writes.add(now.saturating_duration_since(waiter.admitted_at));
+                writes.add(now.saturating_duration_since(waiter.accepted_at));
                 waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
                 if let Some(permit) = waiter.permit {
                     permit.acknowledge(waiter.level, now);

@@ -75,7 +75,7 @@ impl ReplicaTotals {
                     sums.lag = sums.lag.max(p.last().0.saturating_sub(p.core.commit().0));
                     sums.waiting += p.waiting.len() as u64;
 
-                    let waited = p.waiting.oldest().map(|waiter| waiter.admitted_at.elapsed());
+                    let waited = p.waiting.oldest().map(|waiter| waiter.accepted_at.elapsed());
                     sums.oldest_write = sums.oldest_write.max(waited.unwrap_or_default());
                     let permission = p.core.may_acknowledge(now).and(p.core.may_wait(now));
                     sums.without_lease +=

@@ -189,7 +189,7 @@ fn admit_request(
     let verdict = p.dedup.lookup(id.session, id.seq, request.is_retry());
     // A retry adds nothing to the log, and its latency says nothing about the pipeline.
     let permit = permit.filter(|_| verdict == RequestStatus::New);
-    let waiter = Waiter { caller, retryable: id.session != 0, level, admitted_at: since, permit };
+    let waiter = Waiter { caller, retryable: id.session != 0, level, accepted_at: since, permit };
     match verdict {
         RequestStatus::Pending(_) | RequestStatus::Committed(_)
             if !replicated_leader::may_answer_retry(node, p) =>
@@ -202,7 +202,7 @@ fn admit_request(
         RequestStatus::New if known < version => {
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }
-        // Deletions are admitted: they free memory.
+        // Deletions are accepted: they free memory.
         RequestStatus::New
             if node.resources.disk_low.load(Ordering::Relaxed) && request.put().is_some() =>
         {
@@ -232,8 +232,8 @@ fn admit_request(
     {
         return refuse(waiter.caller, &code.into(), epoch);
     }
-    match writes::admit(context, key, (id, verdict), body, waiter) {
-        writes::Admission::Waits => {
+    match writes::enqueue(context, key, (id, verdict), body, waiter) {
+        writes::WriteStatus::Waits => {
             if let Some(table) = metered_table {
                 admission.quotas.lock().charge(&table.db, bytes, since);
             }
@@ -241,14 +241,14 @@ fn admit_request(
                 admission.write_activity.lock().record(key.tid, since);
             }
         }
-        writes::Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
-        writes::Admission::Unknown(waiter) => {
+        writes::WriteStatus::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
+        writes::WriteStatus::Unknown(waiter) => {
             refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch)
         }
-        writes::Admission::Refused(refusal, waiter) => {
+        writes::WriteStatus::Refused(refusal, waiter) => {
             refuse(waiter.caller, &code_of(refusal).into(), epoch);
         }
-        writes::Admission::Done(offset, waiter) => {
+        writes::WriteStatus::Done(offset, waiter) => {
             let Some(p) = context.shard.partitions.get(&key) else { return };
             // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
             let ignored = p.skipped_puts.was_skipped(offset).or_else(|| {
@@ -286,10 +286,12 @@ pub(crate) fn encode(
     match request {
         // The client learned of the new format level before this tablet did.
         _ if request.is_merge() && level < MERGE_LEVEL => Err(Code::NotServing.into()),
-        Request::Put(put) => store.put(put, None, format, now, level),
+        Request::Put(put) => store.encode_put(put, None, format, now, level),
         Request::PutIfNewest(..) if level < CONDITIONAL_PUT_LEVEL => Err(level_too_low(level)),
-        Request::PutIfNewest(put, expected) => store.put(put, Some(expected), format, now, level),
-        Request::Delete(delete) => store.delete(delete, format, now, level),
+        Request::PutIfNewest(put, expected) => {
+            store.encode_put(put, Some(expected), format, now, level)
+        }
+        Request::Delete(delete) => store.encode_delete(delete, format, now, level),
     }
 }
 
@@ -360,13 +362,13 @@ pub(crate) fn append_without_caller(
     body: Bytes,
 ) -> Result<Offset, Code> {
     let level = p.store.table().options.ack;
-    let admitted = p.core.admit(level, Millis::now()).map_err(code_of)?;
-    p.dedup.appended(admitted.offset, request.session, request.seq);
+    let accepted = p.core.accept_write(level, Millis::now()).map_err(code_of)?;
+    p.dedup.appended(accepted.offset, request.session, request.seq);
     p.note_appended_entry(&body);
-    let (caller, admitted_at) = (Caller::Unary(oneshot::channel().0), Instant::now());
-    let waiter = Waiter { caller, retryable: false, level, admitted_at, permit: None };
-    work.write(key, Record::New { admitted, body, waiter });
-    Ok(admitted.offset)
+    let (caller, accepted_at) = (Caller::Unary(oneshot::channel().0), Instant::now());
+    let waiter = Waiter { caller, retryable: false, level, accepted_at, permit: None };
+    work.write(key, Record::New { accepted, body, waiter });
+    Ok(accepted.offset)
 }
 
 fn needs_leader_hint(code: Code) -> bool {

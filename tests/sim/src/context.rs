@@ -37,8 +37,8 @@ pub const NAMESERVER: usize = usize::MAX;
 pub enum TabletAction {
     /// Advances the timers of the replica cores.
     Tick,
-    /// Admits the queued writes as one batch.
-    AdmitWrites,
+    /// Accepts the queued writes as one batch.
+    AcceptWrites,
     /// Handles a completed sync of the log up to the given position.
     Synced(usize),
     /// Sends the queued messages to a follower.

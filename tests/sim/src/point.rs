@@ -100,8 +100,8 @@ named! {
         Surrendered = "surrenders",
         /// A tablet learns that a table was dropped or that one of its replicas was removed.
         ReceivesDrop = "drops received",
-        /// A write is admitted.
-        Admitted = "writes admitted",
+        /// A write is accepted.
+        Accepted = "writes admitted",
         /// A read is served by a leader.
         Served = "reads served",
         /// A corrupt replica has been replaced with an empty one.

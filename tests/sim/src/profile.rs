@@ -140,8 +140,8 @@ pub const MIXED: Profile = Profile {
         FaultTrigger::new(Point::ReceivesDrop, Fault::PowerCut, 100).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Rebuilt, Fault::PowerCut, 100).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Registers, Fault::LateRegistration, 30),
-        FaultTrigger::new(Point::Admitted, Fault::LoseRequest, 20),
-        FaultTrigger::new(Point::Admitted, Fault::RepeatRequest, 20),
+        FaultTrigger::new(Point::Accepted, Fault::LoseRequest, 20),
+        FaultTrigger::new(Point::Accepted, Fault::RepeatRequest, 20),
     ],
     max_sync_ms: 4,
     latency_ms: 3,
@@ -346,8 +346,8 @@ pub const TWO_ZONES: Profile = Profile {
         FaultTrigger::new(Point::Proposed, Fault::ZoneUnset, 50),
         FaultTrigger::new(Point::Activated, Fault::ZoneUnset, 100).targeting(FaultTarget::Same),
         FaultTrigger::new(Point::Applied, Fault::PowerCut, 80),
-        FaultTrigger::new(Point::Admitted, Fault::LoseRequest, 20),
-        FaultTrigger::new(Point::Admitted, Fault::RepeatRequest, 50),
+        FaultTrigger::new(Point::Accepted, Fault::LoseRequest, 20),
+        FaultTrigger::new(Point::Accepted, Fault::RepeatRequest, 50),
     ],
     ..MIXED
 };

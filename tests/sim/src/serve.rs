@@ -1,10 +1,10 @@
-//! Client request handling at a tablet. Writes are admitted in batches, and a leader read checks its permits after
+//! Client request handling at a tablet. Writes are accepted in batches, and a leader read checks its permits after
 //! reading (R11).
 
 use stela_replica::message::Refusal;
 use stela_shard::core::Core as _;
 use stela_shard::replica::{ReadPosition, RequestId};
-use stela_shard::writes::{self, Admission};
+use stela_shard::writes::{self, WriteStatus};
 use stela_types::schema::{Ack, Read};
 
 use super::client::{ClientOp, Outcome, Request};
@@ -25,8 +25,8 @@ impl CriticalSection<'_> {
         match request.op {
             ClientOp::Put(..) => {
                 self.process.inbox.push(request);
-                if !std::mem::replace(&mut self.process.admit_scheduled, true) {
-                    self.schedule_soon(TabletAction::AdmitWrites);
+                if !std::mem::replace(&mut self.process.accept_scheduled, true) {
+                    self.schedule_soon(TabletAction::AcceptWrites);
                 }
             }
             ClientOp::Get => {
@@ -68,18 +68,18 @@ impl CriticalSection<'_> {
         self.reply_to_client(request, Outcome::Done(visible));
     }
 
-    pub(super) fn admit_queued_writes(&mut self) {
-        self.process.admit_scheduled = false;
+    pub(super) fn accept_queued_writes(&mut self) {
+        self.process.accept_scheduled = false;
         for request in std::mem::take(&mut self.process.inbox) {
             if let ClientOp::Put(id, level) = request.op {
-                let outcome = self.admit(request, id, level);
+                let outcome = self.accept_write(request, id, level);
                 outcome.into_iter().for_each(|outcome| self.reply_to_client(request, outcome));
             }
         }
     }
 
-    /// Admits a write. Returns its outcome, or `None` if the write has to wait for replication.
-    fn admit(
+    /// Accepts a write. Returns its outcome, or `None` if the write has to wait for replication.
+    fn accept_write(
         &mut self,
         request: Request,
         id: WriteId,
@@ -100,15 +100,15 @@ impl CriticalSection<'_> {
         let waiter =
             Waiter { request, id, level: replica.core.ack_level(requested_ack), table_ack };
         let known = replica.dedup.lookup(id.session, id.seq, true);
-        match writes::admit(
+        match writes::enqueue(
             self,
             key,
             (RequestId { session: id.session, seq: id.seq }, known),
             id,
             waiter,
         ) {
-            Admission::Waits => None,
-            Admission::Done(offset, waiter) => {
+            WriteStatus::Waits => None,
+            WriteStatus::Done(offset, waiter) => {
                 let replica = self.process.shard.partitions.get(&key)?;
                 let (epoch, process) =
                     (replica.core.epoch(), (self.node, self.process.incarnation));
@@ -121,15 +121,15 @@ impl CriticalSection<'_> {
                 }
                 Some(Outcome::Done(done))
             }
-            Admission::Unknown(_) => Some(Outcome::Unknown),
-            Admission::Refused(Refusal::NotEnoughInSync, _) if min_zones > 1 => {
+            WriteStatus::Unknown(_) => Some(Outcome::Unknown),
+            WriteStatus::Refused(Refusal::NotEnoughInSync, _) if min_zones > 1 => {
                 let view = self.process.shard.partitions.get(&key)?.core.view()?;
                 let zones = view.zone_count(view.in_sync.iter().map(|m| m.tablet));
                 self.context.coverage.zone_rejections +=
                     u64::from((zones as u64) < u64::from(min_zones));
                 Some(Outcome::Rejected(None))
             }
-            Admission::Busy(_) | Admission::Refused(..) => Some(Outcome::Rejected(None)),
+            WriteStatus::Busy(_) | WriteStatus::Refused(..) => Some(Outcome::Rejected(None)),
         }
     }
 

@@ -126,7 +126,7 @@ impl Host for CriticalSection<'_> {
         for (_, record) in records {
             self.context.reached(
                 match record {
-                    batch::Record::New { .. } => Point::Admitted,
+                    batch::Record::New { .. } => Point::Accepted,
                     batch::Record::Received { .. } => Point::Stored,
                     batch::Record::Epoch { leads: true, .. } => Point::Activated,
                     batch::Record::Epoch { .. } => Point::Followed,
@@ -324,9 +324,9 @@ impl Host for CriticalSection<'_> {
 /// Converts a record of a batch to its form on the simulated disk.
 fn to_disk_record(key: PartitionKey, record: &batch::Record<SimReplica>) -> Record {
     match record {
-        batch::Record::New { admitted, body, .. } => {
-            let entry = Entry { epoch: admitted.epoch, id: *body, commit: admitted.commit };
-            Record::Entry(key, admitted.offset, entry)
+        batch::Record::New { accepted, body, .. } => {
+            let entry = Entry { epoch: accepted.epoch, id: *body, commit: accepted.commit };
+            Record::Entry(key, accepted.offset, entry)
         }
         batch::Record::Received { entry: ReceivedEntry(offset, entry), .. } => {
             Record::Entry(key, *offset, *entry)
@@ -403,7 +403,7 @@ impl CriticalSection<'_> {
                     Event::Tablet(self.node, self.generation, TabletAction::Tick),
                 );
             }
-            TabletAction::AdmitWrites => self.admit_queued_writes(),
+            TabletAction::AcceptWrites => self.accept_queued_writes(),
             TabletAction::CatchUp => {
                 self.process.catch_up_scheduled = false;
                 for key in std::mem::take(&mut self.process.shard.behind) {

@@ -113,7 +113,7 @@ impl CriticalSection<'_> {
                 .take(usize::try_from(max_entries).unwrap_or(1))
                 .collect();
             let Some((last, entry)) = entries.last().copied() else { continue };
-            runs.push(ship.run(key, &replica.core, Some((last, entry.epoch))));
+            runs.push(ship.batch_header(key, &replica.core, Some((last, entry.epoch))));
             if ship.next <= log.last() {
                 outgoing.queue.next.dirty(key);
             }

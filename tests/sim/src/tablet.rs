@@ -62,7 +62,7 @@ pub struct Waiter {
     pub id: WriteId,
     /// The effective ack level, which determines the replicas that must have the write (R34).
     pub level: Ack,
-    /// The table's ack level at the time the write was admitted.
+    /// The table's ack level at the time the write was accepted.
     pub table_ack: Ack,
 }
 
@@ -183,10 +183,10 @@ pub struct Process {
     pub syncing: Option<usize>,
     /// The time at which the last sync started.
     pub syncing_since: SimTime,
-    /// The writes that have arrived but have not been admitted yet.
+    /// The writes that have arrived but have not been accepted yet.
     pub inbox: Vec<Request>,
-    /// Whether admitting the writes in `inbox` is scheduled.
-    pub admit_scheduled: bool,
+    /// Whether accepting the writes in `inbox` is scheduled.
+    pub accept_scheduled: bool,
     /// Whether applying the backlog of committed entries is scheduled.
     pub catch_up_scheduled: bool,
     /// The reads that are waiting for a permit, with their deadlines.
@@ -341,7 +341,7 @@ impl Machine {
             syncing: None,
             syncing_since: 0,
             inbox: Vec::new(),
-            admit_scheduled: false,
+            accept_scheduled: false,
             catch_up_scheduled: false,
             parked: Vec::new(),
             read_retry_scheduled: false,

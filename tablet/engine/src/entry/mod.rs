@@ -92,7 +92,7 @@ pub struct Malformed(pub &'static str);
 
 /// Returns the wall-clock time (ms) at which the leader accepted an entry, or 0 if the entry does not record it.
 #[must_use]
-pub fn admitted_at(body: &[u8]) -> u64 {
+pub fn accepted_at(body: &[u8]) -> u64 {
     let time = body.get(HEADER_BYTES..).and_then(|rest| rest.first_chunk());
     match (body.first(), time) {
         (Some(kind), Some(time)) if is_timed(*kind) => u64::from_le_bytes(*time),
@@ -394,14 +394,14 @@ mod tests {
         ] {
             let body = row(writer);
             let entry = Entry::parse(&body).unwrap();
-            assert_eq!(admitted_at(&body), now);
+            assert_eq!(accepted_at(&body), now);
             let Content::Rows(mut rows) = entry.content() else { panic!("not a put") };
             assert_eq!(rows.next().map(|row| row.value), Some(&b"v"[..]));
         }
         let deletion = Writer::delete(1, 2, 80, true);
         let expiry = Writer::expiry(81);
-        assert_eq!(admitted_at(&deletion.finish()), 80);
-        assert_eq!(admitted_at(&expiry.finish()), 81);
+        assert_eq!(accepted_at(&deletion.finish()), 80);
+        assert_eq!(accepted_at(&expiry.finish()), 81);
     }
 
     #[test]

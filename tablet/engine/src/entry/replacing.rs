@@ -106,7 +106,7 @@ mod tests {
     use stela_types::schema::{TimeUnit, Ttl, TtlKind};
 
     use super::*;
-    use crate::entry::{Content, Entry, Malformed, admitted_at};
+    use crate::entry::{Content, Entry, Malformed, accepted_at};
 
     #[test]
     fn rows_and_terms_round_trip() {
@@ -130,7 +130,7 @@ mod tests {
             }
             let body = writer.finish();
             let entry = Entry::parse(&body).unwrap();
-            assert_eq!((entry.session(), entry.seq(), admitted_at(&body)), (7, 9, 77));
+            assert_eq!((entry.session(), entry.seq(), accepted_at(&body)), (7, 9, 77));
             let Content::Rows(rows) = entry.content() else { panic!("not a put") };
             let terms = rows.terms().unwrap();
             assert_eq!((rows.when(), terms.now), (when, 77));

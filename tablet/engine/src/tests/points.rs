@@ -56,7 +56,7 @@ impl Series {
         let request =
             pb::PutRequest { rows: points.iter().map(row).collect(), merge, ..Default::default() };
 
-        let body = self.store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+        let body = self.store.encode_put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
         let at = self.fixture.entry(1, 0, body.clone());
         let applied = self.store.apply(&self.fixture.log, at, &body).unwrap();
         (applied, self.store.take_skipped_rows().into_iter().flatten().collect())

@@ -57,7 +57,7 @@ impl Readings {
     }
 
     fn apply_put(&mut self, request: &pb::PutRequest) -> Applied {
-        let body = self.store.put(request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+        let body = self.store.encode_put(request, None, Format::Summed, 0, Level::KNOWN).unwrap();
         let at = self.scene.entry(1, 0, body.clone());
         self.store.apply(&self.scene.log, at, &body).unwrap()
     }
@@ -144,7 +144,7 @@ fn many_rows_are_replaced_step_by_step() {
     let rows: Vec<_> = (0..1000).map(|n| (("a", "Rome", n), 1 + n as u64 % 500)).collect();
     let rows = rows.iter().map(|(row, time)| reading(&readings.table, *row, *time, &[0, 1]));
     let request = pb::PutRequest { rows: rows.collect(), ..Default::default() };
-    let body = readings.store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let body = readings.store.encode_put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
     let at = readings.scene.entry(1, 0, body.clone());
     assert_eq!(
         readings.store.apply_step(&readings.scene.log, at, &body, DiskAccess::Wait),
@@ -166,8 +166,10 @@ fn conditional_puts_check_the_current_row() {
     let newest = entry::Expected::Row { ts: 5, hash: entry::hash(&row(4).value) };
     let request = pb::PutRequest { rows: vec![row(6)], ..Default::default() };
     for (applied, n) in [(Applied::Done, 6), (Applied::Existed, 6)] {
-        let body =
-            readings.store.put(&request, Some(&newest), Format::Summed, 0, Level::KNOWN).unwrap();
+        let body = readings
+            .store
+            .encode_put(&request, Some(&newest), Format::Summed, 0, Level::KNOWN)
+            .unwrap();
         let at = readings.scene.entry(1, 0, body.clone());
         assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(applied));
         assert_eq!(readings.rows(0, "a"), [(5, n)]);

@@ -80,12 +80,12 @@ impl Prices {
 
     fn put(&mut self, rows: Vec<pb::Row>, if_absent: bool) -> Applied {
         let request = pb::PutRequest { rows, if_absent, ..Default::default() };
-        let body = self.store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+        let body = self.store.encode_put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
         self.apply(&body)
     }
 
     fn delete(&mut self, request: &pb::DeleteRequest) {
-        let body = self.store.delete(request, Format::Summed, 0, Level::KNOWN).unwrap();
+        let body = self.store.encode_delete(request, Format::Summed, 0, Level::KNOWN).unwrap();
         self.apply(&body);
     }
 

@@ -62,7 +62,7 @@ fn populated_store(scene: &mut LogFixture, table: &Table) -> Store {
     };
     let rows = (0..2 * ROWS_PER_KEY).map(row).collect();
     let request = pb::PutRequest { rows, ..Default::default() };
-    let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
+    let body = store.encode_put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     assert!(apply_in_steps(scene, &mut store, &body, at, |_| ()) > 1);
     for key in ["even", "odd"] {
@@ -76,7 +76,7 @@ fn rows_in_second_index(store: &Store) -> u64 {
 }
 
 fn deletion(store: &Store, request: pb::DeleteRequest) -> Bytes {
-    store.delete(&request, Format::Summed, 0, Level::KNOWN).unwrap()
+    store.encode_delete(&request, Format::Summed, 0, Level::KNOWN).unwrap()
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
     };
     let named = rows.iter().skip(1).map(named).collect();
     let request = pb::PutRequest { rows, ..Default::default() };
-    let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
+    let body = store.encode_put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     store.apply(&scene.log, at, &body).unwrap();
     let body = deletion(&store, pb::DeleteRequest { rows: named, ..Default::default() });
@@ -156,7 +156,7 @@ fn put_same_time_rows(
 ) -> usize {
     let rows = numbers.map(|n| row(store.table(), "a", &format!("b{n}"), 1)).collect();
     let request = pb::PutRequest { rows, if_absent: true, ..Default::default() };
-    let body = store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let body = store.encode_put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
     let at = scene.entry(1, 0, body.clone());
     apply_in_steps(scene, store, &body, at, |_| ())
 }
@@ -184,7 +184,7 @@ fn reads_wait_while_a_short_put_searches_for_duplicates() {
     store.same_time_rows = None;
     let rows = vec![row(&table, "other", "b", 1), row(&table, "a", "b", 1)];
     let request = pb::PutRequest { rows, if_absent: true, ..Default::default() };
-    let body = store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let body = store.encode_put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
     let at = scene.entry(1, 0, body.clone());
     let is_atomic =
         |store: &Store| assert_eq!(store.is_put_interrupted(), store.is_partly_applied());
@@ -209,7 +209,7 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     const KEYS: u64 = 3000;
     let row = |n: u64| row(&table, &format!("a{}", n % KEYS), "b", 1 + n / KEYS);
     let request = pb::PutRequest { rows: (0..2 * KEYS).map(row).collect(), ..Default::default() };
-    let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
+    let body = store.encode_put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     store.apply(&scene.log, at, &body).unwrap();
     // Delete the newer of the two rows of each key.
@@ -239,7 +239,7 @@ fn the_steps_of_a_long_entry_decode_each_item_only_a_few_times() {
     };
     let delete = pb::DeleteRequest { rows: rows.iter().map(named).collect(), ..Default::default() };
     let put = pb::PutRequest { rows, ..Default::default() };
-    let put = store.put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let put = store.encode_put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
 
     for (body, rows_left) in [(put, ITEMS as u64), (deletion(&store, delete), 0)] {
         let at = scene.entry(1, 0, body.clone());
@@ -261,7 +261,7 @@ fn rows_without_a_timestamp_are_searched_step_by_step() {
     let mut store = Store::new(Arc::new(table.clone()));
     let row = |n: u64| row(&table, "a", &format!("b{}", n % 4), 1 + n);
     let put = pb::PutRequest { rows: (0..ROWS).map(row).collect(), ..Default::default() };
-    let body = store.put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let body = store.encode_put(&put, None, Format::Summed, 0, Level::KNOWN).unwrap();
     let at = scene.entry(1, 0, body.clone());
     apply_in_steps(&scene, &mut store, &body, at, |_| ());
 

@@ -40,7 +40,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the request is invalid.
-    pub fn put(
+    pub fn encode_put(
         &self,
         request: &pb::PutRequest,
         expected: Option<&Expected>,
@@ -64,7 +64,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the request is invalid or an index is being backfilled.
-    pub fn delete(
+    pub fn encode_delete(
         &self,
         request: &pb::DeleteRequest,
         format: Format,

@@ -1,4 +1,4 @@
-//! The old leader's side of a planned leadership transfer (R12). The leader stops admitting writes, lets the pending
+//! The old leader's side of a planned leadership transfer (R12). The leader stops accepting writes, lets the pending
 //! ones commit, and then surrenders its epoch.
 //!
 //! Invariants: after surrendering, the leader never reads or acknowledges in this epoch again. If the deadline passes

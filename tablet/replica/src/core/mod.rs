@@ -10,7 +10,7 @@
 //!   that it granted as a follower have expired (R11): [`serve`];
 //! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
 //!   R8): [`members`];
-//! * a leader admits writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
+//! * a leader accepts writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
 //!   (R36): [`minimums`];
 //! * a leader commits nothing that a replica which may still be elected lacks, even outside the in-sync set (R47, R48):
 //!   [`eligibility`].
@@ -57,7 +57,7 @@ use crate::stragglers::Stragglers;
 
 /// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Admitted {
+pub struct Accepted {
     /// The assigned offset.
     pub offset: Offset,
     /// The leader's epoch.
@@ -327,13 +327,13 @@ impl<V: Mutations> Replica<V> {
     /// # Errors
     /// Fails if the replica cannot accept writes, for example because it is not serving yet. A rejected write has had
     /// no effect, so the client can safely retry it.
-    pub fn admit(&mut self, level: Ack, now: Millis) -> Result<Admitted, Refusal> {
+    pub fn accept_write(&mut self, level: Ack, now: Millis) -> Result<Accepted, Refusal> {
         match &mut self.role {
             _ if self.base.is_quarantined() => Err(Refusal::Quarantined),
             Role::Follower(_) => Err(Refusal::NotLeader),
             Role::Leader(leader) => {
                 leader.quiescent = false;
-                leader.admit(level, &mut self.base, now)
+                leader.accept_write(level, &mut self.base, now)
             }
         }
     }
@@ -352,8 +352,8 @@ impl<V: Mutations> Replica<V> {
 
     /// Undoes the admission of a write that the log rejected. Several writes must be revoked in reverse order, and all
     /// before the next step.
-    pub fn revoke(&mut self, admitted: Admitted) {
-        self.base.log.revoke(admitted.write, admitted.offset);
+    pub fn revoke(&mut self, accepted: Accepted) {
+        self.base.log.revoke(accepted.write, accepted.offset);
     }
 
     /// Checks whether the result of a completed read may be returned. Permits must be checked after the read, not

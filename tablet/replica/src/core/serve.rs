@@ -8,7 +8,7 @@
 //! past its barrier (R9). A read also needs a permit from every other member of the commit set, on the connection on
 //! which that member joined (R11).
 //!
-//! While too few replicas or zones are in sync, the leader serves reads, but neither admits nor acknowledges writes
+//! While too few replicas or zones are in sync, the leader serves reads, but neither accepts nor acknowledges writes
 //! (R36). While a replica outside the in-sync set is eligible, the leader does not commit past that replica, and needs
 //! its lease to read (R47, R50).
 //!
@@ -20,7 +20,7 @@ use stela_types::ids::Offset;
 use stela_types::schema::{Ack, Read};
 use stela_types::wire::Member;
 
-use super::Admitted;
+use super::Accepted;
 use super::base::{CommonState, StepContext};
 use super::drain::Drain;
 use super::leader::Leader;
@@ -213,12 +213,12 @@ impl Leader {
     }
 
     /// Assigns the next offset to a write, if the leader may accept writes (R9, R10, R12, R36).
-    pub(super) fn admit(
+    pub(super) fn accept_write(
         &mut self,
         level: Ack,
         base: &mut CommonState,
         now: Millis,
-    ) -> Result<Admitted, Refusal> {
+    ) -> Result<Accepted, Refusal> {
         if !self.serving || self.drain != Drain::Off {
             return Err(Refusal::NotServing);
         }
@@ -243,12 +243,12 @@ impl Leader {
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
         base.has_received_tail = false;
-        Ok(Admitted { offset: base.log.last(), epoch, commit: base.commit, write })
+        Ok(Accepted { offset: base.log.last(), epoch, commit: base.commit, write })
     }
 
     /// Returns the last offset that may be acknowledged with `ack=leader` (R34). The entry must be as durable as the
     /// table's `sync` option requires, and the leader must be serving with a valid lease. Writes that were
-    /// admitted before the table required several zones wait for the commit offset instead (R36b).
+    /// accepted before the table required several zones wait for the commit offset instead (R36b).
     pub(super) fn leader_ack_offset<V: Mutations>(
         &self,
         base: &CommonState,

@@ -57,7 +57,7 @@ pub(super) struct Conditions {
 pub(super) struct Flight {
     pub(super) key: PartitionKey,
     pub(super) bytes: usize,
-    pub(super) admitted_at: Instant,
+    pub(super) accepted_at: Instant,
     /// The level at which the write was acknowledged.
     pub(super) level: Ack,
 }

@@ -132,7 +132,7 @@ impl<T> TableQueue<T> {
             batch.charge += charge;
             batch
                 .writes
-                .push((Flight { key, bytes, admitted_at: conditions.now, level: Ack::All }, write));
+                .push((Flight { key, bytes, accepted_at: conditions.now, level: Ack::All }, write));
         }
         if partition.has_backlog() {
             self.ready.push_back(key.pid);
@@ -158,7 +158,7 @@ impl<T> TableQueue<T> {
         partition.in_flight -= flight.bytes;
         if let Some(now) = acknowledged_at {
             (partition.last_progress, partition.is_known) = (Some(now), true);
-            self.window.on_acknowledged(flight.level, flight.admitted_at, now);
+            self.window.on_acknowledged(flight.level, flight.accepted_at, now);
         }
         if acknowledged_at.is_some() || partition.in_flight == 0 {
             partition.progress = Progress::Normal;

@@ -35,7 +35,8 @@ impl PendingRun {
         records: Result<Vec<RecordRef>, EntryReadError>,
     ) -> Self {
         let last = records.as_deref().unwrap_or_default().last();
-        let run = cursor.run(key, &replica.core, last.map(|last| (last.offset(), last.epoch())));
+        let run =
+            cursor.batch_header(key, &replica.core, last.map(|last| (last.offset(), last.epoch())));
         Self { key, run, records }
     }
 
@@ -165,7 +166,7 @@ impl RunScheduler {
                     self.last_filled_by = key.tid;
                 }
             } else {
-                cursor.backlog.on_exempt_run(entries, bytes, cursor.unshipped(replica.last()));
+                cursor.backlog.on_exempt_batch(entries, bytes, cursor.unshipped(replica.last()));
                 selection.copied.exempt += bytes;
             }
             if entries > 0 && can_ship(cursor, replica) {
@@ -202,7 +203,7 @@ impl RunScheduler {
                 return;
             };
             let (entries, bytes) = run.size();
-            cursor.backlog.on_throttled_run(entries, bytes);
+            cursor.backlog.on_throttled_batch(entries, bytes);
             let bytes = bytes - run.run.prefix_bytes as usize;
             selection.copied.throttled += bytes;
             allowance = allowance.saturating_sub(bytes);

@@ -16,7 +16,7 @@ use stela_common::log::Position;
 use stela_engine::entry::markers::{MarkerEntry, Markers};
 use stela_engine::entry::{
     self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, Writer,
-    admitted_at,
+    accepted_at,
 };
 use stela_engine::expiry::ttl::{ExpiryRule, ExpiryRules};
 use stela_engine::format::Format;
@@ -126,7 +126,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
         Content::Rows(found) if found.terms().is_some() => {
             let ttls: Vec<Ttl> =
                 found.terms().into_iter().flat_map(ReplaceTerms::ttls).map(|it| it.ttl).collect();
-            assert_eq!((admitted_at(bytes), ttls), (NOW, vec![TTL; 4]));
+            assert_eq!((accepted_at(bytes), ttls), (NOW, vec![TTL; 4]));
             let row = |row: stela_engine::entry::Row<'_>| {
                 let dimension =
                     |d: stela_engine::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
@@ -149,7 +149,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             };
             let rows = found.map(row).collect();
             match when {
-                PutCondition::Always => Body::Put { summed, now: admitted_at(bytes), rows },
+                PutCondition::Always => Body::Put { summed, now: accepted_at(bytes), rows },
                 PutCondition::Absent(now) => {
                     assert_eq!(now, NOW);
                     Body::PutIfAbsent { rows }
@@ -185,11 +185,11 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             Body::Expiry { parts: found.collect() }
         }
         Content::ExpiryRules(rules) => {
-            assert_eq!(admitted_at(bytes), NOW);
+            assert_eq!(accepted_at(bytes), NOW);
             Body::ExpiryRules(rules.by_index())
         }
         Content::Marker(marker) => {
-            assert_eq!(admitted_at(bytes), NOW);
+            assert_eq!(accepted_at(bytes), NOW);
             Body::Marker(marker)
         }
     })
@@ -326,7 +326,7 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
     let row = pb::Row { time: 17, dimensions: vec![dimension()], value: b"value".to_vec().into() };
     let request = pb::PutRequest { session: 5, seq: 1, rows: vec![row], ..Default::default() };
     let put = |request, expected| {
-        without_schema.put(&request, expected, Format::Summed, NOW, Level(level)).unwrap()
+        without_schema.encode_put(&request, expected, Format::Summed, NOW, Level(level)).unwrap()
     };
     let deletion = pb::DeleteRequest {
         session: 5,
@@ -335,7 +335,7 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
         ..Default::default()
     };
     let deleted = Store::new(Arc::new(with_schema.clone()))
-        .delete(&deletion, Format::Summed, NOW, Level(level))
+        .encode_delete(&deletion, Format::Summed, NOW, Level(level))
         .unwrap();
     let mut entries = vec![
         ("put", put(request.clone(), None)),
@@ -349,7 +349,7 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
     }
     if level >= 3 {
         let replacing = Store::new(Arc::new(Table { options: table(3).options, ..table(1) }));
-        let entry = replacing.put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
+        let entry = replacing.encode_put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
         entries.push(("put_replacing", entry));
     }
     if level >= 4 {
@@ -357,7 +357,7 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
         in_seconds.indexes[0].time_unit = Some(TimeUnit::Seconds);
         let once = pb::DeleteRequest { seq: 0, once: true, ..deletion };
         let entry =
-            Store::new(Arc::new(in_seconds)).delete(&once, Format::Summed, NOW, Level(level));
+            Store::new(Arc::new(in_seconds)).encode_delete(&once, Format::Summed, NOW, Level(level));
         entries.push(("delete_once", entry.unwrap()));
     }
     let named = |(name, entry): (&str, Bytes)| (format!("{name}.{level}"), entry.to_vec());

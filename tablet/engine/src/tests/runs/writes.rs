@@ -109,7 +109,7 @@ impl History<'_> {
     ) {
         self.rows.extend(rows.iter().cloned());
         let request = pb::PutRequest { rows, if_absent, ..Default::default() };
-        let body = self.oracle.put(&request, expected, Format::Summed, self.now, RUNS_LEVEL);
+        let body = self.oracle.encode_put(&request, expected, Format::Summed, self.now, RUNS_LEVEL);
         self.apply(&body.unwrap());
     }
 
@@ -134,7 +134,7 @@ impl History<'_> {
             let mut row = self.earlier_row();
             row.dimensions = vec![self.pick(&row.dimensions)];
             let request = pb::PutRequest { rows: vec![row], if_absent: true, ..Default::default() };
-            let body = self.oracle.put(&request, None, Format::Summed, self.now, RUNS_LEVEL);
+            let body = self.oracle.encode_put(&request, None, Format::Summed, self.now, RUNS_LEVEL);
             self.apply(&body.unwrap());
         }
         self.submit_put(rows, true, None);
@@ -153,7 +153,7 @@ impl History<'_> {
 
     fn submit_delete(&mut self, request: pb::DeleteRequest) {
         let request = pb::DeleteRequest { only_there: self.rng.random_ratio(1, 4), ..request };
-        self.apply(&self.oracle.delete(&request, Format::Summed, self.now, RUNS_LEVEL).unwrap());
+        self.apply(&self.oracle.encode_delete(&request, Format::Summed, self.now, RUNS_LEVEL).unwrap());
     }
 
     /// Returns a deletion of a time range, which is usually short.

@@ -13,7 +13,7 @@ fn leader_serves_once_the_commit_set_confirms_its_log() {
     }
     assert_eq!(b.ack(2, 2, 1, 3), []);
     assert_eq!(b.ack(3, 2, 1, 2), []);
-    assert_eq!(b.admit(), Err(Refusal::NotServing));
+    assert_eq!(b.accept_write(), Err(Refusal::NotServing));
     assert_eq!(b.may_read(), Err(Refusal::NotServing));
     let serving = Output::Serving { epoch: Epoch(2), start: Offset(3) };
     let commits = [commit_of(2, 2, 3), commit_of(3, 2, 3)];
@@ -22,7 +22,7 @@ fn leader_serves_once_the_commit_set_confirms_its_log() {
     expected.push(Output::Acknowledged(Offset(3)));
     assert_eq!(b.ack(3, 2, 1, 3), expected);
     assert_eq!(
-        b.admit().map(|a| (a.offset, a.epoch, a.commit)),
+        b.accept_write().map(|a| (a.offset, a.epoch, a.commit)),
         Ok((Offset(4), Epoch(2), Offset(3)))
     );
 }

@@ -6,8 +6,8 @@ use super::*;
 fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
     let mut b = Harness::new(stored(1, &[]));
     b.elect(5, 2, &[1, 2, 3]);
-    let first = b.admit().unwrap();
-    let second = b.admit().unwrap();
+    let first = b.accept_write().unwrap();
+    let second = b.accept_write().unwrap();
     assert_eq!((first.offset, second.offset), (Offset(1), Offset(2)));
     assert_eq!(b.ack(2, 2, 1, 2), []);
     assert_eq!(b.ack(3, 2, 1, 2), [], "its own disk is not done");
@@ -30,7 +30,7 @@ fn interval_sync_commits_unsynced_writes() {
         me.options.sync = Sync::Interval(100)
     });
     b.elect(5, 2, &[1, 2]);
-    b.admit().unwrap();
+    b.accept_write().unwrap();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), Some(1));
 }
 
@@ -39,13 +39,13 @@ fn interval_sync_commits_unsynced_writes() {
 fn offsets_of_revoked_writes_are_reused() {
     let mut b = Harness::new(stored(1, &[1]));
     b.elect(5, 2, &[1, 2]);
-    let first = b.admit().unwrap();
-    let second = b.admit().unwrap();
+    let first = b.accept_write().unwrap();
+    let second = b.accept_write().unwrap();
     b.replica.revoke(second);
     b.replica.revoke(first);
     assert_eq!(b.replica.last(), Offset(1));
     assert_eq!(b.replica.base.log.epochs().last(), Some((Epoch(1), Offset(1))));
-    assert_eq!(b.admit().unwrap().offset, Offset(2));
+    assert_eq!(b.accept_write().unwrap().offset, Offset(2));
 }
 
 /// R6, R7 (H5): a member counts until its removal is committed; then the writes that waited for it are acknowledged.
@@ -151,22 +151,22 @@ fn stalled_leader_without_lease_fails_writes() {
     b.elect(5, 2, &[1, 2]);
     b.write();
     assert!(!b.elapse_with_permits(950, &[2]).contains(&Output::FailWaiting));
-    assert!(b.admit().is_ok());
+    assert!(b.accept_write().is_ok());
     let out = b.elapse_with_permits(500, &[2]);
     assert_eq!(out.iter().filter(|o| **o == Output::FailWaiting).count(), 1, "{out:?}");
-    assert_eq!(b.admit(), Err(Refusal::LeaseExpired));
+    assert_eq!(b.accept_write(), Err(Refusal::LeaseExpired));
     b.lease(100);
-    assert!(b.admit().is_ok());
+    assert!(b.accept_write().is_ok());
     assert!(
         b.elapse_with_permits(150, &[2]).contains(&Output::FailWaiting),
         "the lease came and went"
     );
     b.sync();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 3)), Some(3));
-    assert!(b.admit().is_ok());
+    assert!(b.accept_write().is_ok());
 }
 
-/// `min_insync` is checked when a write is admitted, and again when it is acknowledged (R36).
+/// `min_insync` is checked when a write is accepted, and again when it is acknowledged (R36).
 #[test]
 fn min_insync_is_tested_at_admission_and_at_acknowledgement() {
     let mut b =
@@ -177,7 +177,7 @@ fn min_insync_is_tested_at_admission_and_at_acknowledgement() {
     b.disconnect(2);
     let out = b.decide(view(6, 2, ME, &[1]));
     assert_eq!(out, [Output::Committed(Offset(1))]);
-    assert_eq!(b.admit(), Err(Refusal::NotEnoughInSync));
+    assert_eq!(b.accept_write(), Err(Refusal::NotEnoughInSync));
     assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::NotEnoughInSync));
     assert_eq!(b.may_read(), Ok(()), "reads do not need it");
     assert_eq!(acknowledged(&b.decide(view(7, 2, ME, &[1, 3]))), Some(1));
@@ -201,7 +201,7 @@ fn untrusted_member_does_not_count_toward_the_minimums() {
                 b.hello(3, 2, 2, &[]);
             }
             assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::NotEnoughInSync));
-            assert_eq!(b.admit(), Err(Refusal::NotEnoughInSync));
+            assert_eq!(b.accept_write(), Err(Refusal::NotEnoughInSync));
         }
     }
 }

@@ -7,12 +7,12 @@ fn drain(b: &mut Harness<impl Mutations>, ms: u64) -> Vec<Output> {
 }
 
 #[test]
-fn admits_nothing_more_and_surrenders_when_the_tail_is_committed() {
+fn accepts_nothing_more_and_surrenders_when_the_tail_is_committed() {
     let mut b = Harness::new(stored(1, &[]));
     b.elect(5, 2, &[1, 2]);
     b.write();
     assert_eq!(drain(&mut b, 1000), []);
-    assert_eq!(b.admit(), Err(Refusal::NotServing));
+    assert_eq!(b.accept_write(), Err(Refusal::NotServing));
     assert_eq!(b.may_read(), Ok(()), "it still leads");
     let out = b.ack(2, 2, 1, 1);
     let tail = [Output::Acknowledged(Offset(1)), Output::Surrendered(Epoch(2))];
@@ -23,7 +23,7 @@ fn admits_nothing_more_and_surrenders_when_the_tail_is_committed() {
     b.lease(5000);
     assert_eq!(b.may_read(), Err(Refusal::NotServing));
     assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::NotServing));
-    assert_eq!(b.admit(), Err(Refusal::NotServing));
+    assert_eq!(b.accept_write(), Err(Refusal::NotServing));
     assert_eq!(drain(&mut b, 1000), []);
 }
 
@@ -34,7 +34,7 @@ fn leader_resumes_when_the_drain_deadline_passes() {
     b.write();
     drain(&mut b, 200);
     b.elapse_with_permits(200, &[2]);
-    assert!(b.admit().is_ok());
+    assert!(b.accept_write().is_ok());
     let out = b.ack(2, 2, 1, 1);
     assert_eq!(acknowledged(&out), Some(1));
     assert!(!out.contains(&Output::Surrendered(Epoch(2))));
@@ -46,7 +46,7 @@ fn stale_or_expired_drain_is_ignored() {
     b.elect(5, 2, &[1, 2]);
     assert_eq!(b.step(Input::Drain { epoch: Epoch(1), deadline: b.now.plus(ms(1000)) }), []);
     assert_eq!(b.step(Input::Drain { epoch: Epoch(2), deadline: b.now }), []);
-    assert!(b.admit().is_ok());
+    assert!(b.accept_write().is_ok());
 }
 
 #[test]

@@ -154,12 +154,12 @@ fn a_new_leader_serves_up_to_a_recorded_limit_and_commits_the_rest_with_enough_m
     harness.hello(2, 2, 1, &[1, 1]);
     assert_eq!(changes(&harness.ack(2, 2, 1, 2)), [EligibilityChange::default()]);
     harness.decide(view_with(6, &[1, 2], &[3], limit));
-    assert_eq!(harness.admit().map(drop), Err(Refusal::NotServing));
+    assert_eq!(harness.accept_write().map(drop), Err(Refusal::NotServing));
 
     assert_eq!(changes(&harness.ack(2, 2, 1, 3)), [revocation(&[3])]);
     harness.decide(view_with(7, &[1, 2], &[], None));
     assert_eq!(harness.replica.commit(), Offset(3));
-    assert!(harness.admit().is_ok());
+    assert!(harness.accept_write().is_ok());
 }
 
 #[test]

@@ -342,7 +342,7 @@ fn a_leader_alone_is_idle() {
     assert!(!b.replica.idle(), "what it inherited is not acknowledged without a lease");
     b.lease(2000);
     assert!(b.replica.idle());
-    b.admit().unwrap();
+    b.accept_write().unwrap();
     assert!(!b.replica.idle());
     b.sync();
     assert!(b.replica.idle());

@@ -23,7 +23,7 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Versi
 use stela_types::schema::{Ack, Options, Sync};
 use stela_types::wire::{Member, View};
 
-use super::{Admitted, Env, Replica};
+use super::{Accepted, Env, Replica};
 use crate::epochs::Epochs;
 use crate::lease::{Grants, Permits};
 use crate::message::{
@@ -289,8 +289,8 @@ impl<V: Mutations> Harness<V> {
         self.receive_from_leader(leader, message)
     }
 
-    fn admit(&mut self) -> Result<Admitted, Refusal> {
-        self.replica.admit(Ack::All, self.now)
+    fn accept_write(&mut self) -> Result<Accepted, Refusal> {
+        self.replica.accept_write(Ack::All, self.now)
     }
 
     fn may_read(&self) -> Result<(), Refusal> {
@@ -339,16 +339,16 @@ impl<V: Mutations> Harness<V> {
         out
     }
 
-    /// Admits and syncs a write, and returns its offset.
+    /// Accepts and syncs a write, and returns its offset.
     fn write_next(&mut self) -> Offset {
         self.write();
         self.replica.last()
     }
 
-    /// Admits a write and syncs it.
+    /// Accepts a write and syncs it.
     fn write(&mut self) -> Vec<Output> {
-        let admitted = self.admit().unwrap();
-        self.step(Input::Synced(admitted.write))
+        let accepted = self.accept_write().unwrap();
+        self.step(Input::Synced(accepted.write))
     }
 }
 

@@ -11,12 +11,12 @@ fn with(options: Options) -> Harness {
 fn r34_the_leader_alone_acknowledges_what_it_has_synced_while_its_lease_holds() {
     let mut b = with(Options { ack: Ack::Leader, ..Options::default() });
     b.elect(5, 2, &[1, 2]);
-    assert_eq!(b.replica.admit(Ack::Leader, b.now), Err(Refusal::LeaseExpired));
+    assert_eq!(b.replica.accept_write(Ack::Leader, b.now), Err(Refusal::LeaseExpired));
     assert_eq!(b.replica.leader_ack_offset(b.now), None);
     b.lease(2000);
-    let admitted = b.replica.admit(Ack::Leader, b.now).unwrap();
+    let accepted = b.replica.accept_write(Ack::Leader, b.now).unwrap();
     assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(0)), "it is not synced");
-    b.step(Input::Synced(admitted.write));
+    b.step(Input::Synced(accepted.write));
     assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(1)));
     assert_eq!(b.replica.commit(), Offset(0), "nobody else has it");
     // Reads need the lease, but no permit.
@@ -43,15 +43,15 @@ fn r34_only_a_serving_leader_acknowledges() {
 fn new_options_apply_to_waiting_writes() {
     let mut b = with(Options::default());
     b.elect(5, 2, &[1, 2]);
-    let admitted = b.admit().unwrap();
+    let accepted = b.accept_write().unwrap();
     b.ack(2, 2, 1, 1);
     assert_eq!(b.replica.commit(), Offset(0), "not synced here");
     let interval = Options { sync: Sync::Interval(100), ..Options::default() };
     let out = b.step(Input::Options(interval));
     assert_eq!(acknowledged(&out), Some(1), "written is enough now");
-    b.step(Input::Synced(admitted.write));
+    b.step(Input::Synced(accepted.write));
     b.step(Input::Options(Options { min_insync: 3, ..interval }));
-    assert_eq!(b.admit(), Err(Refusal::NotEnoughInSync));
+    assert_eq!(b.accept_write(), Err(Refusal::NotEnoughInSync));
 }
 
 #[test]

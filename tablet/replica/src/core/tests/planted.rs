@@ -79,7 +79,7 @@ fn serves_unconfirmed<V: Mutations>() -> Option<(bool, Offset)> {
     let mut b = bench::<V>(Stored { commit: Offset(1), ..stored(1, &[1, 1]) });
     b.decide(view(5, 2, ME, &[1, 2]));
     b.sync();
-    b.replica.serving().then(|| (b.admit().is_ok(), b.replica.commit()))
+    b.replica.serving().then(|| (b.accept_write().is_ok(), b.replica.commit()))
 }
 shows!(b4a_serves_its_log_end, B4a, serves_unconfirmed, None, Some((true, Offset(2))));
 shows!(b4b_serves_its_old_commit, B4b, serves_unconfirmed, None, Some((true, Offset(1))));
@@ -159,7 +159,7 @@ fn acknowledged_before_the_sync<V: Mutations>() -> (bool, Option<u64>) {
     let follower = b.records(2, 2, (1, 1), &[2], 0).contains(&ack_of(2, 2, nonce, 2));
     let mut b = bench::<V>(stored(1, &[]));
     b.elect(5, 2, &[1, 2]);
-    b.admit().unwrap();
+    b.accept_write().unwrap();
     (follower, acknowledged(&b.ack(2, 2, 1, 1)))
 }
 shows!(

@@ -78,7 +78,7 @@ fn a_leader_steps_down_for_a_higher_epoch_from_the_nameserver_or_from_its_leader
     b.elect(5, 2, &[1, 2]);
     assert_eq!(b.decide(view(6, 3, 2, &[1, 2])), [Output::SteppedDown]);
     assert!(!b.replica.leads());
-    assert_eq!(b.admit(), Err(Refusal::NotLeader));
+    assert_eq!(b.accept_write(), Err(Refusal::NotLeader));
 
     let mut b = Harness::new(stored(1, &[1]));
     b.elect(5, 2, &[1, 2]);
@@ -129,6 +129,6 @@ fn corrupt_replica_does_not_lead() {
     let mut b = Harness::new(Stored { corrupt: true, ..stored(1, &[1]) });
     assert_eq!(b.decide(view(5, 3, ME, &[1, 2])), []);
     assert!(!b.replica.leads());
-    assert_eq!(b.admit(), Err(Refusal::Quarantined));
+    assert_eq!(b.accept_write(), Err(Refusal::Quarantined));
     assert_eq!(b.may_read(), Err(Refusal::Quarantined));
 }

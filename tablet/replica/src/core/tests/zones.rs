@@ -16,7 +16,7 @@ fn leader(options: Options, in_sync: &[u32]) -> Harness {
 /// Asserts that new writes and retries are rejected, while reads are served.
 #[track_caller]
 fn assert_read_only(b: &mut Harness) {
-    assert_eq!(b.admit().map(drop), REJECTED, "a new write");
+    assert_eq!(b.accept_write().map(drop), REJECTED, "a new write");
     assert_eq!(b.replica.may_wait(b.now), REJECTED, "a retry of a pending write");
     assert_eq!(b.replica.may_acknowledge(b.now), REJECTED, "a retry of a committed write");
     assert_eq!(b.may_read(), Ok(()));
@@ -48,7 +48,7 @@ fn zones_count_and_replicas_do_not() {
     assert_read_only(&mut leader(two_zones(), &[1, 2]));
     assert_read_only(&mut leader(Options { min_insync_zones: 3, ..two_zones() }, &[1, 2, 3]));
     assert_read_only(&mut leader(Options { min_insync: 3, ..two_zones() }, &[1, 3]));
-    assert!(leader(Options::default(), &[1, 2]).admit().is_ok());
+    assert!(leader(Options::default(), &[1, 2]).accept_write().is_ok());
 
     let mut b = leader(two_zones(), &[1, 3]);
     assert_eq!(acknowledged(&b.write()), None);
@@ -113,9 +113,9 @@ fn a_view_that_only_changes_zones_takes_effect() {
 #[test]
 fn a_changed_option_applies_to_waiting_writes() {
     let mut b = leader(Options::default(), &[1, 2]);
-    let admitted = b.replica.admit(Ack::Leader, b.now).unwrap();
+    let accepted = b.replica.accept_write(Ack::Leader, b.now).unwrap();
     b.step(Input::Options(two_zones()));
-    b.step(Input::Synced(admitted.write));
+    b.step(Input::Synced(accepted.write));
     assert_eq!(b.replica.leader_ack_offset(b.now), None);
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), None);
     assert_read_only(&mut b);
