@@ -58,9 +58,9 @@ impl Addresses {
 
     /// Records that the nameserver at `endpoint` reported this directory UUID.
     pub(super) fn learn(&self, dir_uuid: &str, endpoint: &str) {
-        let mut found = self.0.lock();
-        found.by_uuid.retain(|uuid, at| uuid == dir_uuid || at != endpoint);
-        found.by_uuid.insert(dir_uuid.to_owned(), endpoint.to_owned());
+        let mut addresses = self.0.lock();
+        addresses.by_uuid.retain(|uuid, address| uuid == dir_uuid || address != endpoint);
+        addresses.by_uuid.insert(dir_uuid.to_owned(), endpoint.to_owned());
     }
 
     /// Returns the member's software version, or an empty string if it has not reported one.
@@ -91,9 +91,9 @@ impl Addresses {
 
     /// Records an address that a member claims, to be verified in the next round.
     pub(super) fn hint(&self, endpoint: &str) {
-        let mut found = self.0.lock();
-        if found.hints.len() < MAX_HINTS && endpoint::check(endpoint).is_ok() {
-            found.hints.insert(endpoint.to_owned());
+        let mut addresses = self.0.lock();
+        if addresses.hints.len() < MAX_HINTS && endpoint::check(endpoint).is_ok() {
+            addresses.hints.insert(endpoint.to_owned());
         }
     }
 
@@ -119,15 +119,24 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 }
 
 impl RaftNode {
-    async fn discover_peers(self: &Arc<Self>) {
+    /// Returns every address at which another member may be running, and consumes the hints.
+    fn take_candidate_endpoints(&self) -> BTreeSet<String> {
         let mut endpoints = self.addresses().take_hints();
         endpoints.extend(self.config().list());
-        self.with_membership(|m| {
-            endpoints.extend(
-                m.nodes().flat_map(|(_, p)| [p.endpoint.clone(), self.addresses().endpoint_of(p)]),
-            )
+        self.with_membership(|membership| {
+            for (_, peer) in membership.nodes() {
+                endpoints.insert(peer.endpoint.clone());
+                endpoints.insert(self.addresses().endpoint_of(peer));
+            }
         });
+
         endpoints.remove(self.endpoint());
+        endpoints
+    }
+
+    /// Runs one discovery round.
+    async fn discover_peers(self: &Arc<Self>) {
+        let mut endpoints = self.take_candidate_endpoints();
         let request = pb::IntroduceRequest {
             from: Some(pb::Identity {
                 cluster: self.cluster().to_owned(),
@@ -140,18 +149,26 @@ impl RaftNode {
             ..Default::default()
         };
         let mut answers = introduce_to_peers(self.channels(), endpoints.clone(), &request).await;
+
+        // A stale host name may have led to the wrong nameserver, whose reply must not count.
         endpoints.insert(self.endpoint().to_owned());
         for (endpoint, answer) in &mut answers {
-            let Some(own) = answer.as_ref().map(|answer| &answer.endpoint) else { continue };
-            let is_right = !is_misresolved(endpoint, own, &endpoints);
+            let Some(reported) = answer.as_ref().map(|answer| &answer.endpoint) else { continue };
+            let is_right = !is_misresolved(endpoint, reported, &endpoints);
             self.channels().record_resolution(endpoint, is_right);
-            answer.take_if(|_| !is_right);
+            if !is_right {
+                *answer = None;
+            }
         }
+
         for answer in answers.values().flatten() {
             self.addresses().record_version(&answer.dir_uuid, &answer.version);
             self.addresses().record_locality(&answer.dir_uuid, answer.locality.as_ref());
         }
-        let members = self.with_membership(|m| m.nodes().map(|(_, peer)| peer.clone()).collect());
+
+        let members = self.with_membership(|membership| {
+            membership.nodes().map(|(_, peer)| peer.clone()).collect()
+        });
         let members: Vec<Peer> = members.unwrap_or_default();
         self.record_member_replies(&answers, &members);
         for (dir_uuid, endpoint) in discovered_endpoints(&answers, self.cluster(), members) {
@@ -159,12 +176,15 @@ impl RaftNode {
                 self.addresses().learn(&dir_uuid, &endpoint);
             }
         }
+
+        // The replies may show that the group no longer uses this process, which must then exit.
         if let Some(endpoint) = replaced_at(&answers, self.dir_uuid()) {
             self.set_replaced(endpoint);
         }
         if !self.has_live_leader() && self.is_removed(&answers) {
             self.set_removed();
         }
+
         if self.leadership().borrow().here {
             self.store_changed_addresses().await;
         }
@@ -175,31 +195,34 @@ impl RaftNode {
     fn is_removed(&self, answers: &PeerReplies) -> bool {
         let Some(member) = self.member() else { return false };
         let stored = member.raft.metrics().borrow().membership_config.clone();
-        let known = stored.log_id().map_or(0, |id| id.index);
-        answers.iter().filter_map(|(endpoint, a)| Some((endpoint, a.as_ref()?))).any(|(at, a)| {
-            let leads = a.state() == pb::DirState::Group && a.leader == *at;
-            leads && a.members_at >= known && a.members_at > 0 && a.admitted == 0
+        let local_index = stored.log_id().map_or(0, |id| id.index);
+
+        answers.iter().any(|(endpoint, answer)| {
+            let Some(answer) = answer else { return false };
+            let leads = answer.state() == pb::DirState::Group && answer.leader == *endpoint;
+            let is_current = answer.members_at >= local_index && answer.members_at > 0;
+            leads && is_current && answer.admitted == 0
         })
     }
 
     /// Writes the addresses that have changed into the membership.
     async fn store_changed_addresses(&self) {
-        let moved = self.with_membership(|m| {
-            let moved = m.nodes().filter_map(|(id, peer)| {
+        let moved = self.with_membership(|membership| {
+            let moved = membership.nodes().filter_map(|(id, peer)| {
                 let endpoint = self.addresses().endpoint_of(peer);
                 let dir_uuid = peer.dir_uuid.clone();
                 (endpoint != peer.endpoint).then_some((*id, Peer { endpoint, dir_uuid }))
             });
             moved.collect::<BTreeMap<u64, Peer>>()
         });
-        let Some((member, moved)) = self.member().zip(moved.filter(|moved| !moved.is_empty()))
-        else {
-            return;
-        };
-        let Some(_alone) = self.admission.begin() else { return };
+        let Some(member) = self.member() else { return };
+        let Some(moved) = moved.filter(|moved| !moved.is_empty()) else { return };
+
+        let Some(_change) = self.admission.begin() else { return };
         for (id, peer) in &moved {
             tracing::info!(id, endpoint = peer.endpoint, "a nameserver has another address now");
         }
+
         let change = member.raft.change_membership(ChangeMembers::SetNodes(moved), true);
         match timeout(REQUEST_TIMEOUT, change).await {
             Ok(Ok(_)) => {}
@@ -209,9 +232,11 @@ impl RaftNode {
     }
 }
 
-/// Returns whether a host name led to a nameserver that identifies itself as a different `known` endpoint.
-fn is_misresolved(contacted: &str, reported: &str, known: &BTreeSet<String>) -> bool {
-    contacted.parse::<SocketAddr>().is_err() && contacted != reported && known.contains(reported)
+/// Returns whether a host name led to a nameserver that identifies itself as another one of `endpoints`.
+fn is_misresolved(contacted: &str, reported: &str, endpoints: &BTreeSet<String>) -> bool {
+    contacted.parse::<SocketAddr>().is_err()
+        && contacted != reported
+        && endpoints.contains(reported)
 }
 
 /// Maps each directory UUID to the endpoint that responded with it. If two processes have the same directory, the one
@@ -221,26 +246,33 @@ fn discovered_endpoints(
     cluster: &str,
     members: Vec<Peer>,
 ) -> BTreeMap<String, String> {
-    let ours = |(endpoint, answer): (&String, &Option<pb::IntroduceReply>)| {
+    let uuid_and_endpoint = |(endpoint, answer): (&String, &Option<pb::IntroduceReply>)| {
         let answer = answer.as_ref().filter(|answer| answer.cluster == cluster)?;
         Some((answer.dir_uuid.clone(), endpoint.clone()))
     };
-    let mut found: BTreeMap<String, String> = answers.iter().filter_map(ours).collect();
+    let mut endpoints: BTreeMap<String, String> =
+        answers.iter().filter_map(uuid_and_endpoint).collect();
+
     for Peer { endpoint, dir_uuid } in members {
         let answer = answers.get(&endpoint).and_then(Option::as_ref);
         if answer.is_some_and(|answer| answer.dir_uuid == dir_uuid) {
-            found.insert(dir_uuid, endpoint);
+            endpoints.insert(dir_uuid, endpoint);
         }
     }
-    found
+    endpoints
 }
 
 /// Returns the address of another process with the same directory, if that is the address known to the group.
 pub(crate) fn replaced_at(answers: &PeerReplies, dir_uuid: &str) -> Option<String> {
-    let known: BTreeSet<&str> =
+    let recorded_endpoints: BTreeSet<&str> =
         answers.values().flatten().map(|answer| answer.known_at.as_str()).collect();
-    let same = answers.iter().filter(|(_, a)| a.as_ref().is_some_and(|a| a.dir_uuid == dir_uuid));
-    same.map(|(endpoint, _)| endpoint).find(|endpoint| known.contains(endpoint.as_str())).cloned()
+    let duplicates = answers
+        .iter()
+        .filter(|(_, answer)| answer.as_ref().is_some_and(|answer| answer.dir_uuid == dir_uuid));
+    duplicates
+        .map(|(endpoint, _)| endpoint)
+        .find(|endpoint| recorded_endpoints.contains(endpoint.as_str()))
+        .cloned()
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The keep-alive timeout of the snapshot lane, where a ping may queue behind a snapshot chunk on a slow link.
+/// The keep-alive timeout of the snapshot lane, where a ping may queue behind a snapshot chunk on a slow network.
 const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The purpose of a connection.
@@ -104,27 +104,26 @@ impl Channels {
     /// The endpoint is not a valid address.
     pub fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, Status> {
         let mut connections = self.connections.lock();
-        Ok(match connections.get(&(endpoint.to_owned(), lane)) {
-            Some(channel) => channel.clone(),
-            None => {
-                let address = Endpoint::from_shared(format!("http://{endpoint}"))
-                    .map_err(|e| {
-                        Status::invalid_argument(format!(
-                            "'{endpoint}' is not a valid address: {e}"
-                        ))
-                    })?
-                    .connect_timeout(self.scale_timeout(CONNECT_TIMEOUT))
-                    .tcp_nodelay(true)
-                    .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-                    .keep_alive_timeout(match lane {
-                        Lane::Control | Lane::Requests => self.scale_timeout(KEEP_ALIVE_TIMEOUT),
-                        Lane::Bulk => BULK_KEEP_ALIVE_TIMEOUT,
-                    })
-                    .keep_alive_while_idle(true);
-                let channel = secure::connect_lazy(&address);
-                connections.insert((endpoint.to_owned(), lane), channel.clone());
-                channel
-            }
-        })
+        if let Some(channel) = connections.get(&(endpoint.to_owned(), lane)) {
+            return Ok(channel.clone());
+        }
+
+        let keep_alive_timeout = match lane {
+            Lane::Control | Lane::Requests => self.scale_timeout(KEEP_ALIVE_TIMEOUT),
+            Lane::Bulk => BULK_KEEP_ALIVE_TIMEOUT,
+        };
+        let address = Endpoint::from_shared(format!("http://{endpoint}"))
+            .map_err(|e| {
+                Status::invalid_argument(format!("'{endpoint}' is not a valid address: {e}"))
+            })?
+            .connect_timeout(self.scale_timeout(CONNECT_TIMEOUT))
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(keep_alive_timeout)
+            .keep_alive_while_idle(true);
+
+        let channel = secure::connect_lazy(&address);
+        connections.insert((endpoint.to_owned(), lane), channel.clone());
+        Ok(channel)
     }
 }

@@ -23,12 +23,14 @@ impl<T: Clone + Send + 'static> Coalesce<T> {
         let (callers, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<T>>();
         tokio::spawn(async move {
             while let Some(first) = waiting.recv().await {
-                let mut present = vec![first];
+                let mut batch = vec![first];
                 while let Ok(next) = waiting.try_recv() {
-                    present.push(next);
+                    batch.push(next);
                 }
+
+                // Callers that arrive from now on wait for the next round.
                 let result = round().await;
-                for caller in present {
+                for caller in batch {
                     let _ = caller.send(result.clone()); // the caller may have been cancelled
                 }
             }

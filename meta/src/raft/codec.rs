@@ -19,13 +19,17 @@ use super::types::{
 };
 
 /// Encodes a vote.
-pub fn vote(v: &Vote) -> pb::Vote {
-    pb::Vote { term: v.leader_id.term, node: v.leader_id.node_id, committed: v.committed }
+pub fn vote(vote: &Vote) -> pb::Vote {
+    pb::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
 /// Decodes a vote.
-pub fn decode_vote(v: &pb::Vote) -> Vote {
-    if v.committed { Vote::new_committed(v.term, v.node) } else { Vote::new(v.term, v.node) }
+pub fn decode_vote(vote: &pb::Vote) -> Vote {
+    if vote.committed {
+        Vote::new_committed(vote.term, vote.node)
+    } else {
+        Vote::new(vote.term, vote.node)
+    }
 }
 
 /// Encodes the id of an entry.
@@ -39,14 +43,14 @@ pub fn decode_log_id(id: &pb::LogId) -> LogId {
 }
 
 /// Encodes a membership.
-pub fn membership(m: &Membership) -> pb::Membership {
+pub fn membership(membership: &Membership) -> pb::Membership {
     pb::Membership {
-        configs: m
+        configs: membership
             .get_joint_config()
             .iter()
             .map(|set| pb::NodeSet { ids: set.iter().copied().collect() })
             .collect(),
-        nodes: m
+        nodes: membership
             .nodes()
             .map(|(id, peer)| pb::Node {
                 id: *id,
@@ -58,14 +62,17 @@ pub fn membership(m: &Membership) -> pb::Membership {
 }
 
 /// Decodes a membership, and checks that every voter has a node description.
-pub fn decode_membership(m: &pb::Membership) -> Result<Membership, Malformed> {
+pub fn decode_membership(membership: &pb::Membership) -> Result<Membership, Malformed> {
     let configs: Vec<BTreeSet<u64>> =
-        m.configs.iter().map(|set| set.ids.iter().copied().collect()).collect();
-    let nodes: BTreeMap<u64, Peer> = m
+        membership.configs.iter().map(|set| set.ids.iter().copied().collect()).collect();
+    let nodes: BTreeMap<u64, Peer> = membership
         .nodes
         .iter()
-        .map(|n| (n.id, Peer { endpoint: n.endpoint.clone(), dir_uuid: n.dir_uuid.clone() }))
+        .map(|node| {
+            (node.id, Peer { endpoint: node.endpoint.clone(), dir_uuid: node.dir_uuid.clone() })
+        })
         .collect();
+
     if configs.iter().flatten().any(|id| !nodes.contains_key(id)) {
         return Err(Malformed("membership.nodes"));
     }
@@ -73,46 +80,50 @@ pub fn decode_membership(m: &pb::Membership) -> Result<Membership, Malformed> {
 }
 
 /// Encodes a membership with its entry.
-pub fn stored_membership(m: &StoredMembership) -> pb::StoredMembership {
+pub fn stored_membership(stored: &StoredMembership) -> pb::StoredMembership {
     pb::StoredMembership {
-        log_id: m.log_id().as_ref().map(log_id),
-        membership: Some(membership(m.membership())),
+        log_id: stored.log_id().as_ref().map(log_id),
+        membership: Some(membership(stored.membership())),
     }
 }
 
 /// Decodes a membership with its entry.
-pub fn decode_stored_membership(m: &pb::StoredMembership) -> Result<StoredMembership, Malformed> {
-    let inner = m.membership.as_ref().ok_or(Malformed("stored_membership.membership"))?;
-    Ok(StoredMembership::new(m.log_id.as_ref().map(decode_log_id), decode_membership(inner)?))
+pub fn decode_stored_membership(
+    stored: &pb::StoredMembership,
+) -> Result<StoredMembership, Malformed> {
+    let inner = stored.membership.as_ref().ok_or(Malformed("stored_membership.membership"))?;
+    Ok(StoredMembership::new(stored.log_id.as_ref().map(decode_log_id), decode_membership(inner)?))
 }
 
 /// Encodes an entry.
-pub fn entry(e: &Entry) -> pb::Entry {
-    let payload = match &e.payload {
+pub fn entry(entry: &Entry) -> pb::Entry {
+    let payload = match &entry.payload {
         EntryPayload::Blank => pb::entry::Payload::Blank(true),
         EntryPayload::Normal(payload) => pb::entry::Payload::Command(payload.bytes().clone()),
-        EntryPayload::Membership(m) => pb::entry::Payload::Membership(membership(m)),
+        EntryPayload::Membership(members) => pb::entry::Payload::Membership(membership(members)),
     };
-    pb::Entry { log_id: Some(log_id(&e.log_id)), payload: Some(payload) }
+    pb::Entry { log_id: Some(log_id(&entry.log_id)), payload: Some(payload) }
 }
 
 /// Decodes an entry. If `check` is set, as for entries from other nameservers, its commands are validated too.
-pub fn decode_entry(e: pb::Entry, check: bool) -> Result<Entry, Malformed> {
-    let log_id = decode_log_id(&e.log_id.ok_or(Malformed("entry.log_id"))?);
-    let payload = match e.payload.ok_or(Malformed("entry.payload"))? {
+pub fn decode_entry(entry: pb::Entry, check: bool) -> Result<Entry, Malformed> {
+    let log_id = decode_log_id(&entry.log_id.ok_or(Malformed("entry.log_id"))?);
+    let payload = match entry.payload.ok_or(Malformed("entry.payload"))? {
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
         pb::entry::Payload::Command(bytes) if check => {
             EntryPayload::Normal(Payload::decode(bytes).map_err(|_| Malformed("entry.command"))?)
         }
         pb::entry::Payload::Command(bytes) => EntryPayload::Normal(Payload::raw(bytes)),
-        pb::entry::Payload::Membership(m) => EntryPayload::Membership(decode_membership(&m)?),
+        pb::entry::Payload::Membership(members) => {
+            EntryPayload::Membership(decode_membership(&members)?)
+        }
     };
     Ok(Entry { log_id, payload })
 }
 
 /// Serializes an entry for the log.
-pub fn entry_bytes(e: &Entry) -> Vec<u8> {
-    entry(e).encode_to_vec()
+pub fn entry_bytes(log_entry: &Entry) -> Vec<u8> {
+    entry(log_entry).encode_to_vec()
 }
 
 /// Decodes an entry of the log.
@@ -121,85 +132,96 @@ pub fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
 }
 
 /// Encodes snapshot metadata.
-pub fn snapshot_meta(m: &SnapshotMeta) -> pb::SnapshotMeta {
+pub fn snapshot_meta(meta: &SnapshotMeta) -> pb::SnapshotMeta {
     pb::SnapshotMeta {
-        last: m.last_log_id.as_ref().map(log_id),
-        membership: Some(stored_membership(&m.last_membership)),
-        id: m.snapshot_id.clone(),
+        last: meta.last_log_id.as_ref().map(log_id),
+        membership: Some(stored_membership(&meta.last_membership)),
+        id: meta.snapshot_id.clone(),
     }
 }
 
 /// Decodes snapshot metadata.
-pub fn decode_snapshot_meta(m: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
-    let membership = m.membership.as_ref().ok_or(Malformed("snapshot_meta.membership"))?;
+pub fn decode_snapshot_meta(meta: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+    let membership = meta.membership.as_ref().ok_or(Malformed("snapshot_meta.membership"))?;
     Ok(SnapshotMeta {
-        last_log_id: m.last.as_ref().map(decode_log_id),
+        last_log_id: meta.last.as_ref().map(decode_log_id),
         last_membership: decode_stored_membership(membership)?,
-        snapshot_id: m.id.clone(),
+        snapshot_id: meta.id.clone(),
     })
 }
 
 /// Encodes an AppendEntries request. `level` is the active format level.
 pub fn append(
     from: pb::Identity,
-    r: &AppendEntriesRequest<TypeConfig>,
+    request: &AppendEntriesRequest<TypeConfig>,
     level: Level,
 ) -> pb::AppendRequest {
     pb::AppendRequest {
         from: Some(from),
-        vote: Some(vote(&r.vote)),
-        prev: r.prev_log_id.as_ref().map(log_id),
-        entries: r.entries.iter().map(entry).collect(),
-        commit: r.leader_commit.as_ref().map(log_id),
+        vote: Some(vote(&request.vote)),
+        prev: request.prev_log_id.as_ref().map(log_id),
+        entries: request.entries.iter().map(entry).collect(),
+        commit: request.leader_commit.as_ref().map(log_id),
         level: level.0,
     }
 }
 
 /// Decodes an AppendEntries request of node `sender`.
 pub fn decode_append(
-    r: pb::AppendRequest,
+    request: pb::AppendRequest,
     sender: u64,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
-    let vote = decode_vote(&r.vote.ok_or(Malformed("append.vote"))?);
+    let vote = decode_vote(&request.vote.ok_or(Malformed("append.vote"))?);
     if !vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("append.vote"));
     }
-    let prev_log_id = r.prev.as_ref().map(decode_log_id);
-    let entries =
-        r.entries.into_iter().map(|e| decode_entry(e, true)).collect::<Result<Vec<_>, _>>()?;
+
+    let prev_log_id = request.prev.as_ref().map(decode_log_id);
+    let entries = request
+        .entries
+        .into_iter()
+        .map(|log_entry| decode_entry(log_entry, true))
+        .collect::<Result<Vec<_>, _>>()?;
+
+    // The entries must be consecutive, and their leader IDs must neither decrease nor exceed the sender's.
     let mut last = prev_log_id;
-    for e in &entries {
+    for log_entry in &entries {
         let follows = match &last {
-            Some(l) => {
-                e.log_id.index == l.index.wrapping_add(1) && e.log_id.leader_id >= l.leader_id
+            Some(previous) => {
+                log_entry.log_id.index == previous.index.wrapping_add(1)
+                    && log_entry.log_id.leader_id >= previous.leader_id
             }
-            None => e.log_id.index == 0,
+            None => log_entry.log_id.index == 0,
         };
-        if !follows || e.log_id.leader_id > vote.leader_id {
+        if !follows || log_entry.log_id.leader_id > vote.leader_id {
             return Err(Malformed("append.entries"));
         }
-        last = Some(e.log_id);
+        last = Some(log_entry.log_id);
     }
+
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
         entries,
-        leader_commit: r.commit.as_ref().map(decode_log_id),
+        leader_commit: request.commit.as_ref().map(decode_log_id),
     })
 }
 
 /// Encodes an AppendEntries response, including this nameserver's format level report.
-pub fn append_reply(r: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::AppendReply {
+pub fn append_reply(reply: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::AppendReply {
     use pb::append_reply::Outcome;
-    let (outcome, partial_none) = match r {
+    let (outcome, partial_none) = match reply {
         AppendEntriesResponse::Success => (Some(Outcome::Success(true)), false),
         AppendEntriesResponse::PartialSuccess(Some(id)) => {
             (Some(Outcome::Partial(log_id(id))), false)
         }
         AppendEntriesResponse::PartialSuccess(None) => (None, true),
         AppendEntriesResponse::Conflict => (Some(Outcome::Conflict(true)), false),
-        AppendEntriesResponse::HigherVote(v) => (Some(Outcome::HigherVote(vote(v))), false),
+        AppendEntriesResponse::HigherVote(higher) => {
+            (Some(Outcome::HigherVote(vote(higher))), false)
+        }
     };
+
     pb::AppendReply {
         outcome,
         status: stela_types::wire::ok(),
@@ -210,55 +232,57 @@ pub fn append_reply(r: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::
 }
 
 /// Decodes an AppendEntries response.
-pub fn decode_append_reply(r: &pb::AppendReply) -> Result<AppendEntriesResponse<u64>, Malformed> {
+pub fn decode_append_reply(
+    reply: &pb::AppendReply,
+) -> Result<AppendEntriesResponse<u64>, Malformed> {
     use pb::append_reply::Outcome;
-    Ok(match &r.outcome {
+    Ok(match &reply.outcome {
         Some(Outcome::Success(_)) => AppendEntriesResponse::Success,
         Some(Outcome::Partial(id)) => {
             AppendEntriesResponse::PartialSuccess(Some(decode_log_id(id)))
         }
         Some(Outcome::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Some(Outcome::HigherVote(v)) => AppendEntriesResponse::HigherVote(decode_vote(v)),
-        None if r.partial_none => AppendEntriesResponse::PartialSuccess(None),
+        Some(Outcome::HigherVote(higher)) => AppendEntriesResponse::HigherVote(decode_vote(higher)),
+        None if reply.partial_none => AppendEntriesResponse::PartialSuccess(None),
         None => return Err(Malformed("append_reply.outcome")),
     })
 }
 
 /// Encodes a RequestVote request.
-pub fn vote_request(from: pb::Identity, r: &VoteRequest<u64>) -> pb::VoteRequest {
+pub fn vote_request(from: pb::Identity, request: &VoteRequest<u64>) -> pb::VoteRequest {
     pb::VoteRequest {
         from: Some(from),
-        vote: Some(vote(&r.vote)),
-        last: r.last_log_id.as_ref().map(log_id),
+        vote: Some(vote(&request.vote)),
+        last: request.last_log_id.as_ref().map(log_id),
     }
 }
 
 /// Decodes a RequestVote request from node `sender`.
 pub fn decode_vote_request(
-    r: &pb::VoteRequest,
+    request: &pb::VoteRequest,
     sender: u64,
 ) -> Result<VoteRequest<u64>, Malformed> {
-    let vote = decode_vote(r.vote.as_ref().ok_or(Malformed("vote.vote"))?);
+    let vote = decode_vote(request.vote.as_ref().ok_or(Malformed("vote.vote"))?);
     if vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("vote.vote"));
     }
-    Ok(VoteRequest::new(vote, r.last.as_ref().map(decode_log_id)))
+    Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
 }
 
 /// Encodes a RequestVote response.
-pub fn vote_reply(r: &VoteResponse<u64>) -> pb::VoteReply {
+pub fn vote_reply(reply: &VoteResponse<u64>) -> pb::VoteReply {
     pb::VoteReply {
-        vote: Some(vote(&r.vote)),
-        granted: r.vote_granted,
-        last: r.last_log_id.as_ref().map(log_id),
+        vote: Some(vote(&reply.vote)),
+        granted: reply.vote_granted,
+        last: reply.last_log_id.as_ref().map(log_id),
         status: stela_types::wire::ok(),
     }
 }
 
 /// Decodes a RequestVote response.
-pub fn decode_vote_reply(r: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
-    let vote = decode_vote(r.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
-    Ok(VoteResponse::new(vote, r.last.as_ref().map(decode_log_id), r.granted))
+pub fn decode_vote_reply(reply: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
+    let vote = decode_vote(reply.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
+    Ok(VoteResponse::new(vote, reply.last.as_ref().map(decode_log_id), reply.granted))
 }
 
 #[cfg(test)]

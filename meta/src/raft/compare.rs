@@ -76,23 +76,27 @@ fn compare_checksums(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
     if others.is_empty() {
         return Verdict::Unknown;
     }
-    let mut count = BTreeMap::from([(own, 1)]);
+
+    let mut member_counts = BTreeMap::from([(own, 1)]);
     for (sum, _) in others {
-        *count.entry(*sum).or_insert(0) += 1;
+        *member_counts.entry(*sum).or_insert(0) += 1;
     }
-    let majority = count.iter().find(|(_, n)| **n * 2 > others.len() + 1).map(|(sum, _)| *sum);
-    let leader = if leads { Some(own) } else { others.iter().find(|o| o.1).map(|o| o.0) };
+    let majority =
+        member_counts.iter().find(|(_, count)| **count * 2 > others.len() + 1).map(|(sum, _)| *sum);
+    let remote_leader = others.iter().find(|(_, leads)| *leads).map(|(sum, _)| *sum);
+    let leader = if leads { Some(own) } else { remote_leader };
+
     match majority.or(leader) {
         None => Verdict::Unknown,
-        Some(right) if right == own => Verdict::Matches,
-        Some(right) => Verdict::Differs(right),
+        Some(authoritative) if authoritative == own => Verdict::Matches,
+        Some(authoritative) => Verdict::Differs(authoritative),
     }
 }
 
 /// Compares checksums periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let mut delay = RECHECK_INTERVAL;
-    let mut compared = 0;
+    let mut matched_index = 0;
     loop {
         tokio::time::sleep(delay).await;
         let Some(node) = node.upgrade() else { return };
@@ -100,21 +104,23 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             return;
         }
         delay = if node.has_state_mismatch() { RECHECK_INTERVAL } else { COMPARE_INTERVAL };
+
         // A peer that has restarted knows no checksum before its last applied entry, which may have changed nothing.
         let applied = node.store().applied();
         let StateChecksum { index, sum: own } = node.store().digest();
         let index = index.max(applied);
-        if index == compared && !node.has_state_mismatch() {
+        if index == matched_index && !node.has_state_mismatch() {
             continue;
         }
+
         let answers = node.fetch_peer_checksums(index).await;
-        let sums: Vec<(u64, bool)> = answers.iter().map(|a| (a.sum, a.leads)).collect();
+        let sums: Vec<(u64, bool)> = answers.iter().map(|peer| (peer.sum, peer.leads)).collect();
         let leads = node.leadership().borrow().here;
         match compare_checksums(own, leads, &sums) {
-            Verdict::Unknown if compared == 0 => delay = RECHECK_INTERVAL,
+            Verdict::Unknown if matched_index == 0 => delay = RECHECK_INTERVAL,
             Verdict::Unknown => {}
             Verdict::Matches => {
-                compared = index;
+                matched_index = index;
                 if node.set_state_mismatch(false) {
                     tracing::info!(
                         index,
@@ -122,7 +128,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                     );
                 }
             }
-            Verdict::Differs(right) => {
+            Verdict::Differs(authoritative) => {
                 delay = RECHECK_INTERVAL;
                 if !node.set_state_mismatch(true) {
                     tracing::error!(
@@ -130,7 +136,11 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                         "the state of this nameserver differs from that of the others: it answers no reads until it has copied theirs"
                     );
                 }
-                let source = answers.iter().filter(|a| a.sum == right).max_by_key(|a| a.leads);
+
+                let source = answers
+                    .iter()
+                    .filter(|peer| peer.sum == authoritative)
+                    .max_by_key(|peer| peer.leads);
                 if let Some(source) = source
                     && let Err(error) = node.repair_state_from(source).await
                 {
@@ -156,11 +166,13 @@ impl RaftNode {
                 let from = Some(identity.clone());
                 let mut request = Request::new(pb::DigestRequest { from, index });
                 request.set_timeout(DIGEST_TIMEOUT);
+
                 let answer = tokio::time::timeout(DIGEST_TIMEOUT, client.digest(request)).await;
                 let reply = answer.ok()?.ok()?.into_inner();
                 reply.known.then_some(PeerChecksum { endpoint, identity, sum: reply.sum, leads })
             }
         };
+
         join_all(self.peers().into_iter().map(send_request)).await.into_iter().flatten().collect()
     }
 
@@ -174,6 +186,7 @@ impl RaftNode {
         let request = pb::StateRequest { from: Some(identity), index };
         let mut client =
             self.channels().client(endpoint, Lane::Bulk).map_err(StateTransferError::Rpc)?;
+
         let receive = async {
             let mut chunks = client.state(request).await?.into_inner();
             let head = chunks.message().await?.and_then(|head| head.meta);
@@ -181,6 +194,7 @@ impl RaftNode {
             let meta = codec::decode_snapshot_meta(&head)?;
             Ok::<_, tonic::Status>((meta, service::receive(&mut chunks).await?))
         };
+
         let received = tokio::time::timeout(STATE_TRANSFER_TIMEOUT, receive).await;
         received.map_err(|_| StateTransferError::Timeout)?.map_err(StateTransferError::Rpc)
     }
@@ -192,11 +206,14 @@ impl RaftNode {
         let index = self.store().applied();
         let (meta, image) =
             self.fetch_state(&source.endpoint, source.identity.clone(), index).await?;
+
+        // The fetched state must not be ahead of the local one when it replaces it.
         let upto = meta.last_log_id.map_or(0, |id| id.index);
         let mut applied = self.store().watch();
-        let reached = applied.wait_for(|at| *at >= upto);
+        let reached = applied.wait_for(|index| *index >= upto);
         let reached = tokio::time::timeout(DIGEST_TIMEOUT, reached).await;
         reached.map_err(|_| MachineError::NotApplied(upto))??;
+
         let node = self.clone();
         let replaced = tokio::task::spawn_blocking(move || node.replace_state(&meta, &image));
         Ok(replaced.await??)

@@ -24,15 +24,13 @@ use super::types::{Peer, Raft, Vote};
 /// Runs one confirmation round. Returns a read index: the local state is applied up to it, and it covers everything
 /// committed before the call.
 pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLeading> {
-    if let Some(node) = node.upgrade()
-        && let Ok(Some(index)) = timeout(
-            Duration::from_millis(node.config().raft.deadline_ms()),
-            node.confirm_by_votes(&raft),
-        )
-        .await
-    {
-        return Ok(index);
+    if let Some(node) = node.upgrade() {
+        let deadline = Duration::from_millis(node.config().raft.deadline_ms());
+        if let Ok(Some(index)) = timeout(deadline, node.confirm_by_votes(&raft)).await {
+            return Ok(index);
+        }
     }
+
     // Retry once if no quorum responded within openraft's short deadline (O2).
     for _ in 0..2 {
         match timeout(REQUEST_TIMEOUT, raft.ensure_linearizable()).await {
@@ -52,8 +50,9 @@ impl RaftNode {
     /// committed nothing in its term yet, the membership is changing, or too few voters agree. Nameservers of version
     /// 0.3 and earlier do not support the request.
     async fn confirm_by_votes(&self, raft: &Raft) -> Option<u64> {
-        let (id, vote, committed) =
-            (self.member()?.id, self.log().vote()?, self.log().committed()?);
+        let id = self.member()?.id;
+        let vote = self.log().vote()?;
+        let committed = self.log().committed()?;
         let (leads, stored) = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow();
@@ -62,6 +61,8 @@ impl RaftNode {
                 metrics.membership_config.clone(),
             )
         };
+
+        // The commit index is a valid read index only once this leader has committed an entry of its own term.
         let [voters] = &stored.membership().get_joint_config()[..] else { return None };
         let is_settled = leads
             && vote.committed
@@ -73,18 +74,25 @@ impl RaftNode {
             return None;
         }
 
+        // This nameserver's own vote completes the majority.
         let others = stored.nodes().filter(|(other, _)| **other != id && voters.contains(other));
         let mut answers: FuturesUnordered<_> =
             others.map(|(other, peer)| self.fetch_current_vote(id, *other, peer)).collect();
         let mut missing = voters.len() / 2;
         while missing > 0 {
-            missing -= usize::from(
-                answers.next().await?.is_some_and(|theirs| theirs.leader_id == vote.leader_id),
-            );
+            let peer_vote = answers.next().await?;
+            if peer_vote.is_some_and(|peer_vote| peer_vote.leader_id == vote.leader_id) {
+                missing -= 1;
+            }
         }
+
+        // The answers prove nothing if the local vote or the membership has changed in the meantime.
         let is_unchanged =
             self.log().vote() == Some(vote) && raft.metrics().borrow().membership_config == stored;
-        is_unchanged.then_some(())?;
+        if !is_unchanged {
+            return None;
+        }
+
         self.store().watch().wait_for(|applied| *applied >= committed.index).await.ok()?;
         Some(committed.index)
     }

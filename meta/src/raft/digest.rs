@@ -46,15 +46,16 @@ impl Digest {
     /// Updates the checksum for the objects that the entry at `index` changed.
     pub fn applied(&mut self, state: &State, index: u64, changed: &Changed) {
         for key in changed {
-            let old = match hash(state, key) {
-                Some(new) => {
-                    self.sum = self.sum.wrapping_add(new);
-                    self.objects.insert(key.clone(), new)
+            let old_hash = match hash(state, key) {
+                Some(new_hash) => {
+                    self.sum = self.sum.wrapping_add(new_hash);
+                    self.objects.insert(key.clone(), new_hash)
                 }
                 None => self.objects.remove(key),
             };
-            self.sum = self.sum.wrapping_sub(old.unwrap_or(0));
+            self.sum = self.sum.wrapping_sub(old_hash.unwrap_or(0));
         }
+
         self.past.push_back(StateChecksum { index, sum: self.sum });
         if self.past.len() > HISTORY_ENTRIES {
             self.past.pop_front();
@@ -79,7 +80,8 @@ impl Digest {
 fn hash(state: &State, key: &Key) -> Option<u64> {
     let object = state.get(key)?;
     // An object that cannot be encoded cannot be stored either, which is reported elsewhere.
-    let (key, value) = (rmp_serde::to_vec(key).ok()?, rmp_serde::to_vec_named(&object).ok()?);
+    let key = rmp_serde::to_vec(key).ok()?;
+    let value = rmp_serde::to_vec_named(&object).ok()?;
     Some(hash_of(&key, &value))
 }
 

@@ -19,11 +19,10 @@ use tonic::Status;
 use super::compare::StateTransferError;
 use super::node::RaftNode;
 use super::types::{LogId, TypeConfig};
+use crate::error::StartError;
 
 /// The leader of a term.
 type LeaderId = openraft::LeaderId<u64>;
-
-use crate::error::StartError;
 
 /// The timeout for fetching the other side's state.
 const FETCH_STATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,6 +51,7 @@ fn first_conflict(
         let later = id.leader_id > applied.leader_id;
         id.index <= applied.index && (later || ours(id.index).is_some_and(|own| own != *id))
     };
+
     if leader < applied.leader_id {
         return None;
     }
@@ -67,22 +67,28 @@ struct StateSummary {
 impl StateSummary {
     fn from_state(state: &State, last: u64) -> Self {
         let tables = state.tables.values().filter(|table| table.hidden.is_none());
-        Self { last, tables: tables.map(|t| format!("{}.{}", t.db, t.name)).collect() }
+        Self { last, tables: tables.map(|table| format!("{}.{}", table.db, table.name)).collect() }
     }
 
     /// Describes this side, including the tables that the other side lacks.
     fn describe(&self, other: Option<&Self>) -> String {
         let Self { last, tables } = self;
         let mut text = format!("{} tables, up to entry {last}", tables.len());
-        let only: Vec<&str> = match other {
+
+        let exclusive_tables: Vec<&str> = match other {
             Some(other) => tables.difference(&other.tables).map(String::as_str).collect(),
             None => Vec::new(),
         };
-        if !only.is_empty() {
-            let named = only.iter().take(MAX_LISTED_TABLES).copied().collect::<Vec<_>>().join(", ");
-            let more = only.len().saturating_sub(MAX_LISTED_TABLES);
+        if !exclusive_tables.is_empty() {
+            let names = exclusive_tables
+                .iter()
+                .take(MAX_LISTED_TABLES)
+                .copied()
+                .collect::<Vec<_>>()
+                .join(", ");
+            let more = exclusive_tables.len().saturating_sub(MAX_LISTED_TABLES);
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            text.push_str(&format!(" (only there: {named}{more})"));
+            text.push_str(&format!(" (only there: {names}{more})"));
         }
         text
     }
@@ -117,6 +123,7 @@ impl RaftNode {
         else {
             return Ok(());
         };
+
         self.set_diverged(DivergedLeader { node: leader.node_id, from });
         // This status makes the sender back off before retrying.
         let text = format!("this nameserver has committed another entry {from}");
@@ -137,6 +144,7 @@ impl RaftNode {
             let state = image.state()?;
             Ok(StateSummary::from_state(&state, meta.last_log_id.map_or(0, |id| id.index)))
         });
+
         let ours =
             self.store().read(|state| StateSummary::from_state(state, self.store().applied()));
         StartError::Diverged {

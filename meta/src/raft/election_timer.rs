@@ -16,7 +16,7 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Shorter delays occur on any machine, and are ignored.
 const MIN_DELAY: Duration = Duration::from_millis(150);
 /// How long a delay is remembered.
-const DELAY_WINDOW: Duration = Duration::from_secs(60);
+const DELAY_RETENTION: Duration = Duration::from_secs(60);
 /// The timeout is this many times the second longest recent delay, so that a single pause does not raise it.
 const DELAY_FACTOR: u32 = 8;
 /// The longest timeout.
@@ -76,7 +76,7 @@ impl ElectionTimer {
         let elapsed = now.duration_since(std::mem::replace(&mut self.last_tick, now));
         let length = elapsed.saturating_sub(TICK_INTERVAL);
         self.record_delay(Delay { ended: now, length, term: None });
-        self.delays.retain(|delay| now.duration_since(delay.ended) < DELAY_WINDOW);
+        self.delays.retain(|delay| now.duration_since(delay.ended) < DELAY_RETENTION);
 
         // On a starved machine, an election that has just begun needs as much time as a heartbeat does.
         let timeout = self.timeout();
@@ -94,6 +94,7 @@ impl ElectionTimer {
         if delay.length < MIN_DELAY {
             return;
         }
+
         match self.delays.back_mut() {
             Some(last) if delay.ended.duration_since(last.ended) < delay.length => {
                 last.length = last.length.max(delay.length);
@@ -189,7 +190,7 @@ mod tests {
         assert_eq!(follower.wait(), ms(2800));
 
         follower.term += 1;
-        follower.follow(DELAY_WINDOW, ms(150));
+        follower.follow(DELAY_RETENTION, ms(150));
         assert_eq!(follower.wait(), ms(300));
     }
 

@@ -1,4 +1,5 @@
-//! The errors of proposals, confirmed reads and snapshot files. A failed proposal states whether it may still take effect.
+//! The errors of proposals, confirmed reads and snapshot files. A failed proposal states whether it may still take
+//! effect.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -39,14 +40,14 @@ pub enum ProposeError {
 }
 
 impl From<ProposeError> for Refusal {
-    fn from(e: ProposeError) -> Self {
-        match &e {
+    fn from(error: ProposeError) -> Self {
+        match &error {
             ProposeError::NotLeading { .. } => Code::NotLeader.into(),
             ProposeError::Unsent(_) => {
-                Self::new(Code::NotLeader, format!("{}: {e}", Code::NotLeader.text()))
+                Self::new(Code::NotLeader, format!("{}: {error}", Code::NotLeader.text()))
             }
-            ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, e.to_string()),
-            ProposeError::Level(_) => Self::new(Code::LevelTooLow, e.to_string()),
+            ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, error.to_string()),
+            ProposeError::Level(_) => Self::new(Code::LevelTooLow, error.to_string()),
             ProposeError::Unknown => Code::SetFailed.into(),
         }
     }

@@ -43,34 +43,40 @@ impl RaftNode {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut leadership = self.leadership();
         let mut may_have_applied = false;
-        let mut last = ProposeError::NotLeading { hint: None };
+        let mut last_error = ProposeError::NotLeading { hint: None };
+
         loop {
-            let known = leadership.borrow_and_update().clone();
+            let current = leadership.borrow_and_update().clone();
             let until = if request.is_some() {
                 deadline.min(Instant::now() + ATTEMPT_TIMEOUT)
             } else {
                 deadline
             };
-            let attempt = if known.here {
+            let attempt = if current.here {
                 self.propose_one(proposal.clone(), until).await
             } else {
                 self.forward(&proposal, until).await
             };
+
+            // After an unknown outcome, only a request ID makes a retry safe.
             match attempt {
                 Err(ProposeError::Unknown) if request.is_none() => {
                     return Err(ProposeError::Unknown);
                 }
                 Err(ProposeError::Unknown) => may_have_applied = true,
-                Err(e @ (ProposeError::NotLeading { .. } | ProposeError::Unsent(_))) => last = e,
-                done => return done,
+                Err(e @ (ProposeError::NotLeading { .. } | ProposeError::Unsent(_))) => {
+                    last_error = e
+                }
+                outcome => return outcome,
             }
+
             if Instant::now() + RETRY_DELAY >= deadline || self.is_stopping() {
-                return Err(match last {
+                return Err(match last_error {
                     _ if may_have_applied => ProposeError::Unknown,
                     ProposeError::NotLeading { .. } => {
                         ProposeError::Unsent("no leader is known".into())
                     }
-                    last => last,
+                    last_error => last_error,
                 });
             }
             let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await; // retry in either case
@@ -104,6 +110,7 @@ impl RaftNode {
         self.propose_here_until(proposals, Instant::now() + REQUEST_TIMEOUT).await
     }
 
+    /// Sends a proposal to the leader, without retrying.
     async fn forward(
         &self,
         proposal: &Proposal,
@@ -118,6 +125,7 @@ impl RaftNode {
                 "this needs format level {needed}: nameserver {leader}, which leads, runs a version that knows up to level 1"
             )));
         }
+
         let unsent = |text: String| ProposeError::Unsent(text);
         let command = rmp_serde::to_vec_named(proposal).map_err(|e| unsent(e.to_string()))?;
         let mut client =
@@ -125,6 +133,7 @@ impl RaftNode {
         let mut request =
             Request::new(pb::ForwardRequest { from: Some(from), command: Bytes::from(command) });
         request.set_timeout(until.saturating_duration_since(Instant::now()));
+
         let sent = timeout_at(until, client.forward(request));
         let retryable = proposal.request.is_some();
         let reply = tokio::select! {
@@ -132,6 +141,7 @@ impl RaftNode {
             // A deposed leader may never reply, so retry at the new one.
             () = self.wait_for_new_leader(&leader), if retryable => return Err(ProposeError::Unknown),
         };
+
         let reply = match reply {
             Err(_) => return Err(ProposeError::Unknown),
             Ok(Err(status)) if had_no_effect(&status) => {
@@ -140,25 +150,7 @@ impl RaftNode {
             Ok(Err(_)) => return Err(ProposeError::Unknown),
             Ok(Ok(reply)) => reply.into_inner(),
         };
-        if reply.not_leader {
-            return Err(ProposeError::NotLeading {
-                hint: Some(reply.hint).filter(|h| !h.is_empty()),
-            });
-        }
-        match wire::outcome(reply.status.as_ref()) {
-            Ok(()) => {
-                let answer =
-                    rmp_serde::from_slice(&reply.reply).map_err(|_| ProposeError::Unknown)?;
-                Ok(Committed { reply: answer, index: reply.index })
-            }
-            Err(refusal) if refusal.code == Code::TooLarge => {
-                Err(ProposeError::TooLarge { bytes: proposal_bytes(proposal) })
-            }
-            Err(refusal) if refusal.code == Code::LevelTooLow => {
-                Err(ProposeError::Level(refusal.text))
-            }
-            Err(_) => Err(ProposeError::Unknown),
-        }
+        decode_forward_reply(reply, proposal)
     }
 
     /// Waits until [`store`](Self::store) reflects everything that was acknowledged before the call, and returns the
@@ -170,25 +162,29 @@ impl RaftNode {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut leadership = self.leadership();
         loop {
-            let known = leadership.borrow_and_update().clone();
-            let found = if self.has_state_mismatch() {
+            let current = leadership.borrow_and_update().clone();
+            let read_index = if self.has_state_mismatch() {
                 None
-            } else if known.here {
+            } else if current.here {
                 self.confirm().await.ok()
-            } else if known.leader.is_some() {
+            } else if current.leader.is_some() {
                 self.index_from_leader().await
             } else {
                 None
             };
-            if let Some(index) = found {
+
+            if let Some(index) = read_index {
                 let mut applied = self.store().watch();
-                if let Ok(Ok(at)) = timeout_at(deadline, applied.wait_for(|at| *at >= index)).await
+                if let Ok(Ok(applied_index)) =
+                    timeout_at(deadline, applied.wait_for(|applied_index| *applied_index >= index))
+                        .await
                 {
-                    return Ok(*at);
+                    return Ok(*applied_index);
                 }
             }
+
             if Instant::now() + RETRY_DELAY >= deadline || self.is_stopping() {
-                return Err(NotLeading { hint: known.leader });
+                return Err(NotLeading { hint: current.leader });
             }
             let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await; // retry in either case
         }
@@ -200,6 +196,7 @@ impl RaftNode {
         let mut client = self.channels().client(&leader, Lane::Control).ok()?;
         let mut request = Request::new(pb::ReadIndexRequest { from: Some(from) });
         request.set_timeout(ATTEMPT_TIMEOUT);
+
         tokio::select! {
             reply = tokio::time::timeout(ATTEMPT_TIMEOUT, client.read_index(request)) => match reply {
                 Ok(Ok(reply)) if !reply.get_ref().not_leader => Some(reply.get_ref().index),
@@ -213,8 +210,33 @@ impl RaftNode {
     async fn wait_for_new_leader(&self, leader: &str) {
         let mut leadership = self.leadership();
         let _ = leadership
-            .wait_for(|now| now.here || now.leader.as_ref().is_some_and(|l| l != leader))
+            .wait_for(|current| {
+                current.here || current.leader.as_ref().is_some_and(|endpoint| endpoint != leader)
+            })
             .await;
+    }
+}
+
+/// Converts the leader's reply to a forwarded proposal into its outcome.
+fn decode_forward_reply(
+    reply: pb::ForwardReply,
+    proposal: &Proposal,
+) -> Result<Committed, ProposeError> {
+    if reply.not_leader {
+        let hint = Some(reply.hint).filter(|hint| !hint.is_empty());
+        return Err(ProposeError::NotLeading { hint });
+    }
+
+    match wire::outcome(reply.status.as_ref()) {
+        Ok(()) => {
+            let answer = rmp_serde::from_slice(&reply.reply).map_err(|_| ProposeError::Unknown)?;
+            Ok(Committed { reply: answer, index: reply.index })
+        }
+        Err(refusal) if refusal.code == Code::TooLarge => {
+            Err(ProposeError::TooLarge { bytes: proposal_bytes(proposal) })
+        }
+        Err(refusal) if refusal.code == Code::LevelTooLow => Err(ProposeError::Level(refusal.text)),
+        Err(_) => Err(ProposeError::Unknown),
     }
 }
 

@@ -21,25 +21,32 @@ pub(crate) async fn introduce_to_peers(
     endpoints: BTreeSet<String>,
     introduction: &pb::IntroduceRequest,
 ) -> PeerReplies {
-    let request_timeout = channels.scale_timeout(INTRODUCE_TIMEOUT);
     let requests = endpoints.into_iter().map(|endpoint| async move {
-        let answer = match channels.client(&endpoint, Lane::Control) {
-            Ok(mut client) => {
-                let mut request = tonic::Request::new(introduction.clone());
-                request.set_timeout(request_timeout);
-                let reply = timeout(request_timeout, client.introduce(request)).await.ok();
-                match &reply {
-                    Some(Ok(_)) => channels.credential_problems().record_success(&endpoint),
-                    Some(Err(status)) => {
-                        channels.credential_problems().record_failure(&endpoint, status);
-                    }
-                    None => {}
-                }
-                reply.and_then(Result::ok).map(tonic::Response::into_inner)
-            }
-            Err(_) => None,
-        };
+        let answer = introduce_to_peer(channels, &endpoint, introduction).await;
         (endpoint, answer)
     });
     join_all(requests).await.into_iter().collect()
+}
+
+/// Sends `Introduce` to one nameserver, and records what the outcome reveals about the credentials.
+async fn introduce_to_peer(
+    channels: &Channels,
+    endpoint: &str,
+    introduction: &pb::IntroduceRequest,
+) -> Option<pb::IntroduceReply> {
+    let mut client = channels.client(endpoint, Lane::Control).ok()?;
+    let request_timeout = channels.scale_timeout(INTRODUCE_TIMEOUT);
+    let mut request = tonic::Request::new(introduction.clone());
+    request.set_timeout(request_timeout);
+
+    match timeout(request_timeout, client.introduce(request)).await.ok()? {
+        Ok(reply) => {
+            channels.credential_problems().record_success(endpoint);
+            Some(reply.into_inner())
+        }
+        Err(status) => {
+            channels.credential_problems().record_failure(endpoint, &status);
+            None
+        }
+    }
 }

@@ -77,23 +77,30 @@ impl RaftNode {
         self: &Arc<Self>,
         request: &pb::IntroduceRequest,
     ) -> pb::IntroduceReply {
-        let uuid = request.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
-        let ours = request.from.as_ref().is_some_and(|f| f.cluster == self.cluster());
-        let admitted = if ours && !uuid.is_empty() { self.node_id_of(&uuid) } else { 0 };
-        let stored = if ours { self.stored_address(&uuid) } else { None };
-        if stored.is_some() && !request.member_at.is_empty() {
+        let uuid = request.from.as_ref().map(|from| from.dir_uuid.clone()).unwrap_or_default();
+        let is_same_cluster =
+            request.from.as_ref().is_some_and(|from| from.cluster == self.cluster());
+        let sender_id =
+            if is_same_cluster && !uuid.is_empty() { self.node_id_of(&uuid) } else { 0 };
+        let stored_address = if is_same_cluster { self.stored_address(&uuid) } else { None };
+
+        // A member announces its current address, which the next discovery round verifies.
+        if stored_address.is_some() && !request.member_at.is_empty() {
             self.addresses().hint(&request.member_at);
             self.addresses().record_version(&uuid, &request.version);
             self.addresses().record_locality(&uuid, request.locality.as_ref());
         }
+
+        // An unknown directory that names its endpoint asks to join.
         let level = self.store().read(|state| state.level);
-        if ours && admitted == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {
+        if is_same_cluster && sender_id == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {
             if Level::of_message(request.level) >= level {
                 self.admit(Peer { endpoint: request.endpoint.clone(), dir_uuid: uuid });
             } else if self.leadership().borrow().here {
                 self.admission.log_rejection(&request.endpoint, level);
             }
         }
+
         let state = if self.is_empty() { pb::DirState::Empty } else { pb::DirState::Group };
 
         let is_new = self.store().read(State::is_new_cluster);
@@ -104,7 +111,7 @@ impl RaftNode {
 
         pb::IntroduceReply {
             cluster: self.cluster().to_owned(),
-            node: self.member().map_or(0, |m| m.id),
+            node: self.member().map_or(0, |member| member.id),
             dir_uuid: self.dir_uuid().to_owned(),
             state: state.into(),
             nameservers: self.config().list().into_iter().collect(),
@@ -112,9 +119,9 @@ impl RaftNode {
             bootstrap: self.config().bootstrap && fingerprint.is_empty(),
             initial_access: fingerprint.to_vec().into(),
             voter: self.is_voter(),
-            admitted,
+            admitted: sender_id,
             level: level.0,
-            known_at: stored.unwrap_or_default(),
+            known_at: stored_address.unwrap_or_default(),
             version: version::with_commit(),
             members_at: self.store().membership().log_id().map_or(0, |id| id.index),
             last: self.log().bounds().last.as_ref().map(codec::log_id),
@@ -126,27 +133,29 @@ impl RaftNode {
 
     /// Returns the address that the membership records for a directory.
     fn stored_address(&self, dir_uuid: &str) -> Option<String> {
-        self.with_membership(|m| {
-            m.nodes().find(|(_, p)| p.dir_uuid == dir_uuid).map(|(_, p)| p.endpoint.clone())
+        self.with_membership(|membership| {
+            membership
+                .nodes()
+                .find(|(_, peer)| peer.dir_uuid == dir_uuid)
+                .map(|(_, peer)| peer.endpoint.clone())
         })?
     }
 
     /// Returns the node ID of a directory, or 0 unless the assignment is final: its membership entry must be applied or
     /// be the bootstrap entry.
     fn node_id_of(&self, dir_uuid: &str) -> u64 {
-        let find_id = |m: &Membership| {
-            m.nodes().find(|(_, peer)| peer.dir_uuid == dir_uuid).map(|(id, _)| *id)
+        let find_id = |membership: &Membership| {
+            membership.nodes().find(|(_, peer)| peer.dir_uuid == dir_uuid).map(|(id, _)| *id)
         };
         let applied = self.store().membership();
-        let found = find_id(applied.membership()).or_else(|| {
-            let stored = self.member()?.raft.metrics().borrow().membership_config.clone();
-            stored
-                .log_id()
-                .as_ref()
-                .filter(|id| id.index == 0)
-                .and_then(|_| find_id(stored.membership()))
-        });
-        found.unwrap_or(0)
+        if let Some(id) = find_id(applied.membership()) {
+            return id;
+        }
+
+        let Some(member) = self.member() else { return 0 };
+        let active = member.raft.metrics().borrow().membership_config.clone();
+        let is_bootstrap_entry = active.log_id().is_some_and(|id| id.index == 0);
+        if is_bootstrap_entry { find_id(active.membership()).unwrap_or(0) } else { 0 }
     }
 
     /// Adds a directory as a learner, if this nameserver is the leader and no other membership change is in progress.
@@ -156,6 +165,7 @@ impl RaftNode {
             return;
         }
         let Some(busy) = self.admission.begin() else { return };
+
         let node = self.clone();
         tokio::spawn(async move {
             let _busy = busy;
@@ -183,25 +193,30 @@ impl RaftNode {
         let member = self.member().ok_or(AddLearnerError::NotMember)?;
         let deadline = Instant::now() + SHORT_REQUEST_TIMEOUT;
         let Committed { index, .. } = self.propose_here_until(Vec::new(), deadline).await?;
+
         // Any membership change started by an earlier leader or attempt has been applied by now.
-        let known = self.node_id_of(&peer.dir_uuid);
-        if known != 0 {
-            return Ok(known);
+        let existing_id = self.node_id_of(&peer.dir_uuid);
+        if existing_id != 0 {
+            return Ok(existing_id);
         }
+
         let id = index + MAX_BOOTSTRAP_NODE_ID;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(id, peer.clone())]));
         member.raft.change_membership(add, true).await?;
+
         // Remove earlier learners at the same endpoint, because their directories no longer exist.
-        let gone = self.with_membership(|m| {
-            let voters: BTreeSet<u64> = m.voter_ids().collect();
-            let same = m.nodes().filter(|(n, p)| {
-                let another = **n != id && p.dir_uuid != peer.dir_uuid;
-                another && self.addresses().endpoint_of(p) == peer.endpoint && !voters.contains(*n)
+        let obsolete = self.with_membership(|membership| {
+            let voters: BTreeSet<u64> = membership.voter_ids().collect();
+            let predecessors = membership.nodes().filter(|(other_id, other)| {
+                let is_another = **other_id != id && other.dir_uuid != peer.dir_uuid;
+                is_another
+                    && self.addresses().endpoint_of(other) == peer.endpoint
+                    && !voters.contains(*other_id)
             });
-            same.map(|(n, _)| *n).collect::<BTreeSet<u64>>()
+            predecessors.map(|(other_id, _)| *other_id).collect::<BTreeSet<u64>>()
         });
-        if let Some(gone) = gone.filter(|g| !g.is_empty()) {
-            let remove = ChangeMembers::RemoveNodes(gone);
+        if let Some(obsolete) = obsolete.filter(|ids| !ids.is_empty()) {
+            let remove = ChangeMembers::RemoveNodes(obsolete);
             member.raft.change_membership(remove, true).await?;
         }
         Ok(id)

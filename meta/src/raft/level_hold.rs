@@ -70,9 +70,10 @@ async fn run(node: Weak<RaftNode>, mut peer_holds: BTreeMap<u64, Hold>) {
         sleep(RESEND_INTERVAL).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
         node.adopt_legacy_hold().await;
-        let known = node.hold();
+
+        let local_hold = node.hold();
         let mut others = node.peers();
-        others.retain(|(_, identity)| peer_holds.get(&identity.to) != Some(&known));
+        others.retain(|(_, identity)| peer_holds.get(&identity.to) != Some(&local_hold));
         peer_holds.extend(node.exchange_holds(others).await);
     }
 }
@@ -90,7 +91,7 @@ impl RaftNode {
     /// Fails if the decision cannot be stored, or a concurrent opposite decision took precedence.
     pub async fn hold_level(&self, holds: bool) -> Result<(), HoldError> {
         for _ in 0..MAX_ATTEMPTS {
-            self.store_hold(move |known| known.followed_by(holds, wall_ms())).await?;
+            self.store_hold(move |local_hold| local_hold.followed_by(holds, wall_ms())).await?;
             self.exchange_holds(self.peers()).await;
             if self.hold().holds == holds {
                 return Ok(());
@@ -109,7 +110,7 @@ impl RaftNode {
                 holds = received.holds,
                 "received a newer hold decision for the format level"
             );
-            self.store_hold(move |known| known.max(received)).await?;
+            self.store_hold(move |local_hold| local_hold.max(received)).await?;
         }
         Ok(self.hold())
     }
@@ -134,16 +135,18 @@ impl RaftNode {
     /// Sends the local decision to these nameservers and merges theirs. Returns the decision of each one that
     /// responded.
     async fn exchange_holds(&self, others: Vec<(String, pb::Identity)>) -> BTreeMap<u64, Hold> {
-        let known = self.hold();
+        let local_hold = self.hold();
         let send_request = |(endpoint, identity): (String, pb::Identity)| async move {
             let to = identity.to;
             let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
-            let request = pb::HoldRequest { from: Some(identity), held: Some(known.into()) };
+            let request = pb::HoldRequest { from: Some(identity), held: Some(local_hold.into()) };
             let reply = timeout(EXCHANGE_TIMEOUT, client.hold(request)).await.ok()?.ok()?;
             Some((to, Hold::from(reply.into_inner().held?)))
         };
+
         let answers: BTreeMap<u64, Hold> =
             join_all(others.into_iter().map(send_request)).await.into_iter().flatten().collect();
+
         if let Some(newest) = answers.values().max()
             && let Err(error) = self.merge_hold(*newest).await
         {
@@ -157,13 +160,14 @@ impl RaftNode {
 
     /// Adopts a hold from a nameserver of an older version, which reports its hold only to the leader.
     async fn adopt_legacy_hold(&self) {
-        let holds = || {
+        let any_member_holds = || {
             self.levels()
                 .iter()
                 .any(|(_, reported)| reported.is_some_and(|reported| reported.holds))
         };
+
         if Hold::UNDATED > self.hold()
-            && holds()
+            && any_member_holds()
             && let Err(error) = self.merge_hold(Hold::UNDATED).await
         {
             tracing::warn!(

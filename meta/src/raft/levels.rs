@@ -46,7 +46,8 @@ impl PeerLevels {
     /// Returns a member's report, unless it has expired.
     #[must_use]
     pub fn report_of(&self, node: u64) -> Option<LevelReport> {
-        let known = self.reports.lock();
-        known.get(&node).filter(|(_, at)| at.elapsed() < self.ttl).map(|(reported, _)| *reported)
+        let reports = self.reports.lock();
+        let (report, received_at) = reports.get(&node)?;
+        (received_at.elapsed() < self.ttl).then_some(*report)
     }
 }

@@ -6,7 +6,8 @@
 //! * The applied entry, the membership and the state change together, under one lock. Waiters for an index are woken
 //!   afterwards.
 //! * An entry that cannot be decoded stops the process, because skipping it would make this nameserver's state diverge.
-//! * Before anything of a new format level is stored, the directory is marked with that level ([`IdentityStore::raise_level`]).
+//! * Before anything of a new format level is stored, the directory is marked with that level
+//!   ([`IdentityStore::raise_level`]).
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -46,7 +47,7 @@ pub struct Store {
 /// The keys that changed at each recent index.
 #[derive(Default)]
 pub struct ChangeHistory {
-    at: VecDeque<(u64, Vec<Key>)>,
+    by_index: VecDeque<(u64, Vec<Key>)>,
     keys: usize,
     /// The history is complete for all indexes after this one.
     from: u64,
@@ -54,7 +55,7 @@ pub struct ChangeHistory {
 
 impl Store {
     pub(crate) fn new(applied: Applied) -> Self {
-        let index = applied.last.map_or(0, |l| l.index);
+        let index = applied.last.map_or(0, |id| id.index);
         let changes = ChangeHistory { from: index, ..ChangeHistory::default() };
         Self {
             digest: Mutex::new(Digest::from_state(&applied.state, index)),
@@ -118,9 +119,10 @@ impl ChangeHistory {
         if index < self.from {
             return None;
         }
-        let start = self.at.partition_point(|(at, _)| *at <= index);
+
+        let start = self.by_index.partition_point(|(entry_index, _)| *entry_index <= index);
         let mut keys: Vec<Key> =
-            self.at.range(start..).flat_map(|(_, keys)| keys.iter().cloned()).collect();
+            self.by_index.range(start..).flat_map(|(_, keys)| keys.iter().cloned()).collect();
         keys.sort_unstable();
         keys.dedup();
         Some(keys)
@@ -130,16 +132,18 @@ impl ChangeHistory {
     pub fn record(&mut self, index: u64, keys: &Changed) {
         let keys: Vec<Key> = keys
             .iter()
-            .filter(|k| !matches!(k, Key::Meta | Key::Session(_) | Key::Event(_)))
+            .filter(|key| !matches!(key, Key::Meta | Key::Session(_) | Key::Event(_)))
             .cloned()
             .collect();
         if keys.is_empty() {
             return;
         }
+
         self.keys += keys.len();
-        self.at.push_back((index, keys));
+        self.by_index.push_back((index, keys));
+
         while self.keys > MAX_RETAINED_KEYS {
-            let Some((index, keys)) = self.at.pop_front() else { break };
+            let Some((index, keys)) = self.by_index.pop_front() else { break };
             self.keys -= keys.len();
             self.from = index;
         }
@@ -201,8 +205,12 @@ impl WeakMachine {
     /// Fails if openraft has stopped.
     pub fn upgrade(&self) -> Result<Machine, MachineError> {
         let snapshots = self.snapshots.upgrade().ok_or(MachineError::Stopping)?;
-        let (store, copy, owner) = (self.store.clone(), self.copy.clone(), self.owner.clone());
-        Ok(Machine { store, snapshots, copy, owner })
+        Ok(Machine {
+            store: self.store.clone(),
+            snapshots,
+            copy: self.copy.clone(),
+            owner: self.owner.clone(),
+        })
     }
 }
 
@@ -214,7 +222,7 @@ impl Machine {
         WeakMachine { store, snapshots: snapshots.downgrade(), copy, owner }
     }
 
-    /// Opens the state machine from the sled copy if it is usable, and otherwise from the snapshot `found`. The log is
+    /// Opens the state machine from the sled copy if it is usable, and otherwise from `snapshot`. The log is
     /// replayed from there (R31).
     ///
     /// # Errors
@@ -222,66 +230,61 @@ impl Machine {
     /// votes may have been lost.
     pub fn open(
         dir: &Path,
-        (snapshots, found): (Snapshots, Option<(SnapshotMeta, Image)>),
+        (snapshots, snapshot): (Snapshots, Option<(SnapshotMeta, Image)>),
         log: &LogStore,
         owner: IdentityStore,
         keep: Arc<dyn std::any::Any + Send + Sync>,
     ) -> Result<Self, StartError> {
-        let ends = log.bounds();
-        let in_snapshot = found.as_ref().and_then(|(meta, _)| meta.last_log_id);
-        let upper = ends.last.max(in_snapshot);
+        let bounds = log.bounds();
+        let in_snapshot = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
+        let newest = bounds.last.max(in_snapshot);
         let fit = |last: Option<LogId>| {
-            let same = |id: LogId| log.id_at(id.index).is_none_or(|known| known == id);
+            let matches_log = |id: LogId| log.id_at(id.index).is_none_or(|logged| logged == id);
             match last {
                 // Without a log there is nothing to compare with. The check below then rejects any state.
-                _ if ends.pristine => Fit::Fits,
-                _ if last > upper || !last.is_none_or(same) => Fit::Foreign,
-                _ if last < ends.purged || last < in_snapshot => Fit::Older,
+                _ if bounds.pristine => Fit::Fits,
+                _ if last > newest || !last.is_none_or(matches_log) => Fit::Foreign,
+                _ if last < bounds.purged || last < in_snapshot => Fit::Older,
                 _ => Fit::Fits,
             }
         };
         let (stored, copied) = applied::open(dir, fit)?;
-        let reaches = copied.as_ref().and_then(|c| c.last).max(in_snapshot);
-        if reaches < ends.purged && !snapshots.had_corrupt_snapshot() && log.undo_purge() {
+
+        // The first released version could purge the log before the covering snapshot was stored.
+        let state_end = copied.as_ref().and_then(|copy| copy.last).max(in_snapshot);
+        if state_end < bounds.purged && !snapshots.had_corrupt_snapshot() && log.undo_purge() {
             tracing::warn!(
                 "the installation of a snapshot was interrupted: continuing with the log as it was before"
             );
             drop(stored);
-            return Self::open(dir, (snapshots, found), log, owner, keep);
+            return Self::open(dir, (snapshots, snapshot), log, owner, keep);
         }
-        let fresh = copied.is_none();
-        let start = match (copied, found) {
+
+        let needs_rewrite = copied.is_none();
+        let initial = match (copied, snapshot) {
             (Some(copied), _) => copied,
-            (None, Some((meta, image))) => {
-                let corrupt = |what| StartError::Corrupt { dir: dir.to_owned(), what };
-                let state = image
-                    .state()
-                    .map_err(|e| corrupt(format!("its snapshot does not decode ({e})")))?;
-                Applied {
-                    state: (*state).clone(),
-                    last: meta.last_log_id,
-                    membership: meta.last_membership,
-                }
-            }
+            (None, Some((meta, image))) => decode_snapshot(dir, meta, &image)?,
             (None, None) => Applied::default(),
         };
-        if ends.pristine && start.last.is_some() {
+
+        if bounds.pristine && initial.last.is_some() {
             let what =
                 "it has a state, but its log is empty: votes that it gave may be forgotten".into();
             return Err(StartError::Corrupt { dir: dir.to_owned(), what });
         }
-        if start.last < ends.purged {
+        if initial.last < bounds.purged {
             let what =
                 "neither its snapshot nor its applied state reach to the first entry of its log"
                     .into();
             return Err(StartError::Corrupt { dir: dir.to_owned(), what });
         }
-        let store = Arc::new(Store::new(start));
+
+        let store = Arc::new(Store::new(initial));
         let full_state = {
             let store = store.clone();
             Arc::new(move || store.clone_applied())
         };
-        let copy = Arc::new(applied::start(stored, dir, full_state, fresh, keep)?);
+        let copy = Arc::new(applied::start(stored, dir, full_state, needs_rewrite, keep)?);
         Ok(Self { store, snapshots, copy, owner })
     }
 
@@ -295,18 +298,20 @@ impl Machine {
         self.copy.clone()
     }
 
+    /// Applies entries under one lock, then wakes the waiters and queues the changes for the sled copy.
     fn apply_all(&self, entries: Vec<Entry>) -> Result<Vec<Vec<Reply>>, StorageError> {
         let mut replies = Vec::with_capacity(entries.len());
-        let mut all = Changed::new();
+        let mut all_changed = Changed::new();
         let mut by_index = Vec::new();
         let mut inner = self.store.inner.write();
+
         for entry in entries {
             let id = entry.log_id;
             let mut entry_replies = Vec::new();
             match entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Membership(m) => {
-                    inner.membership = StoredMembership::new(Some(id), m)
+                EntryPayload::Membership(membership) => {
+                    inner.membership = StoredMembership::new(Some(id), membership)
                 }
                 EntryPayload::Normal(payload) => {
                     let batch = payload
@@ -315,14 +320,16 @@ impl Machine {
                     let mut changed = Changed::new();
                     entry_replies = inner.state.apply_tracked(id.index, &batch, &mut changed);
                     self.store.digest.lock().applied(&inner.state, id.index, &changed);
-                    all.extend(changed.iter().cloned());
+                    all_changed.extend(changed.iter().cloned());
                     by_index.push((id.index, changed));
                 }
             }
             inner.last = Some(id);
             replies.push(entry_replies);
         }
-        let objects = all.into_iter().map(|key| (key.clone(), inner.state.get(&key))).collect();
+
+        let objects =
+            all_changed.into_iter().map(|key| (key.clone(), inner.state.get(&key))).collect();
         let delta = Delta { last: inner.last, membership: inner.membership.clone(), objects };
         {
             let mut changes = self.store.changes.lock();
@@ -331,6 +338,7 @@ impl Machine {
             }
         }
         drop(inner);
+
         if let Some(last) = delta.last {
             self.store.applied.send_replace(last.index);
         }
@@ -345,14 +353,15 @@ impl Machine {
     pub fn capture(&self) -> Result<(SnapshotMeta, Image), CodecError> {
         let Applied { state, last, membership } = self.store.clone_applied();
         let image = Image::encode(&state)?;
-        let at = last.map_or_else(
+
+        let position = last.map_or_else(
             || "0".into(),
-            |l| format!("{}-{}-{}", l.leader_id.term, l.leader_id.node_id, l.index),
+            |id| format!("{}-{}-{}", id.leader_id.term, id.leader_id.node_id, id.index),
         );
         let meta = SnapshotMeta {
             last_log_id: last,
             last_membership: membership,
-            snapshot_id: format!("{at}-{:08x}", rand::random::<u32>()),
+            snapshot_id: format!("{position}-{:08x}", rand::random::<u32>()),
         };
         Ok((meta, image))
     }
@@ -377,11 +386,14 @@ impl Machine {
     ) -> Result<(), MachineError> {
         let mut state = (*image.state()?).clone();
         let from = meta.last_log_id.map_or(0, |id| id.index);
+
         self.owner.raise_level(state.level)?;
         self.snapshots.store(meta, image)?;
-        if self.snapshots.meta().is_some_and(|now| now.last_log_id > meta.last_log_id) {
+        if self.snapshots.meta().is_some_and(|current| current.last_log_id > meta.last_log_id) {
             return Err(MachineError::Superseded);
         }
+
+        // The lock keeps further entries from being applied while the fetched state catches up.
         {
             let mut inner = self.store.inner.write();
             let last = inner.last.map_or(0, |id| id.index);
@@ -395,21 +407,26 @@ impl Machine {
             self.store.changes.lock().forget(last);
             inner.state = state;
         }
+
         self.copy.request_rewrite();
         Ok(())
     }
 
+    /// Stores a snapshot from the leader, and then replaces the state with it.
     fn install(&self, meta: &SnapshotMeta, image: &Image) -> Result<(), StorageError> {
         let write_error = |e: AnyError| {
             StorageError::from(StorageIOError::write_snapshot(Some(meta.signature()), e))
         };
+
         let image = &image.read(meta).map_err(|e| write_error(AnyError::new(&e)))?;
         let state = image.state().map_err(|e| write_error(AnyError::error(e)))?;
         self.owner.raise_level(state.level).map_err(|e| write_error(AnyError::new(&e)))?;
+
         failpoint::pass(|| Some("raft.install.received".into()));
         self.snapshots.store(meta, image).map_err(|e| write_error(AnyError::new(&e)))?;
         failpoint::pass(|| Some("raft.install.stored".into()));
-        let index = meta.last_log_id.map_or(0, |l| l.index);
+
+        let index = meta.last_log_id.map_or(0, |id| id.index);
         {
             let mut inner = self.store.inner.write();
             *inner = Applied {
@@ -420,6 +437,7 @@ impl Machine {
             self.store.changes.lock().forget(index);
             *self.store.digest.lock() = Digest::from_state(&inner.state, index);
         }
+
         self.store.applied.send_replace(index);
         self.copy.request_rewrite();
         failpoint::pass(|| Some("raft.install.done".into()));
@@ -427,12 +445,25 @@ impl Machine {
     }
 }
 
+/// Decodes the snapshot of the directory `dir` into the state from which the log is replayed.
+fn decode_snapshot(dir: &Path, meta: SnapshotMeta, image: &Image) -> Result<Applied, StartError> {
+    let state = image.state().map_err(|error| StartError::Corrupt {
+        dir: dir.to_owned(),
+        what: format!("its snapshot does not decode ({error})"),
+    })?;
+    Ok(Applied {
+        state: (*state).clone(),
+        last: meta.last_log_id,
+        membership: meta.last_membership,
+    })
+}
+
 /// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StorageError> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
+        Ok(outcome) => outcome,
         Err(e) => Err(StorageIOError::read_state_machine(AnyError::new(&e)).into()),
     }
 }
@@ -466,6 +497,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 raised = raised.max(entry_level.map_err(invalid)?);
             }
         }
+
+        // The directory must be marked with a new format level before any state of that level is stored.
         if let Some(level) = raised {
             let owner = self.owner.clone();
             blocking(move || {
@@ -474,6 +507,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             })
             .await?;
         }
+
         self.apply_all(entries)
     }
 
@@ -490,7 +524,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: Box<Image>,
     ) -> Result<(), StorageError> {
-        let (machine, meta) = (self.clone(), meta.clone());
+        let machine = self.clone();
+        let meta = meta.clone();
         blocking(move || machine.install(&meta, &snapshot)).await
     }
 

@@ -37,15 +37,16 @@ impl RaftNode {
     #[must_use]
     pub fn members(&self) -> Vec<(NodeId, String)> {
         let mut by_endpoint: BTreeMap<String, (bool, NodeId)> = BTreeMap::new();
-        self.with_membership(|m| {
-            let voters: BTreeSet<u64> = m.voter_ids().collect();
+        self.with_membership(|membership| {
+            let voters: BTreeSet<u64> = membership.voter_ids().collect();
             // An endpoint whose directory was replaced appears under its old and its new ID. Prefer the voter, and
             // otherwise the newer ID.
-            for (id, peer) in m.nodes() {
-                let known = by_endpoint.entry(self.addresses().endpoint_of(peer)).or_default();
-                *known = (*known).max((voters.contains(id), NodeId(*id)));
+            for (id, peer) in membership.nodes() {
+                let preferred = by_endpoint.entry(self.addresses().endpoint_of(peer)).or_default();
+                *preferred = (*preferred).max((voters.contains(id), NodeId(*id)));
             }
         });
+
         let members: BTreeSet<_> =
             by_endpoint.into_iter().map(|(endpoint, (_, id))| (id, endpoint)).collect();
         members.into_iter().collect()
@@ -56,12 +57,15 @@ impl RaftNode {
         let version = |(_, peer): (&u64, &Peer)| {
             (self.addresses().endpoint_of(peer), self.addresses().version_of(&peer.dir_uuid))
         };
-        self.with_membership(|m| m.nodes().map(version).collect()).unwrap_or_default()
+        self.with_membership(|membership| membership.nodes().map(version).collect())
+            .unwrap_or_default()
     }
 
     /// Returns the zone and the resolved host of the member with this ID and address.
     pub fn locality_of(&self, id: u64, endpoint: &str) -> Locality {
-        let dir_uuid = self.with_membership(|m| Some(m.get_node(&id)?.dir_uuid.clone())).flatten();
+        let dir_uuid = self
+            .with_membership(|membership| Some(membership.get_node(&id)?.dir_uuid.clone()))
+            .flatten();
         match dir_uuid.unwrap_or_default() {
             own if own == self.dir_uuid() => self.config().locality.resolve(endpoint),
             other => self.addresses().locality_of(&other).resolve(endpoint),
@@ -77,8 +81,9 @@ impl RaftNode {
     /// Returns whether this member is a voter in its local membership.
     #[must_use]
     pub fn is_voter(&self) -> bool {
-        self.member().is_some_and(|me| {
-            self.with_membership(|m| m.voter_ids().any(|id| id == me.id)).unwrap_or(false)
+        self.member().is_some_and(|member| {
+            self.with_membership(|membership| membership.voter_ids().any(|id| id == member.id))
+                .unwrap_or(false)
         })
     }
 
@@ -97,6 +102,7 @@ impl RaftNode {
         let metrics = metrics.borrow();
         let id = metrics.current_leader.filter(|id| *id != member.id)?;
         let peer = metrics.membership_config.membership().get_node(&id)?;
+
         Some((
             self.addresses().endpoint_of(peer),
             self.sender_identity(member.id).to(id, &peer.dir_uuid),
@@ -105,15 +111,17 @@ impl RaftNode {
 
     /// Returns the address of every other member and the identity for calls to it.
     pub(super) fn peers(&self) -> Vec<(String, pb::Identity)> {
-        let Some(me) = self.member() else { return Vec::new() };
-        let speaker = self.sender_identity(me.id);
-        let all = self.with_membership(|m| {
-            let others = m.nodes().filter(|(id, _)| **id != me.id);
+        let Some(member) = self.member() else { return Vec::new() };
+        let sender = self.sender_identity(member.id);
+        let peers = self.with_membership(|membership| {
+            let others = membership.nodes().filter(|(id, _)| **id != member.id);
             others
-                .map(|(id, p)| (self.addresses().endpoint_of(p), speaker.to(*id, &p.dir_uuid)))
+                .map(|(id, peer)| {
+                    (self.addresses().endpoint_of(peer), sender.to(*id, &peer.dir_uuid))
+                })
                 .collect()
         });
-        all.unwrap_or_default()
+        peers.unwrap_or_default()
     }
 
     /// Validates the identity of an incoming call, and returns the local member.
@@ -130,6 +138,7 @@ impl RaftNode {
                 from.cluster
             ));
         }
+
         let Some(member) = self.member() else {
             return Err(Status::unavailable("this nameserver is in no group yet"));
         };
@@ -139,10 +148,14 @@ impl RaftNode {
                 member.id
             ));
         }
-        let known = self
-            .with_membership(|m| m.get_node(&from.node).map(|peer| peer.dir_uuid.clone()))
+
+        // A sender that the membership lacks is accepted, because the group may have added it since.
+        let recorded_uuid = self
+            .with_membership(|membership| {
+                membership.get_node(&from.node).map(|peer| peer.dir_uuid.clone())
+            })
             .flatten();
-        if known.is_some_and(|uuid| uuid != from.dir_uuid) {
+        if recorded_uuid.is_some_and(|uuid| uuid != from.dir_uuid) {
             return reject(format!(
                 "nameserver {} has another directory than the group knows",
                 from.node
@@ -152,6 +165,18 @@ impl RaftNode {
     }
 }
 
+/// Derives the leadership from openraft's metrics.
+fn leadership_of(metrics: &Metrics, addresses: &Addresses) -> Leadership {
+    let names_self = metrics.current_leader == Some(metrics.id);
+    let here = metrics.state == ServerState::Leader && names_self && metrics.running_state.is_ok();
+
+    // This nameserver is named as the leader only while it acts as one.
+    let leader_id = if names_self && !here { None } else { metrics.current_leader };
+    let peer = leader_id.and_then(|id| metrics.membership_config.membership().get_node(&id));
+    let leader = peer.map(|peer| addresses.endpoint_of(peer));
+    Leadership { leader, here, term: metrics.current_term }
+}
+
 /// Publishes each change of leadership until openraft stops.
 pub(super) async fn publish_leadership(
     mut metrics: watch::Receiver<Metrics>,
@@ -159,34 +184,25 @@ pub(super) async fn publish_leadership(
     addresses: Addresses,
 ) {
     loop {
-        let now = {
-            let m = metrics.borrow_and_update();
-            let leader =
-                m.current_leader.and_then(|id| m.membership_config.membership().get_node(&id));
-            let here = m.state == ServerState::Leader
-                && m.current_leader == Some(m.id)
-                && m.running_state.is_ok();
-            let leader = leader
-                .filter(|_| here || m.current_leader != Some(m.id))
-                .map(|peer| addresses.endpoint_of(peer));
-            Leadership { leader, here, term: m.current_term }
-        };
+        let current = leadership_of(&metrics.borrow_and_update(), &addresses);
+
         leadership.send_if_modified(|old| {
-            let changed = *old != now;
+            let changed = *old != current;
             // A new term without a leader is not logged.
-            if (&old.leader, old.here) != (&now.leader, now.here) {
+            if (&old.leader, old.here) != (&current.leader, current.here) {
                 tracing::info!(
-                    leader = now.leader,
-                    here = now.here,
-                    term = now.term,
+                    leader = current.leader,
+                    here = current.here,
+                    term = current.term,
                     "leadership of the meta group"
                 );
             }
             if changed {
-                *old = now;
+                *old = current;
             }
             changed
         });
+
         if metrics.changed().await.is_err() {
             leadership.send_replace(Leadership::default());
             return;

@@ -6,6 +6,7 @@ use stela_common::guard::Guard;
 use stela_common::metrics::MetricsText;
 
 use super::node::RaftNode;
+use super::types::Metrics;
 
 /// A leader that has had no quorum acknowledgement for this long is reported as cut off.
 const CUT_OFF_TIMEOUT_MS: u64 = 5000;
@@ -24,9 +25,11 @@ impl RaftNode {
     pub fn is_cut_off(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let metrics = member.raft.metrics();
-        let now = metrics.borrow();
-        now.state == ServerState::Leader
-            && now.millis_since_quorum_ack.is_some_and(|silent| silent >= CUT_OFF_TIMEOUT_MS)
+        let metrics = metrics.borrow();
+        metrics.state == ServerState::Leader
+            && metrics
+                .millis_since_quorum_ack
+                .is_some_and(|silence_ms| silence_ms >= CUT_OFF_TIMEOUT_MS)
     }
 
     /// Returns whether this nameserver follows a leader, or leads and is acknowledged by a quorum. It returns `false`
@@ -35,47 +38,65 @@ impl RaftNode {
     pub fn has_majority(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let metrics = member.raft.metrics();
-        let now = metrics.borrow();
-        match now.state {
-            ServerState::Leader => {
-                now.millis_since_quorum_ack.is_none_or(|silent| silent < QUORUM_ACK_TIMEOUT_MS)
-            }
-            _ => now.current_leader.is_some(),
+        let metrics = metrics.borrow();
+        match metrics.state {
+            ServerState::Leader => metrics
+                .millis_since_quorum_ack
+                .is_none_or(|silence_ms| silence_ms < QUORUM_ACK_TIMEOUT_MS),
+            _ => metrics.current_leader.is_some(),
         }
     }
 
     /// Writes the metrics of the Raft group.
     pub(crate) fn raft_metrics(&self, text: &mut MetricsText) {
         let Some(member) = self.member() else { return };
-        let now = member.raft.metrics().borrow().clone();
+        let metrics = member.raft.metrics().borrow().clone();
+
         // Only the leader tracks quorum acknowledgements.
-        let silent = now.millis_since_quorum_ack.filter(|_| now.state == ServerState::Leader);
-        let leads = now.state == ServerState::Leader
-            && silent.is_none_or(|silent| silent < CUT_OFF_TIMEOUT_MS);
-        let (voters, nodes) = {
-            let membership = now.membership_config.membership();
-            (membership.voter_ids().count(), membership.nodes().count())
-        };
+        let silence_ms =
+            metrics.millis_since_quorum_ack.filter(|_| metrics.state == ServerState::Leader);
+        self.write_state_gauges(&metrics, silence_ms, text);
+        self.write_disk_gauges(text);
+        self.write_latencies(silence_ms, text);
+    }
+
+    /// Writes the role, the log positions and the size of the group.
+    fn write_state_gauges(
+        &self,
+        metrics: &Metrics,
+        silence_ms: Option<u64>,
+        text: &mut MetricsText,
+    ) {
+        let leads = metrics.state == ServerState::Leader
+            && silence_ms.is_none_or(|silence_ms| silence_ms < CUT_OFF_TIMEOUT_MS);
+        let has_leader = metrics.current_leader.is_some()
+            && metrics.state != ServerState::Learner
+            && !self.is_cut_off();
+
+        let membership = metrics.membership_config.membership();
+        let voters = membership.voter_ids().count();
+        let nodes = membership.nodes().count();
         let index = |id: Option<openraft::LogId<u64>>| id.map_or(0, |id| id.index) as f64;
+
         for (name, help, value) in [
             ("is_leader", "1 at the nameserver that leads a majority.", f64::from(u8::from(leads))),
             (
                 "has_leader",
                 "1 while this nameserver is a voter and knows a leader.",
-                f64::from(u8::from(
-                    now.current_leader.is_some()
-                        && now.state != ServerState::Learner
-                        && !self.is_cut_off(),
-                )),
+                f64::from(u8::from(has_leader)),
             ),
-            ("term", "The term, which grows with each election.", now.current_term as f64),
+            ("term", "The term, which grows with each election.", metrics.current_term as f64),
             (
                 "last_index",
                 "The index of the last entry in the Raft log.",
-                now.last_log_index.unwrap_or(0) as f64,
+                metrics.last_log_index.unwrap_or(0) as f64,
             ),
-            ("applied_index", "The index of the last applied entry.", index(now.last_applied)),
-            ("snapshot_index", "The index of the last entry in the snapshot.", index(now.snapshot)),
+            ("applied_index", "The index of the last applied entry.", index(metrics.last_applied)),
+            (
+                "snapshot_index",
+                "The index of the last entry in the snapshot.",
+                index(metrics.snapshot),
+            ),
             ("voters", "The nameservers that vote.", voters as f64),
             (
                 "learners",
@@ -91,6 +112,10 @@ impl RaftNode {
         ] {
             text.gauge(&format!("stela_raft_{name}"), help, value);
         }
+    }
+
+    /// Writes the size and the free space of the data directory's disk.
+    fn write_disk_gauges(&self, text: &mut MetricsText) {
         let fs::DiskSpace { available: free, total: size } =
             fs::free_bytes(&self.config().dir).unwrap_or_default();
         for (name, help, value) in [
@@ -99,14 +124,19 @@ impl RaftNode {
         ] {
             text.gauge(&format!("stela_nameserver_{name}"), help, value as f64);
         }
+    }
+
+    /// Writes the network and disk latencies. `silence_ms` is the age of the leader's last quorum acknowledgement.
+    fn write_latencies(&self, silence_ms: Option<u64>, text: &mut MetricsText) {
         if let Some(distance) = self.distance() {
             let help = "The longest round trip to another nameserver that answers.";
             text.gauge("stela_raft_round_trip_seconds", help, distance.as_secs_f64());
         }
-        if let Some(silent) = silent {
+        if let Some(silence_ms) = silence_ms {
             let help = "The time since the leader was last acknowledged by a quorum.";
-            text.gauge("stela_raft_quorum_silent_seconds", help, silent as f64 / 1000.0);
+            text.gauge("stela_raft_quorum_silent_seconds", help, silence_ms as f64 / 1000.0);
         }
+
         let help = "How long syncs of the log took.";
         text.histogram("stela_raft_sync_seconds", help, &self.log().sync_times());
     }

@@ -10,6 +10,9 @@
 //! * [`compare`], [`digest`]: detecting a state that differs from the other members'. [`diverged`]: detecting a
 //!   diverged log. [`levels`]: the members' format levels. [`level_hold`]: propagating the operator's hold on
 //!   the level. [`retain`]: bounding the size of the log.
+//! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
+//!   outcomes of proposals. [`election_timer`], [`slow_sync`]: avoiding elections on a slow machine.
+//! * [`metrics`], [`round_trip`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
 #![allow(clippy::result_large_err)] // openraft's storage error is large
 
 pub mod addresses;

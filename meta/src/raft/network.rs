@@ -156,11 +156,13 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         let entries = rpc.entries.len() as u64;
         let level = self.network.store.read(|state| state.level);
         let message = codec::append(self.identity(), &rpc, level);
+
         match client.append_entries(Self::request(message, &option)).await {
             Ok(reply) => {
                 let reply = reply.get_ref();
-                let known = Level::of_message(reply.level);
-                self.network.levels.record(self.target, LevelReport { known, holds: reply.holds });
+                let report =
+                    LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
+                self.network.levels.record(self.target, report);
                 codec::decode_append_reply(reply)
                     .map_err(|e| Unreachable::new(&Status::from(e)).into())
             }
@@ -199,6 +201,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
                 NetworkError::new(status).into()
             }
         };
+
         let mut client = self.client(Lane::Bulk).map_err(|e| to_streaming_error(&e))?;
         let head = pb::SnapshotChunk {
             from: Some(self.identity()),
@@ -206,10 +209,13 @@ impl RaftNetwork<TypeConfig> for PeerClient {
             meta: Some(codec::snapshot_meta(&snapshot.meta)),
             ..Default::default()
         };
+
+        // Each chunk that the connection takes counts as progress.
         let (fail, failed) = oneshot::channel();
         let (progress_tx, progress) = watch::channel(());
         let chunks = messages(head, snapshot, fail).inspect(move |_| progress_tx.send_replace(()));
         let sent = client.install_snapshot(chunks);
+
         tokio::select! {
             closed = cancel => Err(closed.into()),
             Ok(error) = failed => Err(match error {
@@ -221,7 +227,8 @@ impl RaftNetwork<TypeConfig> for PeerClient {
             }
             reply = sent => {
                 let reply = reply.map_err(|e| to_streaming_error(&e))?.into_inner();
-                let vote = reply.vote.ok_or_else(|| to_streaming_error(&Status::internal("an answer without a vote")))?;
+                let no_vote = || to_streaming_error(&Status::internal("an answer without a vote"));
+                let vote = reply.vote.ok_or_else(no_vote)?;
                 Ok(SnapshotResponse::new(codec::decode_vote(&vote)))
             }
         }
@@ -269,8 +276,8 @@ fn messages(
 
 /// Splits a snapshot into checksummed chunks without copying the bytes.
 pub(super) fn chunks(bytes: Bytes) -> impl Iterator<Item = pb::SnapshotChunk> + Send + 'static {
-    (0..bytes.len()).step_by(CHUNK_BYTES).map(move |at| {
-        let data = bytes.slice(at..bytes.len().min(at + CHUNK_BYTES));
+    (0..bytes.len()).step_by(CHUNK_BYTES).map(move |start| {
+        let data = bytes.slice(start..bytes.len().min(start + CHUNK_BYTES));
         pb::SnapshotChunk { crc: crc32c::crc32c(&data), data, ..Default::default() }
     })
 }

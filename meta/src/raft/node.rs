@@ -7,7 +7,7 @@
 //! * openraft owns the state machine. When openraft stops, the log therefore learns that no further snapshot will be
 //!   stored.
 //! * A restarted process does not resume its earlier leadership, and knows no leader until it receives a message from
-//!   one ([`LogStore::forget_leadership`]). The `witnesses` module decides when it may stand for election.
+//!   one ([`LogStore::forget_leadership`]). The [`witnesses`] module decides when it may stand for election.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-
 use parking_lot::Mutex;
 use stela_common::version;
 use stela_meta_state::command::{Command, Proposal};
@@ -54,6 +53,9 @@ use super::witnesses::{self, Witnesses};
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
 use crate::identity::IdentityStore;
+
+/// The timeout for requests that a healthy openraft instance completes promptly.
+pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The local node of the nameservers' Raft group.
 pub struct RaftNode {
@@ -118,15 +120,16 @@ impl RaftNode {
         stop: CancellationToken,
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
-        let segment = config.raft.segment_bytes;
+        let segment_bytes = config.raft.segment_bytes;
         let (log, machine) = stored::open(
             config.log_disk.clone(),
             &config.dir,
-            segment,
+            segment_bytes,
             owner.clone(),
             keep,
             on_fatal,
         )?;
+
         Ok(Self {
             config: config.clone(),
             dir_uuid: owner.get().dir_uuid,
@@ -177,8 +180,11 @@ impl RaftNode {
     /// Fails if openraft cannot start, or was already started.
     pub async fn start(self: &Arc<Self>, id: u64) -> Result<(), StartError> {
         let raft_error = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
+
+        // Elections stay disabled until the witnesses allow them.
         let settings = openraft::Config { enable_elect: false, ..settings(&self.config) };
         let settings = settings.validate().map_err(|e| raft_error(e.to_string()))?;
+
         self.addresses.learn(&self.dir_uuid, self.endpoint());
         self.addresses.record_version(&self.dir_uuid, &version::with_commit());
         let network = Network::new(
@@ -188,57 +194,61 @@ impl RaftNode {
             self.levels.clone(),
             self.store.clone(),
         );
+
         self.log.forget_leadership();
         let machine = self.machine.lock().take();
         let machine = machine.ok_or_else(|| raft_error("it was started twice".into()))?;
         let raft = Raft::new(id, Arc::new(settings), network, self.log.clone(), machine);
         let raft = raft.await.map_err(|e| raft_error(e.to_string()))?;
-        let confirms = {
-            let (node, raft) = (Arc::downgrade(self), raft.clone());
-            Coalesce::start(move || super::confirm::round(node.clone(), raft.clone()))
-        };
-        let asks = {
-            let node = Arc::downgrade(self);
-            Coalesce::start(move || {
-                let node = node.upgrade();
-                async move {
-                    match node {
-                        Some(node) => node.request_read_index().await,
-                        None => None,
-                    }
-                }
-            })
-        };
-        let proposer =
-            Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
-        tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
+
         let metrics = raft.metrics();
-        if self
-            .member
-            .set(RunningMember {
-                id,
-                raft,
-                proposer,
-                confirm_rounds: confirms,
-                read_index_rounds: asks,
-            })
-            .is_err()
-        {
+        let member = self.start_member(id, raft);
+        if self.member.set(member).is_err() {
             return Err(raft_error("it was started twice".into()));
         }
         self.waiting.send_replace(None);
+
+        self.spawn_background_tasks(metrics);
+        Ok(())
+    }
+
+    /// Starts the tasks that confirm reads, propose commands and bound the log.
+    fn start_member(self: &Arc<Self>, id: u64, raft: Raft) -> RunningMember {
+        let confirm_rounds = {
+            let node = Arc::downgrade(self);
+            let raft = raft.clone();
+            Coalesce::start(move || super::confirm::round(node.clone(), raft.clone()))
+        };
+        let read_index_rounds = {
+            let node = Arc::downgrade(self);
+            Coalesce::start(move || {
+                let node = node.upgrade();
+                async move { node?.request_read_index().await }
+            })
+        };
+
+        let proposer =
+            Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
+        tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
+        RunningMember { id, raft, proposer, confirm_rounds, read_index_rounds }
+    }
+
+    /// Spawns the tasks that watch and maintain the group. None of them keeps the node alive.
+    fn spawn_background_tasks(self: &Arc<Self>, metrics: watch::Receiver<Metrics>) {
         tokio::spawn(compare::run(Arc::downgrade(self)));
         tokio::spawn(round_trip::run(Arc::downgrade(self)));
         let problems = self.channels.credential_problems();
         problems.watch_own_certificate(self.config.guard.clone(), self.config.endpoint.clone());
-        let (leadership, addresses) = (self.leadership.clone(), self.addresses.clone());
+
+        let leadership = self.leadership.clone();
+        let addresses = self.addresses.clone();
         tokio::spawn(membership::publish_leadership(metrics, leadership, addresses));
         tokio::spawn(addresses::run(Arc::downgrade(self)));
         tokio::spawn(voters::run(Arc::downgrade(self)));
+
         tokio::spawn(witnesses::run(Arc::downgrade(self)));
         let heartbeat = Duration::from_millis(self.config.raft.heartbeat_ms);
         tokio::spawn(slow_sync::run(Arc::downgrade(self), self.log.watch_appending(), heartbeat));
-        Ok(())
     }
 
     /// Bootstraps a new group with these members. This directory is a member once the entry is on its disk.
@@ -253,11 +263,11 @@ impl RaftNode {
 
     /// Waits until openraft stops or this node must exit, and returns the reason.
     pub async fn wait_for_fatal_error(&self) -> StartError {
-        let rival = tokio::select! {
-            rival = self.diverged_leader.wait() => rival,
+        let leader = tokio::select! {
+            leader = self.diverged_leader.wait() => leader,
             reason = self.wait_until_stopped() => return reason,
         };
-        self.divergence_error(rival).await
+        self.divergence_error(leader).await
     }
 
     async fn wait_until_stopped(&self) -> StartError {
@@ -270,8 +280,9 @@ impl RaftNode {
             endpoint = self.replaced.wait() => {
                 return StartError::InUse { dir: self.config.dir.clone(), endpoint: endpoint.clone() };
             }
-            ended = metrics.wait_for(|m| m.running_state.is_err()) => ended,
+            ended = metrics.wait_for(|metrics| metrics.running_state.is_err()) => ended,
         };
+
         let what = match ended.as_deref() {
             Ok(Metrics { running_state: Err(reason), .. }) => reason.to_string(),
             _ => "it has stopped".to_owned(),
@@ -286,6 +297,7 @@ impl RaftNode {
         {
             tracing::warn!(%error, "the raft group did not stop cleanly");
         }
+
         let closed = tokio::task::spawn_blocking(move || {
             self.copy.close();
             self.log.close()
@@ -387,11 +399,11 @@ impl RaftNode {
     /// reports.
     #[must_use]
     pub fn levels(&self) -> Vec<(String, Option<LevelReport>)> {
-        let own = self.node();
-        let reported = |id: NodeId| {
-            if Some(id) == own { Some(self.level_report()) } else { self.levels.report_of(id.0) }
+        let own_id = self.node();
+        let report_of = |id: NodeId| {
+            if Some(id) == own_id { Some(self.level_report()) } else { self.levels.report_of(id.0) }
         };
-        self.members().into_iter().map(|(id, endpoint)| (endpoint, reported(id))).collect()
+        self.members().into_iter().map(|(id, endpoint)| (endpoint, report_of(id))).collect()
     }
 
     /// Stores the reason why the format level cannot be raised, for the errors of requests that need a higher level.
@@ -423,17 +435,20 @@ impl RaftNode {
         self.stop.is_cancelled()
     }
 
+    /// Proposes commands in one entry without forwarding them, unless they need a higher format level.
     pub(super) async fn propose_here_until(
         &self,
         proposals: Vec<Proposal>,
         deadline: Instant,
     ) -> Result<Committed<Vec<Reply>>, ProposeError> {
-        let needed = proposals.iter().map(|p| p.command.level()).max().unwrap_or_default();
+        let needed =
+            proposals.iter().map(|proposal| proposal.command.level()).max().unwrap_or_default();
         let level = match proposals.first().map(|proposal| &proposal.command) {
             // The other commands of the entry are applied at the new level.
             Some(Command::SetLevel { level }) => *level,
             _ => self.store().read(|state| state.level),
         };
+
         if needed > level {
             let blockers = self.level_blockers.lock().clone();
             let reason = match blockers.as_str() {
@@ -444,6 +459,7 @@ impl RaftNode {
                 "this needs format level {needed}, and {level} is active: {reason}"
             )));
         }
+
         match self.member() {
             Some(member) => member.proposer.propose(proposals, deadline).await,
             None => Err(ProposeError::NotLeading { hint: None }),
@@ -490,16 +506,16 @@ impl RaftNode {
 
     /// Stores the reason why this nameserver is blocked. Returns whether the reason changed.
     pub(crate) fn set_waiting(&self, reason: String) -> bool {
-        self.waiting.send_if_modified(|now| {
-            let new = now.as_ref() != Some(&reason);
-            *now = Some(reason);
-            new
+        self.waiting.send_if_modified(|current| {
+            let has_changed = current.as_ref() != Some(&reason);
+            *current = Some(reason);
+            has_changed
         })
     }
 
     /// Clears the reason why this nameserver is blocked.
     pub(super) fn end_waiting(&self) {
-        self.waiting.send_if_modified(|now| now.take().is_some());
+        self.waiting.send_if_modified(|current| current.take().is_some());
     }
 
     /// Returns the cluster's name.
@@ -517,7 +533,7 @@ impl RaftNode {
     /// Returns the node ID of this nameserver, or `None` if it is not a member yet.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        self.member().map(|m| NodeId(m.id))
+        self.member().map(|member| NodeId(member.id))
     }
 
     /// Returns the token that is cancelled at shutdown. All tasks that were started with the group stop then.
@@ -535,6 +551,7 @@ impl RaftNode {
     }
 }
 
+/// Converts the nameserver's settings to openraft's.
 pub(super) fn settings(config: &Config) -> openraft::Config {
     let RaftConfig { election_min_ms, election_max_ms, snapshot_every, keep_entries, .. } =
         config.raft;
@@ -553,6 +570,3 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
         ..openraft::Config::default()
     }
 }
-
-/// The timeout for requests that a healthy openraft instance completes promptly.
-pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -127,14 +127,17 @@ impl Proposer {
         if bytes > self.limits.call {
             return Err(ProposeError::TooLarge { bytes });
         }
-        let (answer, outcome) = oneshot::channel();
+
+        let (reply_tx, outcome) = oneshot::channel();
         let ticket = Arc::new(Ticket::default());
-        let call = Call { proposals, bytes, deadline, ticket: ticket.clone(), reply_tx: answer };
+        let call = Call { proposals, bytes, deadline, ticket: ticket.clone(), reply_tx };
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(stopping()),
             Err(_) => return Err(ProposeError::Unsent("too many commands wait".into())),
         }
+
+        // Without a reply, only a successful withdrawal proves that the commands are in no entry.
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) if ticket.withdraw() => Err(stopping()),
@@ -150,10 +153,12 @@ fn stopping() -> ProposeError {
     ProposeError::Unsent("this nameserver is stopping".into())
 }
 
+/// Batches the queued calls into entries until the proposer is dropped.
 async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots: Arc<Semaphore>) {
-    let mut held = None;
+    // A call that did not fit into the previous entry starts the next one.
+    let mut deferred = None;
     loop {
-        let first = match held.take() {
+        let first = match deferred.take() {
             Some(call) => call,
             None => match calls.recv().await {
                 Some(call) => call,
@@ -161,13 +166,14 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
             },
         };
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
+
         // The entry is built only now, so that it includes everything that arrived while the slots were taken.
         let mut entry = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(call) = next.take().or_else(|| calls.try_recv().ok()) {
             if !entry.is_empty() && bytes + call.bytes > limits.entry {
-                held = Some(call);
+                deferred = Some(call);
                 break;
             }
             if call.ticket.take() {
@@ -175,6 +181,7 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
                 entry.push(call);
             }
         }
+
         if !entry.is_empty() {
             tokio::spawn(write(raft.clone(), entry, slot));
         }
@@ -183,15 +190,19 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
 
 /// Proposes one entry and distributes the replies to its calls.
 async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
-    let counts: Vec<usize> = calls.iter().map(|c| c.proposals.len()).collect();
-    let commands = calls.iter_mut().flat_map(|c| std::mem::take(&mut c.proposals)).collect();
+    let counts: Vec<usize> = calls.iter().map(|call| call.proposals.len()).collect();
+    let commands = calls.iter_mut().flat_map(|call| std::mem::take(&mut call.proposals)).collect();
+
     let outcome = match Payload::encode(Batch { commands }) {
         Err(e) => Err(ProposeError::Unsent(e.to_string())),
         Ok(mut payload) => {
             let logged = payload.logged_flag();
-            let deadline = calls.iter().map(|c| c.deadline).max().unwrap_or_else(Instant::now);
+            let deadline =
+                calls.iter().map(|call| call.deadline).max().unwrap_or_else(Instant::now);
             match timeout_at(deadline, raft.client_write(payload)).await {
-                Ok(Ok(done)) => Ok(Committed { reply: done.data, index: done.log_id.index }),
+                Ok(Ok(response)) => {
+                    Ok(Committed { reply: response.data, index: response.log_id.index })
+                }
                 Err(_) => Err(ProposeError::Unknown),
                 Ok(Err(_)) if logged.is_set() => Err(ProposeError::Unknown),
                 Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
@@ -202,6 +213,7 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
         }
     };
     drop(slot);
+
     match outcome {
         Ok(Committed { reply: replies, index }) => {
             let mut replies = replies.into_iter();

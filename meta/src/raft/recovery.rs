@@ -91,12 +91,14 @@ async fn open(dir: &Path) -> Result<Opened, StartError> {
     let member = Identity::read(dir)?.filter(|identity| identity.node != 0);
     let identity = member.ok_or_else(|| path_error(dir, "it is not the directory of a member"))?;
     let (mut log, mut machine) = open_storage(dir, &identity)?;
-    let storage = |e: StorageError| path_error(dir, &e.to_string());
-    let (applied, _) = machine.applied_state().await.map_err(storage)?;
+
+    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
+    let (applied, _) = machine.applied_state().await.map_err(storage_error)?;
     let from = applied.map_or(0, |id| id.index + 1);
-    let entries = log.try_get_log_entries(from..).await.map_err(storage)?;
-    machine.apply(entries).await.map_err(storage)?;
-    let (last, _) = machine.applied_state().await.map_err(storage)?;
+    let entries = log.try_get_log_entries(from..).await.map_err(storage_error)?;
+    machine.apply(entries).await.map_err(storage_error)?;
+
+    let (last, _) = machine.applied_state().await.map_err(storage_error)?;
     let last = last.ok_or_else(|| path_error(dir, "it has no entry"))?;
     Ok(Opened { identity, log, machine, last })
 }
@@ -118,19 +120,21 @@ pub fn inspect_directory(dir: &Path) -> BoxFuture<'_, Result<RecoverySummary, St
 
 async fn summarize(dir: &Path) -> Result<RecoverySummary, StartError> {
     let opened = open(dir).await?;
-    let own = opened.identity.dir_uuid.clone();
+    let own_uuid = opened.identity.dir_uuid.clone();
     let store = opened.machine.store();
-    let others = store.membership();
-    let others = others.nodes().filter(|(_, peer)| peer.dir_uuid != own);
+    let membership = store.membership();
+    let others = membership.nodes().filter(|(_, peer)| peer.dir_uuid != own_uuid);
+
     let summary = store.read(|state| RecoverySummary {
         endpoint: opened.identity.endpoint.clone(),
         others: others.map(|(_, peer)| peer.endpoint.clone()).collect(),
         cluster: state.cluster.clone(),
         last: opened.last.index,
-        tables: state.tables.values().map(|t| format!("{}.{}", t.db, t.name)).collect(),
-        tablets: state.tablets.values().map(|t| t.endpoint.clone()).collect(),
+        tables: state.tables.values().map(|table| format!("{}.{}", table.db, table.name)).collect(),
+        tablets: state.tablets.values().map(|tablet| tablet.endpoint.clone()).collect(),
         is_locked: is_locked(state),
     });
+
     opened.close().map_err(StartError::io(dir))?;
     Ok(summary)
 }
@@ -150,10 +154,12 @@ async fn recover_directory(dir: &Path) -> Result<(), StartError> {
     if state.level < Level(2) {
         return Err(path_error(dir, "it has format level 1, which cannot be recovered"));
     }
-    let storage = |e: StorageError| path_error(dir, &e.to_string());
-    let voted = opened.log.read_vote().await.map_err(storage)?;
-    let term = voted.map_or(0, |vote| vote.leader_id.term).max(opened.last.leader_id.term);
+
+    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
+    let vote = opened.log.read_vote().await.map_err(storage_error)?;
+    let term = vote.map_or(0, |vote| vote.leader_id.term).max(opened.last.leader_id.term);
     let last = LogId::new(CommittedLeaderId::new(term, opened.identity.node), opened.last.index);
+
     start_single_member_group(
         dir,
         &opened.identity,
@@ -175,16 +181,17 @@ async fn start_single_member_group(
     last: LogId,
     state: State,
 ) -> Result<(), StartError> {
-    let storage = |e: StorageError| path_error(dir, &e.to_string());
+    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
     let Identity { node, endpoint, dir_uuid, .. } = identity.clone();
     let now = wall_ms();
+
     // Terms are seeded with the time in seconds (O21), so this term is later than those of the old group and of any
     // group recovered from another directory.
     let term = match now / 1000 {
         time if time > last.leader_id.term => time,
         _ => last.leader_id.term + MAX_LOST_ENTRIES,
     };
-    log.save_vote(&Vote::new(term, node)).await.map_err(storage)?;
+    log.save_vote(&Vote::new(term, node)).await.map_err(storage_error)?;
 
     // A group commits less than one entry per millisecond and starts less than one epoch per second, so the current
     // time exceeds all earlier values.
@@ -197,10 +204,11 @@ async fn start_single_member_group(
         last_membership: StoredMembership::new(Some(id), members),
         snapshot_id: format!("recovered-{}", id.index),
     };
+
     let mut state = state.recovered(id.index, now);
     raise_epochs(&mut state, now / 1000);
     let image = Image::encode(&state).map_err(|e| path_error(dir, &e.to_string()))?;
-    machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage)
+    machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage_error)
 }
 
 /// Raises all epochs to at least `min_epoch`.
@@ -208,8 +216,8 @@ fn raise_epochs(state: &mut State, min_epoch: u64) {
     state.controller.epoch = state.controller.epoch.max(min_epoch);
     for partition in state.partitions.values_mut() {
         partition.epoch = partition.epoch.max(Epoch(min_epoch));
-        if let Some(now) = partition.history.last_mut() {
-            now.epoch = partition.epoch;
+        if let Some(current) = partition.history.last_mut() {
+            current.epoch = partition.epoch;
         }
     }
 }
@@ -220,11 +228,13 @@ fn raise_epochs(state: &mut State, min_epoch: u64) {
 /// # Errors
 /// Fails if the metadata cannot be encoded.
 pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
-    let (mut state, members) = (store.read(Clone::clone), store.membership());
+    let mut state = store.read(Clone::clone);
+    let members = store.membership();
     let access = state.access();
-    if let Some(setting) = state.config.get_mut(ACCESS).filter(|_| !passwords) {
+    if !passwords && let Some(setting) = state.config.get_mut(ACCESS) {
         setting.value = serde_json::to_string(&access.without_passwords())?;
     }
+
     let id = LogId::new(CommittedLeaderId::new(1, 1), state.applied);
     let meta = SnapshotMeta {
         last_log_id: Some(id),
@@ -258,43 +268,54 @@ async fn restore_from_file(
     if state.level < Level(2) {
         return Err(path_error(file, "it has format level 1, from which no group can begin"));
     }
+
     stela_types::endpoint::check(endpoint).map_err(|e| config_error(&e))?;
     if fs::exists(dir) && !fs::read_dir(dir).map_err(StartError::io(dir))?.is_empty() {
         return Err(path_error(dir, "it is not empty: name a new directory"));
     }
-    let disk = Disk::real();
-    let made = async {
-        fs::create_dir_all(&disk, dir).map_err(StartError::io(dir))?;
-        let identity = Identity {
-            cluster: state.cluster.clone(),
-            endpoint: endpoint.to_owned(),
-            dir_uuid: format!("{:032x}", rand::random::<u128>()),
-            node: 1,
-            nameservers: vec![endpoint.to_owned()],
-            level: state.level,
-            hold: Hold::default(),
-        };
-        identity.write(&disk, dir)?;
-        let (mut log, mut machine) = open_storage(dir, &identity)?;
-        let last = meta.last_log_id.ok_or_else(|| path_error(file, "it has no entry"))?;
-        start_single_member_group(dir, &identity, &mut log, &mut machine, last, (*state).clone())
-            .await?;
-        Opened { identity, log, machine, last }.close().map_err(StartError::io(dir))?;
-        Ok(RecoverySummary {
-            endpoint: endpoint.to_owned(),
-            others: Vec::new(),
-            cluster: state.cluster.clone(),
-            last: last.index,
-            tables: state.tables.values().map(|t| format!("{}.{}", t.db, t.name)).collect(),
-            tablets: state.tablets.values().map(|t| t.endpoint.clone()).collect(),
-            is_locked: is_locked(&state),
-        })
-    };
-    let made = made.await;
-    if made.is_err() {
+
+    let outcome = create_directory(file, dir, endpoint, &meta, &state).await;
+    if outcome.is_err() {
         // The directory was empty or absent before, so it is safe to remove. Any leftovers are rejected by the next
         // attempt.
         let _ = fs::remove_dir_all(dir);
     }
-    made
+    outcome
+}
+
+/// Creates the directory of a single-member group from the snapshot that was read from `file`.
+async fn create_directory(
+    file: &Path,
+    dir: &Path,
+    endpoint: &str,
+    meta: &SnapshotMeta,
+    state: &State,
+) -> Result<RecoverySummary, StartError> {
+    let disk = Disk::real();
+    fs::create_dir_all(&disk, dir).map_err(StartError::io(dir))?;
+    let identity = Identity {
+        cluster: state.cluster.clone(),
+        endpoint: endpoint.to_owned(),
+        dir_uuid: format!("{:032x}", rand::random::<u128>()),
+        node: 1,
+        nameservers: vec![endpoint.to_owned()],
+        level: state.level,
+        hold: Hold::default(),
+    };
+    identity.write(&disk, dir)?;
+
+    let (mut log, mut machine) = open_storage(dir, &identity)?;
+    let last = meta.last_log_id.ok_or_else(|| path_error(file, "it has no entry"))?;
+    start_single_member_group(dir, &identity, &mut log, &mut machine, last, state.clone()).await?;
+    Opened { identity, log, machine, last }.close().map_err(StartError::io(dir))?;
+
+    Ok(RecoverySummary {
+        endpoint: endpoint.to_owned(),
+        others: Vec::new(),
+        cluster: state.cluster.clone(),
+        last: last.index,
+        tables: state.tables.values().map(|table| format!("{}.{}", table.db, table.name)).collect(),
+        tablets: state.tablets.values().map(|tablet| tablet.endpoint.clone()).collect(),
+        is_locked: is_locked(state),
+    })
 }

@@ -16,31 +16,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Enforces the size limit until openraft stops.
 pub(super) async fn run(raft: Raft, log: LogStore, segment_bytes: u64) {
-    let bound = segment_bytes.saturating_mul(MAX_SEGMENTS);
+    let max_bytes = segment_bytes.saturating_mul(MAX_SEGMENTS);
     let mut metrics = raft.metrics();
+
     loop {
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = metrics.wait_for(|m| m.running_state.is_err()) => return,
+            _ = metrics.wait_for(|metrics| metrics.running_state.is_err()) => return,
         }
-        if log.bytes() <= bound {
+        if log.bytes() <= max_bytes {
             continue;
         }
+
         let (applied, snapshot, purged) = {
-            let m = metrics.borrow();
+            let metrics = metrics.borrow();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            (index(m.last_applied), index(m.snapshot), index(m.purged))
+            (index(metrics.last_applied), index(metrics.snapshot), index(metrics.purged))
         };
+
         // Purge what the last snapshot covers. If that is done already and the log is still too large, make a new
         // snapshot.
-        let done = if purged < snapshot {
+        let outcome = if purged < snapshot {
             raft.trigger().purge_log(snapshot).await
         } else if snapshot < applied {
             raft.trigger().snapshot().await
         } else {
             Ok(())
         };
-        if done.is_err() {
+        if outcome.is_err() {
             return;
         }
     }

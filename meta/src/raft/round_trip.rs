@@ -26,27 +26,34 @@ const WARNING_STEP_MS: u64 = 10;
 
 /// Measures the round-trip time periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let (mut last, mut warned_ms) = (None, 0);
+    let mut previous = None;
+    let mut warned_ms = 0;
     loop {
         sleep(MEASURE_INTERVAL).await;
+
         // Do not keep the node alive while waiting for replies.
-        let (channels, others, raft) = match node.upgrade() {
-            Some(node) if !node.is_stopping() => {
-                (node.channels().clone(), node.peers(), node.config().raft)
-            }
-            _ => return,
-        };
+        let Some(running) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
+        let channels = running.channels().clone();
+        let others = running.peers();
+        let raft = running.config().raft;
+        drop(running);
+
         let pings = others
             .into_iter()
             .map(|(endpoint, from)| measure_round_trip(&channels, endpoint, from));
         let farthest = join_all(pings).await.into_iter().flatten().max();
+
         let Some(node) = node.upgrade() else { return };
-        let now = farthest.as_ref().map(|(time, _)| *time);
+        let current = farthest.as_ref().map(|(time, _)| *time);
         // Use the minimum of two rounds, because one may have hit a load spike.
-        let steady = last.zip(now).map(|(last, now): (Duration, Duration)| last.min(now));
-        last = now;
+        let steady = previous
+            .zip(current)
+            .map(|(previous, current): (Duration, Duration)| previous.min(current));
+        previous = current;
         node.set_distance(steady);
-        let Some((time, (_, endpoint))) = steady.zip(farthest) else { continue };
+
+        let Some(time) = steady else { continue };
+        let Some((_, endpoint)) = farthest else { continue };
         let ms = time.as_millis() as u64;
         match advice(ms, &raft) {
             Some(advice) if ms / WARNING_STEP_MS > warned_ms / WARNING_STEP_MS => {
@@ -85,6 +92,7 @@ async fn measure_round_trip(
         if !answered {
             break;
         }
+
         let time = started_at.elapsed();
         fastest = Some(fastest.map_or(time, |fastest: Duration| fastest.min(time)));
     }

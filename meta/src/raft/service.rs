@@ -61,15 +61,19 @@ impl Raft for Service {
             let text = format!("format level {} is not known here", request.level);
             return Err(Status::failed_precondition(text));
         }
-        let dir_uuid = request.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
+
+        let dir_uuid = request.from.as_ref().map(|from| from.dir_uuid.clone()).unwrap_or_default();
         let append = codec::decode_append(request, sender)?;
         self.node.check_entries(&append)?;
+
         let committed = append.leader_commit;
         let reply = member
             .raft
             .append_entries(append)
             .await
             .map_err(|e| Status::unavailable(e.to_string()))?;
+
+        // A deposed leader's message does not count as contact with a leader.
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.node.record_leader_message(&dir_uuid, committed);
         }
@@ -83,8 +87,9 @@ impl Raft for Service {
         let request = request.into_inner();
         let member = self.node.check_caller(request.from.as_ref())?;
         let vote = codec::decode_vote_request(&request, sender(request.from.as_ref())?)?;
+
         let reply = match self.node.vote_rejection(&vote) {
-            Some(refused) => refused,
+            Some(rejection) => rejection,
             None => member.raft.vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?,
         };
         Ok(Response::new(codec::vote_reply(&reply)))
@@ -101,9 +106,11 @@ impl Raft for Service {
         if !vote.committed || vote.leader_id.node_id != sender(head.from.as_ref())? {
             return Err(Malformed("snapshot.vote").into());
         }
+
         let meta =
             codec::decode_snapshot_meta(head.meta.as_ref().ok_or(Malformed("snapshot.meta"))?)?;
         self.node.check_snapshot(vote.leader_id, meta.last_log_id)?;
+
         let image = receive(&mut chunks).await?;
         let snapshot = Snapshot { meta, snapshot: Box::new(image) };
         let reply = member.raft.install_full_snapshot(vote, snapshot).await;
@@ -129,6 +136,7 @@ impl Raft for Service {
         self.node.check_caller(request.from.as_ref())?;
         let proposal: Proposal =
             rmp_serde::from_slice(&request.command).map_err(|_| Malformed("forward.command"))?;
+
         let reply = match self.node.propose_one(proposal, Instant::now() + REQUEST_TIMEOUT).await {
             Ok(Committed { reply, index }) => pb::ForwardReply {
                 status: wire::ok(),
@@ -185,9 +193,9 @@ impl Raft for Service {
         let request = request.into_inner();
         self.node.check_caller(request.from.as_ref())?;
 
-        let asked = request.tablets.iter().copied().map(TabletId).collect();
+        let requested_tablets = request.tablets.iter().copied().map(TabletId).collect();
         let limit = if request.lists_all { usize::MAX } else { 1 };
-        let reached = self.node.probe_tablets(&asked, limit).await;
+        let reached = self.node.probe_tablets(&requested_tablets, limit).await;
         let tablets: Vec<u32> = reached.into_iter().map(|tablet| tablet.0).collect();
         Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets }))
     }
@@ -209,12 +217,13 @@ impl Raft for Service {
         let request = request.into_inner();
         self.node.check_caller(request.from.as_ref())?;
         let received = request.held.ok_or(Malformed("hold.held"))?;
-        let known = self
+
+        let newest = self
             .node
             .merge_hold(received.into())
             .await
             .map_err(|e| Status::internal(e.to_string()))?;
-        Ok(Response::new(pb::HoldReply { held: Some(known.into()) }))
+        Ok(Response::new(pb::HoldReply { held: Some(newest.into()) }))
     }
 
     async fn digest(
@@ -224,6 +233,7 @@ impl Raft for Service {
         self.node.check_caller(request.get_ref().from.as_ref())?;
         let index = request.get_ref().index;
         self.wait_until_applied(index).await;
+
         let sum = self.node.store().digest_at(index).filter(|_| !self.node.has_state_mismatch());
         let reply = pb::DigestReply { known: sum.is_some(), sum: sum.unwrap_or_default() };
         Ok(Response::new(reply))
@@ -235,11 +245,13 @@ impl Raft for Service {
     ) -> Result<Response<BoxStream<pb::SnapshotChunk>>, Status> {
         self.node.check_caller(request.get_ref().from.as_ref())?;
         self.wait_until_applied(request.get_ref().index).await;
+
         let node = self.node.clone();
         let captured = tokio::task::spawn_blocking(move || node.capture_state()).await;
         let (meta, image) = captured
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::internal(e.to_string()))?;
+
         let head =
             pb::SnapshotChunk { meta: Some(codec::snapshot_meta(&meta)), ..Default::default() };
         let chunks = std::iter::once(head).chain(chunks(image.bytes)).map(Ok);
@@ -252,12 +264,12 @@ impl Service {
     async fn wait_until_applied(&self, index: u64) {
         let mut applied = self.node.store().watch();
         // In either case the caller checks the applied index next.
-        let _ = timeout(APPLY_WAIT_TIMEOUT, applied.wait_for(|at| *at >= index)).await;
+        let _ = timeout(APPLY_WAIT_TIMEOUT, applied.wait_for(|applied| *applied >= index)).await;
     }
 }
 
 fn sender(from: Option<&pb::Identity>) -> Result<u64, Malformed> {
-    from.map(|f| f.node).ok_or(Malformed("from"))
+    from.map(|from| from.node).ok_or(Malformed("from"))
 }
 
 /// Receives and verifies the chunks after the header, and decodes the state. Decoding here keeps an invalid snapshot
@@ -273,6 +285,7 @@ pub(super) async fn receive(chunks: &mut Streaming<pb::SnapshotChunk>) -> Result
         }
         bytes.extend_from_slice(&chunk.data);
     }
+
     let bytes: Bytes = bytes.freeze();
     let decoded = tokio::task::spawn_blocking(move || {
         let mut image = Image::from(bytes);

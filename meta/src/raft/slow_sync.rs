@@ -7,8 +7,8 @@
 //!
 //! **Invariants**
 //! * A member does not stand for election during a slow append, or right after it.
-//! * During a slow append, the leader sends empty `AppendEntries` requests itself. They carry no log position, so they only
-//!   reset the followers' election timers.
+//! * During a slow append, the leader sends empty `AppendEntries` requests itself. They carry no log position, so they
+//!   only reset the followers' election timers.
 //! * The leader stops doing so if its disk hangs, or if the followers' disks are fast. They then elect a better leader.
 
 use std::sync::Weak;
@@ -34,7 +34,9 @@ pub(super) async fn run(
 ) {
     let mut followers_are_faster = false;
     while is_appending.wait_for(|is_appending| *is_appending).await.is_ok() {
-        let (started, mut slow_entry) = (Instant::now(), None);
+        // An append is slow if it outlasts a heartbeat interval.
+        let started = Instant::now();
+        let mut slow_entry = None;
         while timeout(interval, is_appending.changed()).await.is_err() {
             let Some(node) = node.upgrade() else { return };
             slow_entry = node.log().bounds().last;
@@ -43,8 +45,10 @@ pub(super) async fn run(
                 tokio::spawn(async move { timeout(interval, node.send_heartbeats()).await });
             }
         }
+
         let Some(entry) = slow_entry else { continue };
         let Some(node) = node.upgrade() else { return };
+
         // The leader sends an entry after its own sync, so a prompt commit shows that the followers sync quickly.
         let mut applied = node.store().watch();
         let committed = timeout(interval, applied.wait_for(|applied| *applied >= entry.index));
@@ -56,10 +60,11 @@ impl RaftNode {
     /// Sends an empty `AppendEntries` request to every other member, if this nameserver is the leader.
     async fn send_heartbeats(&self) -> Option<()> {
         let member = self.member()?;
-        let vote = self
-            .log()
-            .vote()
-            .filter(|vote| vote.committed && vote.leader_id.node_id == member.id)?;
+        let vote = self.log().vote()?;
+        if !vote.committed || vote.leader_id.node_id != member.id {
+            return None;
+        }
+
         let heartbeat = &AppendEntriesRequest {
             vote,
             prev_log_id: None,
@@ -67,6 +72,7 @@ impl RaftNode {
             leader_commit: None,
         };
         let level = self.store().read(|state| state.level);
+
         let membership = member.raft.metrics().borrow().membership_config.clone();
         let others = membership.nodes().filter(|(id, _)| **id != member.id);
         join_all(others.map(|(id, peer)| async move {

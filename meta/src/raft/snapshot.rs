@@ -74,8 +74,8 @@ impl Snapshots {
         dir: &Path,
     ) -> Result<(Self, Option<(SnapshotMeta, Image)>), StartError> {
         let path = dir.join(FILE);
-        let found = match read(&path) {
-            Ok(found) => Some(found),
+        let snapshot = match read(&path) {
+            Ok(snapshot) => Some(snapshot),
             Err(ReadError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 None
             }
@@ -84,15 +84,17 @@ impl Snapshots {
                 return Err(StartError::Newer { path, found, known: FORMAT });
             }
             Err(error) => {
-                let diverged = move_aside(&disk, &path)?;
-                tracing::warn!(%error, aside = %diverged.display(), "the snapshot was moved aside");
+                let moved_to = move_aside(&disk, &path)?;
+                tracing::warn!(%error, aside = %moved_to.display(), "the snapshot was moved aside");
                 None
             }
         };
-        let current = found.as_ref().map(|(meta, _)| meta.clone());
+
+        let current = snapshot.as_ref().map(|(meta, _)| meta.clone());
         let covered = watch::Sender::new(current.as_ref().and_then(|meta| meta.last_log_id));
-        let (path, current) = (Arc::new(path), Arc::new(Mutex::new(current)));
-        Ok((Self { disk, path, current, covered: Arc::new(covered) }, found))
+        let path = Arc::new(path);
+        let current = Arc::new(Mutex::new(current));
+        Ok((Self { disk, path, current, covered: Arc::new(covered) }, snapshot))
     }
 
     /// Subscribes to the last entry that the snapshot on disk covers.
@@ -111,11 +113,11 @@ impl Snapshots {
     /// Returns whether a corrupt snapshot was ever renamed in this directory.
     #[must_use]
     pub fn had_corrupt_snapshot(&self) -> bool {
-        let diverged = |path: PathBuf| {
-            path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("snapshot.bad"))
+        let is_moved_aside = |path: PathBuf| {
+            path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snapshot.bad"))
         };
         let files = fs::read_dir(self.path.parent().unwrap_or(&self.path));
-        files.is_ok_and(|files| files.into_iter().any(diverged))
+        files.is_ok_and(|files| files.into_iter().any(is_moved_aside))
     }
 
     /// Returns the metadata of the current snapshot.
@@ -130,18 +132,22 @@ impl Snapshots {
     /// Fails on a disk error, or if the content that is read back differs.
     pub fn store(&self, meta: &SnapshotMeta, image: &Image) -> std::io::Result<()> {
         let mut current = self.current.lock();
-        if current.as_ref().is_some_and(|c| c.last_log_id > meta.last_log_id) {
+        if current.as_ref().is_some_and(|current| current.last_log_id > meta.last_log_id) {
             return Ok(());
         }
+
         let bytes = encode(meta, &image.bytes);
         fs::replace(&self.disk, self.path.as_path(), &bytes)?;
         failpoint::pass(|| Some("raft.snapshot.replaced".into()));
-        let back = read(&self.path).map_err(std::io::Error::other)?;
-        if back.0 != *meta || back.1.bytes != image.bytes {
+
+        // Publishing the snapshot allows the log to be purged, so it is verified first.
+        let (stored_meta, stored_image) = read(&self.path).map_err(std::io::Error::other)?;
+        if stored_meta != *meta || stored_image.bytes != image.bytes {
             return Err(std::io::Error::other(
                 "the snapshot that was written is not what is read back",
             ));
         }
+
         *current = Some(meta.clone());
         self.covered.send_replace(meta.last_log_id);
         Ok(())
@@ -159,8 +165,8 @@ impl Snapshots {
     /// # Errors
     /// See [`ReadError`].
     pub fn load(&self, meta: &SnapshotMeta) -> Result<Image, ReadError> {
-        let (found, image) = read(&self.path)?;
-        if found == *meta {
+        let (stored_meta, image) = read(&self.path)?;
+        if stored_meta == *meta {
             Ok(image)
         } else {
             Err(ReadError::Replaced { path: self.path.to_path_buf() })
@@ -190,20 +196,23 @@ pub fn check_snapshot_format(dir: &Path) -> Result<(), StartError> {
 /// # Errors
 /// Fails if the rename or the directory sync fails.
 pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
-    let name = path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-    let diverged = (1..u32::MAX)
-        .map(|n| path.with_file_name(format!("{name}.bad-{n}")))
-        .find(|p| !fs::exists(p));
-    let diverged = diverged.unwrap_or_else(|| path.with_file_name(format!("{name}.bad")));
+    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let target = (1..u32::MAX)
+        .map(|number| path.with_file_name(format!("{name}.bad-{number}")))
+        .find(|candidate| !fs::exists(candidate));
+    let target = target.unwrap_or_else(|| path.with_file_name(format!("{name}.bad")));
+
     let dir = path.parent().unwrap_or(path);
-    let moved = disk.rename(path, &diverged).and_then(|()| disk.sync_dir(dir, SyncReason::Replace));
+    let moved = disk.rename(path, &target).and_then(|()| disk.sync_dir(dir, SyncReason::Replace));
     moved.map_err(StartError::io(path))?;
-    Ok(diverged)
+    Ok(target)
 }
 
+/// Encodes the content of a snapshot file.
 pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
     let meta = codec::snapshot_meta(meta).encode_to_vec();
     let mut out = BytesMut::with_capacity(HEADER_BYTES + meta.len() + body.len());
+
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
     out.put_u32_le(u32::try_from(meta.len()).unwrap_or(u32::MAX));
@@ -211,11 +220,13 @@ pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
     out.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(&meta), body));
     let crc = crc32c::crc32c(&out);
     out.put_u32_le(crc);
+
     out.put_slice(&meta);
     out.put_slice(body);
     out.freeze()
 }
 
+/// Reads and verifies a snapshot file.
 pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
     let corrupt = |what| ReadError::Corrupt { path: path.to_owned(), what };
     let bytes = fs::read(path).map_err(|source| ReadError::Io { path: path.to_owned(), source })?;
@@ -223,14 +234,18 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
     if bytes.len() < HEADER_BYTES || &bytes[..8] != MAGIC {
         return Err(corrupt("it does not begin like a snapshot"));
     }
+
+    // The format is checked before the checksums, so that a newer file is not reported as corrupt.
     let header = bytes.split_to(HEADER_BYTES);
     let mut fields = &header[8..];
-    let found = fields.get_u32_le();
-    if found > FORMAT {
-        return Err(ReadError::Newer { path: path.to_owned(), found });
+    let format = fields.get_u32_le();
+    if format > FORMAT {
+        return Err(ReadError::Newer { path: path.to_owned(), found: format });
     }
-    let (meta_len, body_len, crc) =
-        (fields.get_u32_le() as usize, fields.get_u64_le(), fields.get_u32_le());
+
+    let meta_len = fields.get_u32_le() as usize;
+    let body_len = fields.get_u64_le();
+    let crc = fields.get_u32_le();
     if fields.get_u32_le() != crc32c::crc32c(&header[..HEADER_BYTES - 4]) {
         return Err(corrupt("checksum of the header"));
     }
@@ -239,6 +254,7 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
     {
         return Err(corrupt("length or checksum"));
     }
+
     let meta = pb::SnapshotMeta::decode(bytes.split_to(meta_len)).map_err(|_| corrupt("meta"))?;
     let meta = codec::decode_snapshot_meta(&meta).map_err(|_| corrupt("meta"))?;
     Ok((meta, Image::from(bytes)))

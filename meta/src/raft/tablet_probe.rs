@@ -53,7 +53,7 @@ impl RaftNode {
         tablets: &BTreeSet<TabletId>,
         lists_all: bool,
     ) -> FuturesUnordered<impl Future<Output = Option<(String, pb::ReachReply)>>> {
-        let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
+        let tablets: Vec<u32> = tablets.iter().map(|tablet| tablet.0).collect();
         let send_request = |(endpoint, from): (String, pb::Identity)| {
             let mut request = Request::new(pb::ReachRequest {
                 from: Some(from),
@@ -78,12 +78,12 @@ impl RaftNode {
         tablets: &BTreeSet<TabletId>,
         limit: usize,
     ) -> BTreeSet<TabletId> {
-        let known: Vec<(TabletId, String, Incarnation)> = self.store().read(|state| {
-            let known = tablets.iter().filter_map(|id| Some((*id, state.tablets.get(id)?)));
-            known.map(|(id, tablet)| (id, tablet.endpoint.clone(), tablet.incarnation)).collect()
+        let targets: Vec<(TabletId, String, Incarnation)> = self.store().read(|state| {
+            let targets = tablets.iter().filter_map(|id| Some((*id, state.tablets.get(id)?)));
+            targets.map(|(id, tablet)| (id, tablet.endpoint.clone(), tablet.incarnation)).collect()
         });
 
-        let probes = known.into_iter().map(|(id, endpoint, incarnation)| async move {
+        let probes = targets.into_iter().map(|(id, endpoint, incarnation)| async move {
             let timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
             let result = tokio::time::timeout(timeout, probe(&endpoint, incarnation)).await;
             (result == Ok(ProbeResult::Alive)).then_some(id)

@@ -74,6 +74,7 @@ impl RaftNode {
         self.hand_over(to).await
     }
 
+    /// Chooses a successor among `members`, lets it catch up, and asks it to stand for election.
     pub(super) async fn hand_over_among(
         &self,
         members: &[MemberStatus],
@@ -84,7 +85,7 @@ impl RaftNode {
         let member = self.member().ok_or(Code::NotLeader)?;
         let Some((endpoint, identity)) = self.find_successor(members, to).await else {
             return Err(rejected(match to {
-                Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
+                Some(to) if members.iter().any(|member| member.leader && member.endpoint == to) => {
                     format!("{to} leads already")
                 }
                 Some(to) => format!("{to} cannot lead: it does not vote, or does not answer"),
@@ -92,28 +93,34 @@ impl RaftNode {
             }));
         };
 
+        // Voters would reject a successor with a shorter log.
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
         let caught_up = timeout(catch_up_timeout, self.replicate_entire_log(identity.to)).await;
         let Ok(Some(proposal_pause)) = caught_up else {
             return Err(rejected(format!("{endpoint} has not received the last entries in time")));
         };
 
+        // The others vote only once this leader's lease has expired.
         let heartbeat_pause = HeartbeatPause::new(&member.raft);
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
             let reason = format!("{} handed over because {reason}", self.endpoint());
             client.lead(pb::LeadRequest { from: Some(identity), reason }).await
         };
-        // If any successor will do, the request is canceled once there is one, so that the candidate does not depose it.
+
+        // If any successor will do, the request is canceled once there is one, so that the candidate does not depose
+        // it.
         let mut leadership = self.leadership();
-        let succeeded = leadership.wait_for(|l| !l.here && l.leader.is_some());
-        let took = tokio::select! {
-            took = timeout(self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT), request) => took,
+        let succeeded = leadership.wait_for(|current| !current.here && current.leader.is_some());
+        let transfer_timeout = self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT);
+        let outcome = tokio::select! {
+            outcome = timeout(transfer_timeout, request) => outcome,
             Ok(_) = succeeded, if to.is_none() => return Ok(()),
             never = self.resume_after_step_down(proposal_pause) => match never {},
         };
         drop(heartbeat_pause);
-        match took {
+
+        match outcome {
             Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
             Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
             _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
@@ -127,7 +134,8 @@ impl RaftNode {
         members: &[MemberStatus],
         to: Option<&str>,
     ) -> Option<(String, pb::Identity)> {
-        let is_eligible = |id: u64| members.iter().any(|m| m.id == id && may_succeed(m, to));
+        let is_eligible =
+            |id: u64| members.iter().any(|member| member.id == id && may_succeed(member, to));
         let mut probes = FuturesUnordered::new();
         for (endpoint, identity) in self.peers() {
             if is_eligible(identity.to) {
@@ -171,7 +179,8 @@ impl RaftNode {
         let applied = *self.store().watch().borrow();
         let has_entire_log = |metrics: &Metrics| {
             let log_end = metrics.last_log_index.unwrap_or(0).max(applied);
-            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&successor)?);
+            let matched =
+                metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
             matched.is_some_and(|matched| matched.index >= log_end)
         };
         member.raft.metrics().wait_for(has_entire_log).await.ok()?;
@@ -208,10 +217,11 @@ impl RaftNode {
             if member.raft.trigger().elect().await.is_err() {
                 return false;
             }
+
             // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
             let is_slow = started.elapsed() > scale(SLOW_RETRY_AFTER);
             let delay = scale(if is_slow { SLOW_RETRY_DELAY } else { RETRY_DELAY });
-            if let Ok(Ok(_)) = timeout(delay, leadership.wait_for(|l| l.here)).await {
+            if let Ok(Ok(_)) = timeout(delay, leadership.wait_for(|current| current.here)).await {
                 return true;
             }
         }

@@ -248,10 +248,13 @@ fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {
         true => Ok(()),
         false => Err(CodecError::UnknownLevel(level)),
     };
+
+    // The level is checked first, because the state of an unknown level may not decode.
     if let [LEVEL_PAIR_MARKER, rest @ ..] = bytes {
         bytes = rest;
         check(rmp_serde::from_read(&mut bytes)?)?;
     }
+
     let state: State = rmp_serde::from_slice(bytes)?;
     check(state.level)?;
     Ok(state)

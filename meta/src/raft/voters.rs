@@ -48,7 +48,7 @@ pub struct MemberStatus {
 
 impl MemberStatus {
     pub(super) fn has_caught_up(&self) -> bool {
-        self.responsive && self.lag.is_some_and(|behind| behind <= MAX_CAUGHT_UP_LAG)
+        self.responsive && self.lag.is_some_and(|lag| lag <= MAX_CAUGHT_UP_LAG)
     }
 }
 
@@ -106,13 +106,14 @@ fn learner<'a>(
     members: &'a [MemberStatus],
     endpoint: &str,
 ) -> Result<&'a MemberStatus, ChangeError> {
-    let at = || members.iter().filter(|m| m.endpoint == endpoint);
-    let Some(learner) = at().find(|m| !m.voter) else {
-        return Err(match at().next() {
+    let at_endpoint = || members.iter().filter(|member| member.endpoint == endpoint);
+    let Some(learner) = at_endpoint().find(|member| !member.voter) else {
+        return Err(match at_endpoint().next() {
             Some(_) => ChangeError::AlreadyVoter(endpoint.to_owned()),
             None => ChangeError::UnknownLearner(endpoint.to_owned()),
         });
     };
+
     match learner.lag {
         _ if learner.has_caught_up() => Ok(learner),
         _ if !learner.responsive => Err(ChangeError::Unreachable(endpoint.to_owned())),
@@ -124,11 +125,12 @@ fn learner<'a>(
 /// Resolves an address or node ID given by an operator. If a responsive member has taken over the address of an
 /// unresponsive one, the unresponsive one is selected.
 fn resolve_members(members: &[MemberStatus], name: &str) -> BTreeSet<u64> {
-    let named = members.iter().filter(|m| m.endpoint == name || m.id.to_string() == name);
-    let (responsive, gone): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
-        named.partition(|m| m.responsive);
-    let meant = if gone.is_empty() { responsive } else { gone };
-    meant.into_iter().map(|m| m.id).collect()
+    let matches =
+        members.iter().filter(|member| member.endpoint == name || member.id.to_string() == name);
+    let (responsive, unresponsive): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
+        matches.partition(|member| member.responsive);
+    let selected = if unresponsive.is_empty() { responsive } else { unresponsive };
+    selected.into_iter().map(|member| member.id).collect()
 }
 
 /// Validates a change and returns the resulting voters.
@@ -136,21 +138,26 @@ pub(super) fn voters_after(
     members: &[MemberStatus],
     change: &MembershipChange,
 ) -> Result<BTreeSet<u64>, ChangeError> {
-    let mut voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
+    let mut voters: BTreeSet<u64> =
+        members.iter().filter(|member| member.voter).map(|member| member.id).collect();
     match change {
         MembershipChange::Promote(new) | MembershipChange::Replace { new, .. } => {
             voters.insert(learner(members, new)?.id);
         }
         MembershipChange::Remove(_) => {}
     }
+
     if let Some(old) = change.removes() {
-        let gone = resolve_members(members, old);
-        if gone.is_empty() {
+        let removed = resolve_members(members, old);
+        if removed.is_empty() {
             return Err(ChangeError::UnknownMember(old.to_owned()));
         }
-        voters.retain(|id| !gone.contains(id));
+        voters.retain(|id| !removed.contains(id));
     }
-    let reachable = members.iter().filter(|m| m.responsive && voters.contains(&m.id)).count();
+
+    // A group without a responsive majority could not even undo the change.
+    let reachable =
+        members.iter().filter(|member| member.responsive && voters.contains(&member.id)).count();
     if reachable * 2 <= voters.len() {
         return Err(ChangeError::NoQuorum { voters: voters.len(), reachable });
     }
@@ -160,13 +167,17 @@ pub(super) fn voters_after(
 /// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
 /// such a pair.
 pub(super) fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u64>> {
-    let returned = members.iter().filter(|m| !m.voter && m.has_caught_up()).find_map(|new| {
-        let old =
-            members.iter().find(|m| m.voter && !m.responsive && m.endpoint == new.endpoint)?;
-        Some((old.id, new.id))
-    });
-    let (old, new) = returned?;
-    let voters = members.iter().filter(|m| m.voter && m.id != old).map(|m| m.id);
+    let replacement =
+        members.iter().filter(|member| !member.voter && member.has_caught_up()).find_map(|new| {
+            let old = members.iter().find(|member| {
+                member.voter && !member.responsive && member.endpoint == new.endpoint
+            })?;
+            Some((old.id, new.id))
+        });
+    let (old, new) = replacement?;
+
+    let voters =
+        members.iter().filter(|member| member.voter && member.id != old).map(|member| member.id);
     Some(voters.chain([new]).collect())
 }
 
@@ -174,14 +185,17 @@ pub(super) fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u
 /// empty directory.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let Some(mut leadership) = node.upgrade().map(|node| node.leadership()) else { return };
-    while leadership.wait_for(|l| l.here).await.is_ok() {
+    while leadership.wait_for(|current| current.here).await.is_ok() {
         sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
+
         let voters = match node.unfinished_change() {
             Some(voters) => Some(voters),
             None => voters_after_rejoin(&node.member_statuses()),
         };
-        let Some((voters, _alone)) = voters.zip(node.admission.begin()) else { continue };
+        let Some(_change) = node.admission.begin() else { continue };
+        let Some(voters) = voters else { continue };
+
         match node.set_voters(voters.clone()).await {
             Ok(()) => tracing::info!(?voters, "the voting nameservers have changed"),
             Err(refusal) => tracing::warn!(%refusal, "failed to change the voters; will retry"),
@@ -192,21 +206,26 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 impl RaftNode {
     /// Returns the status of all members. The result is accurate only on the leader.
     pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
-        let Some(me) = self.member() else { return Vec::new() };
-        let metrics = me.raft.metrics().borrow().clone();
+        let Some(local) = self.member() else { return Vec::new() };
+        let metrics = local.raft.metrics().borrow().clone();
         let last = metrics.last_log_index.unwrap_or(0);
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
+
         let member = |(id, peer): (&u64, &Peer)| {
-            let own = *id == me.id;
-            let matched = metrics.replication.as_ref().and_then(|all| *all.get(id)?);
+            let is_local = *id == local.id;
+            let matched = metrics.replication.as_ref().and_then(|progress| *progress.get(id)?);
             MemberStatus {
                 id: *id,
                 endpoint: self.addresses().endpoint_of(peer),
                 voter: voters.contains(id),
                 leader: metrics.current_leader == Some(*id),
-                responsive: own || self.is_responsive(*id),
-                lag: if own { Some(0) } else { matched.map(|at| last.saturating_sub(at.index)) },
+                responsive: is_local || self.is_responsive(*id),
+                lag: if is_local {
+                    Some(0)
+                } else {
+                    matched.map(|log_id| last.saturating_sub(log_id.index))
+                },
             }
         };
         membership.nodes().map(member).collect()
@@ -217,12 +236,15 @@ impl RaftNode {
     pub async fn committed_members(&self) -> Result<Vec<MemberStatus>, NotLeading> {
         self.linearizable().await?;
         let members = self.member_statuses();
-        let membership_index = self.member().and_then(|me| {
-            let metrics = me.raft.metrics();
+        let membership_index = self.member().and_then(|local| {
+            let metrics = local.raft.metrics();
             metrics.borrow().membership_config.log_id().map(|id| id.index)
         });
+
         let mut applied = self.store().watch();
-        match timeout(REQUEST_TIMEOUT, applied.wait_for(|at| Some(*at) >= membership_index)).await {
+        match timeout(REQUEST_TIMEOUT, applied.wait_for(|index| Some(*index) >= membership_index))
+            .await
+        {
             Ok(Ok(_)) => Ok(members),
             _ => Err(NotLeading { hint: None }),
         }
@@ -230,8 +252,8 @@ impl RaftNode {
 
     /// Returns the target voters of a joint configuration that an earlier leader left unfinished.
     fn unfinished_change(&self) -> Option<BTreeSet<u64>> {
-        self.with_membership(|m| {
-            let steps = m.get_joint_config();
+        self.with_membership(|membership| {
+            let steps = membership.get_joint_config();
             steps.last().filter(|_| steps.len() > 1).cloned()
         })
         .flatten()
@@ -243,10 +265,13 @@ impl RaftNode {
         let started_at = Instant::now();
         loop {
             let members = self.member_statuses();
-            let is_silent = |m: &MemberStatus| m.voter && !(m.responsive && m.lag.is_some());
-            let late =
+            let is_silent = |member: &MemberStatus| {
+                member.voter && !(member.responsive && member.lag.is_some())
+            };
+
+            let has_timed_out =
                 started_at.elapsed() >= self.channels().scale_timeout(VOTER_RESPONSE_TIMEOUT);
-            if late || !members.iter().any(is_silent) {
+            if has_timed_out || !members.iter().any(is_silent) {
                 return members;
             }
             sleep(VOTER_POLL_INTERVAL).await;
@@ -261,26 +286,32 @@ impl RaftNode {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
         let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
-        let leads = members.iter().find(|m| m.leader).ok_or(Code::NotLeader)?;
-        let gone = change.removes().map(|old| resolve_members(&members, old)).unwrap_or_default();
-        if gone.contains(&leads.id) {
+
+        let leader = members.iter().find(|member| member.leader).ok_or(Code::NotLeader)?;
+        let removed =
+            change.removes().map(|old| resolve_members(&members, old)).unwrap_or_default();
+        if removed.contains(&leader.id) {
             // The next leader removes this one.
             self.hand_over_among(&members, None, "it was being removed").await?;
             return Err(Code::NotLeader.into());
         }
-        let Some(_alone) = self.admission.begin() else {
+
+        let Some(_change) = self.admission.begin() else {
             return Err(rejected(
                 "another change of the nameservers is in progress: try again".into(),
             ));
         };
         self.set_voters(voters).await?;
-        let learners = self.with_membership(|m| m.learner_ids().collect::<BTreeSet<u64>>());
-        let rest: BTreeSet<u64> =
-            gone.intersection(&learners.unwrap_or_default()).copied().collect();
-        if rest.is_empty() {
+
+        // Replacing the voters does not remove a member that was only a learner.
+        let learners =
+            self.with_membership(|membership| membership.learner_ids().collect::<BTreeSet<u64>>());
+        let removed_learners: BTreeSet<u64> =
+            removed.intersection(&learners.unwrap_or_default()).copied().collect();
+        if removed_learners.is_empty() {
             return Ok(());
         }
-        self.change(ChangeMembers::RemoveNodes(rest)).await
+        self.change(ChangeMembers::RemoveNodes(removed_learners)).await
     }
 
     async fn set_voters(&self, voters: BTreeSet<u64>) -> Result<(), Refusal> {

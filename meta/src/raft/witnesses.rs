@@ -8,8 +8,8 @@
 //! * A nameserver neither stands for election nor votes for a candidate while any witness knows of a committed entry
 //!   that the candidate lacks.
 //! * Until it hears from a leader, a restarted nameserver waits for the other nameservers and for one tablet. It waits
-//!   at most [`PEER_WAIT_TIMEOUT`], or [`TABLET_WAIT_TIMEOUT`] if some nameserver does not respond. During that time only the longest log can be
-//!   elected.
+//!   at most [`PEER_WAIT_TIMEOUT`], or [`TABLET_WAIT_TIMEOUT`] if some nameserver does not respond. During that time
+//!   only the longest log can be elected.
 //! * Reports from tablets count only until a leader is heard. After that the leader reports what is committed, so a
 //!   tablet from an earlier cluster cannot block an election.
 
@@ -95,14 +95,15 @@ impl WitnessEvidence {
         committed: Option<LogId>,
         last: Option<LogId>,
     ) {
-        let claim = self.members.entry(dir_uuid.to_owned()).or_default();
-        claim.committed = claim.committed.max(committed);
-        claim.last = last;
+        let report = self.members.entry(dir_uuid.to_owned()).or_default();
+        report.committed = report.committed.max(committed);
+        report.last = last;
     }
 
     /// Records which nameservers responded in the last round, and whether one of them reported a leader.
     pub(super) fn record_round(&mut self, directories: BTreeSet<String>, leader_reported: bool) {
-        (self.responding, self.leader_reported) = (directories, leader_reported);
+        self.responding = directories;
+        self.leader_reported = leader_reported;
     }
 
     /// Records that a tablet has received decisions up to this term and index. 0 means that it has received none, or
@@ -111,18 +112,20 @@ impl WitnessEvidence {
         if self.leader_seen || index == 0 {
             return;
         }
+
         let first = || TabletReport { term, index, endpoint: endpoint.to_owned() };
-        let known = self.tablets.get_or_insert_with(first);
-        known.term = known.term.max(term);
-        if index > known.index {
-            (known.index, known.endpoint) = (index, endpoint.to_owned());
+        let report = self.tablets.get_or_insert_with(first);
+        report.term = report.term.max(term);
+        if index > report.index {
+            report.index = index;
+            report.endpoint = endpoint.to_owned();
         }
     }
 
     /// Records a message from the leader with this directory, and its commit index.
     pub(super) fn record_leader(&mut self, dir_uuid: &str, committed: Option<LogId>) {
         self.leader_seen = true;
-        if self.members.get(dir_uuid).is_none_or(|claim| claim.committed < committed) {
+        if self.members.get(dir_uuid).is_none_or(|report| report.committed < committed) {
             self.members.entry(dir_uuid.to_owned()).or_default().committed = committed;
         }
     }
@@ -133,32 +136,49 @@ impl WitnessEvidence {
         last: Option<LogId>,
         context: &ElectionContext,
     ) -> Option<Objection> {
-        let committed = self.members.iter().filter_map(|(who, c)| Some((c.committed?, who)));
+        if let Some((index, witness)) = self.missing_entry(last) {
+            return Some(Objection::MissingEntry(index, witness.clone()));
+        }
+        if !self.leader_seen && self.is_too_early(last, context) {
+            return Some(Objection::TooEarly);
+        }
+        None
+    }
+
+    /// Returns the index and a witness of a committed entry that a log ending with `last` lacks.
+    fn missing_entry(&self, last: Option<LogId>) -> Option<(u64, &String)> {
+        let committed =
+            self.members.iter().filter_map(|(witness, report)| Some((report.committed?, witness)));
         let member = committed.max().filter(|(id, _)| Some(*id) > last);
-        let member = member.map(|(id, who)| (id.index, who));
+        let member = member.map(|(id, witness)| (id.index, witness));
+
         // A log that has all committed entries ends with at least the tablets' term and at least their index.
         let (term, index) = last.map_or((0, 0), |id| (id.leader_id.term, id.index));
         let tablets = self.tablets.as_ref().filter(|_| !self.leader_seen);
-        let tablets = tablets.filter(|known| known.term > term || known.index > index);
-        let tablet = tablets.map(|known| (known.index, &known.endpoint));
-        if let Some((index, who)) = member.max(tablet) {
-            return Some(Objection::MissingEntry(index, who.clone()));
-        }
-        if self.leader_seen {
-            return None;
-        }
+        let tablets = tablets.filter(|report| report.term > term || report.index > index);
+        let tablet = tablets.map(|report| (report.index, &report.endpoint));
+
+        member.max(tablet)
+    }
+
+    /// Returns whether a restarted nameserver must still wait before it helps to elect a log that ends with `last`.
+    fn is_too_early(&self, last: Option<LogId>, context: &ElectionContext) -> bool {
         let responds = |peer: &&Peer| self.responding.contains(&peer.dir_uuid);
         let all_responded = context.voters.iter().all(|peer| responds(&peer));
-        let longer = |peer: &Peer| self.members.get(&peer.dir_uuid).is_some_and(|c| c.last > last);
-        let too_early = ((!all_responded || self.leader_reported)
-            && context.uptime < PEER_WAIT_TIMEOUT)
-            || (context.has_tablets
-                && self.tablets.is_none()
-                && context.uptime
-                    < if all_responded { PEER_WAIT_TIMEOUT } else { TABLET_WAIT_TIMEOUT })
-            || (context.uptime < TABLET_WAIT_TIMEOUT
-                && context.voters.iter().filter(responds).any(longer));
-        too_early.then_some(Objection::TooEarly)
+        let awaits_peers =
+            (!all_responded || self.leader_reported) && context.uptime < PEER_WAIT_TIMEOUT;
+
+        // A silent nameserver may have entries of which only the tablets know, so they then get more time.
+        let tablet_timeout = if all_responded { PEER_WAIT_TIMEOUT } else { TABLET_WAIT_TIMEOUT };
+        let awaits_tablet =
+            context.has_tablets && self.tablets.is_none() && context.uptime < tablet_timeout;
+
+        let has_longer_log =
+            |peer: &Peer| self.members.get(&peer.dir_uuid).is_some_and(|report| report.last > last);
+        let yields_to_longer_log = context.uptime < TABLET_WAIT_TIMEOUT
+            && context.voters.iter().filter(responds).any(has_longer_log);
+
+        awaits_peers || awaits_tablet || yields_to_longer_log
     }
 }
 
@@ -202,18 +222,23 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             if is_leader {
                 node.witnesses().evidence.lock().leader_seen = true;
             }
+
             let objection = node.objection(node.log().bounds().last);
-            if objection.is_none() && !std::mem::replace(&mut term_seeded, true) {
+            if objection.is_none() && !term_seeded {
+                term_seeded = true;
                 node.seed_term_from_clock(member).await;
             }
 
             let term = node.log().vote().map_or(0, |vote| vote.leader_id.term);
             let has_timed_out = node.witnesses().timer.lock().tick(term, is_leader, Instant::now());
+
+            // The lock is held while elections are switched, so that a concurrent postponement is not undone.
             let postponed_until = node.witnesses().postponed_until.lock();
             let may_stand =
                 objection.is_none() && has_timed_out && *postponed_until <= Instant::now();
             member.raft.runtime_config().elect(may_stand);
             drop(postponed_until);
+
             node.report_objection(objection);
         }
         sleep(TICK_INTERVAL).await;
@@ -230,6 +255,7 @@ impl RaftNode {
     /// is elected (O20).
     pub fn record_tablet_witness(&self, term: u64, index: u64, endpoint: &str) {
         self.witnesses().evidence.lock().record_tablet(term, index, endpoint);
+
         let last = self.log().bounds().last.map_or(0, |id| id.index);
         if index > last && self.leadership().borrow().here {
             tracing::error!(
@@ -263,27 +289,32 @@ impl RaftNode {
     pub(super) fn has_live_leader(&self) -> bool {
         let leadership = self.leadership().borrow().clone();
         let silence = self.channels().scale_timeout(LEADER_SILENCE_TIMEOUT);
-        let received =
-            self.witnesses().last_leader_message.lock().is_some_and(|at| at.elapsed() < silence);
-        leadership.here || (leadership.leader.is_some() && received)
+        let is_recent = self
+            .witnesses()
+            .last_leader_message
+            .lock()
+            .is_some_and(|time| time.elapsed() < silence);
+        leadership.here || (leadership.leader.is_some() && is_recent)
     }
 
     /// Records the log positions that members reported in a discovery round.
     pub(super) fn record_member_replies(&self, answers: &PeerReplies, members: &[Peer]) {
-        let ours = |answer: &&pb::IntroduceReply| {
+        let is_from_member = |answer: &&pb::IntroduceReply| {
             let member = members.iter().any(|peer| peer.dir_uuid == answer.dir_uuid);
             member && answer.cluster == self.cluster()
         };
-        let answers: Vec<_> = answers.values().flatten().filter(ours).collect();
+        let answers: Vec<_> = answers.values().flatten().filter(is_from_member).collect();
+
         let mut evidence = self.witnesses().evidence.lock();
         for answer in &answers {
             let id = |id: &Option<pb::LogId>| id.as_ref().map(codec::decode_log_id);
             evidence.record_peer(&answer.dir_uuid, id(&answer.committed), id(&answer.last));
         }
-        let named = answers.iter().any(|answer| !answer.leader.is_empty());
+
+        let leader_reported = answers.iter().any(|answer| !answer.leader.is_empty());
         evidence.record_round(
             answers.into_iter().map(|answer| answer.dir_uuid.clone()).collect(),
-            named,
+            leader_reported,
         );
     }
 
@@ -294,8 +325,8 @@ impl RaftNode {
 
     /// Returns the voters other than this nameserver.
     fn other_voters(&self) -> Vec<Peer> {
-        let others = self.with_membership(|m| {
-            let voters = m.voter_ids().filter_map(|id| m.get_node(&id));
+        let others = self.with_membership(|membership| {
+            let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
             voters.filter(|peer| peer.dir_uuid != self.dir_uuid()).cloned().collect()
         });
         others.unwrap_or_default()
@@ -305,7 +336,9 @@ impl RaftNode {
         let context = ElectionContext {
             uptime: self.witnesses().started.elapsed(),
             voters: self.other_voters(),
-            has_tablets: self.store().read(|state| state.tablets.values().any(|t| t.healthy)),
+            has_tablets: self
+                .store()
+                .read(|state| state.tablets.values().any(|tablet| tablet.healthy)),
         };
         self.witnesses().evidence.lock().objection(last, &context)
     }
@@ -325,6 +358,7 @@ impl RaftNode {
         if self.witnesses().evidence.lock().leader_seen || !self.is_voter() {
             return;
         }
+
         let vote = Vote::new(wall_ms() / 1000, member.id);
         let voted = member.raft.vote(VoteRequest::new(vote, self.log().bounds().last)).await;
         if let Err(error) = voted {
@@ -337,23 +371,28 @@ impl RaftNode {
         // A leader that the other nameservers know will send the missing entries once it reaches this one.
         let has_leader = self.leadership().borrow().leader.is_some()
             || self.witnesses().evidence.lock().leader_reported;
-        let Some(Objection::MissingEntry(index, who)) = objection.filter(|_| !has_leader) else {
+        let Some(Objection::MissingEntry(index, witness)) = objection.filter(|_| !has_leader)
+        else {
             return self.end_waiting();
         };
+
         let others = self.other_voters();
-        let named = others.iter().find(|peer| peer.dir_uuid == who);
-        let is_tablet = named.is_none();
-        let who = named.map_or(who, |peer| self.addresses().endpoint_of(peer));
+        let witness_peer = others.iter().find(|peer| peer.dir_uuid == witness);
+        let is_tablet = witness_peer.is_none();
+        let witness = witness_peer.map_or(witness, |peer| self.addresses().endpoint_of(peer));
+
         let answering = self.witnesses().evidence.lock().responding.clone();
         let silent = others.iter().filter(|peer| !answering.contains(&peer.dir_uuid));
         let silent: Vec<String> = silent.map(|peer| self.addresses().endpoint_of(peer)).collect();
+
         let last = self.log().bounds().last.map_or(0, |id| id.index);
-        let mut text = missing_entry_message(last, index, &who, &silent);
+        let mut text = missing_entry_message(last, index, &witness, &silent);
         if is_tablet {
             text.push_str(&format!(
-                "; if the tablet {who} belongs to an earlier cluster, stop it and start the nameservers again"
+                "; if the tablet {witness} belongs to an earlier cluster, stop it and start the nameservers again"
             ));
         }
+
         if self.set_waiting(text.clone()) {
             tracing::error!(endpoint = self.endpoint(), "waits: {text}");
         }

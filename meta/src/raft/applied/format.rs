@@ -27,9 +27,10 @@ impl ObjectHashes {
             Some(new) => self.objects.insert(key.to_owned(), new),
             None => self.objects.remove(key),
         };
-        let hash = |object: Option<(u64, u16)>| object.map_or(0, |o| o.0);
+
+        let hash = |object: Option<(u64, u16)>| object.map_or(0, |(hash, _)| hash);
         self.sum = self.sum.wrapping_sub(hash(old)).wrapping_add(hash(new));
-        old.map_or(0, |o| o.1)
+        old.map_or(0, |(_, chunks)| chunks)
     }
 }
 
@@ -47,6 +48,7 @@ pub(super) fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> u16 {
     let mut chunks = value.chunks(CHUNK_BYTES);
     for chunk_index in 0..count {
         let chunk = chunks.next().unwrap_or_default();
+        // The first chunk begins with the number of chunks.
         let head: &[u8] = if chunk_index == 0 { &count.to_le_bytes() } else { &[] };
         batch.insert(chunk_key(key, chunk_index), [head, chunk].concat());
     }
@@ -56,12 +58,12 @@ pub(super) fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> u16 {
 /// Computes FNV-1a with a final mixing step. The sum of these hashes over all objects detects on-disk corruption of any
 /// of them.
 pub(in crate::raft) fn hash_of(key: &[u8], value: &[u8]) -> u64 {
-    let mut h = 0xcbf2_9ce4_8422_2325u64;
+    let mut hash = 0xcbf2_9ce4_8422_2325u64;
     for byte in key.iter().chain(&(key.len() as u64).to_le_bytes()).chain(value) {
-        h = (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     }
-    h = (h ^ (h >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    h ^ (h >> 29)
+    hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
+    hash ^ (hash >> 29)
 }
 
 pub(super) fn encode_meta(

@@ -39,32 +39,42 @@ pub fn open(
 ) -> Result<(OpenCopy, Option<Applied>), StartError> {
     let path = dir.join(DIR);
     remove_discarded_copies(dir, 1);
+
     if fs::exists(&path) {
-        let found = catch_unwind(AssertUnwindSafe(|| open_existing(&path)))
-            .unwrap_or(Err(CopyError::OpenPanicked))
-            .and_then(|(stored, applied)| match applied.as_ref().map(|a| fit(a.last)) {
-                Some(Fit::Foreign) => Err(CopyError::ForeignLog),
-                Some(Fit::Older) => {
-                    tracing::info!(
-                        "the copy of the applied state is older than the snapshot: rewriting it"
-                    );
-                    Ok((stored, None))
-                }
-                Some(Fit::Fits) | None => Ok((stored, applied)),
-            });
-        match found {
-            Ok(found) => return Ok(found),
+        match open_for_log(&path, fit) {
+            Ok(opened) => return Ok(opened),
             Err(reason) => {
                 remove_discarded_copies(dir, 0);
-                let diverged = move_aside(&Disk::real(), &path)?;
-                tracing::warn!(reason = reason.to_string(), aside = %diverged.display(), "rebuilding the applied state from snapshot and log");
+                let moved_to = move_aside(&Disk::real(), &path)?;
+                tracing::warn!(reason = reason.to_string(), aside = %moved_to.display(), "rebuilding the applied state from snapshot and log");
             }
         }
     }
+
     create(dir, &path)?;
     let db = sled_open(&path)
         .map_err(|e| StartError::io(&path)(std::io::Error::other(e.to_string())))?;
     Ok((OpenCopy { db, sums: ObjectHashes::default() }, None))
+}
+
+/// Opens an existing copy, and returns its content only if the log continues from it.
+fn open_for_log(
+    path: &Path,
+    fit: impl Fn(Option<LogId>) -> Fit,
+) -> Result<(OpenCopy, Option<Applied>), CopyError> {
+    let opened = catch_unwind(AssertUnwindSafe(|| open_existing(path)));
+    let (copy, applied) = opened.unwrap_or(Err(CopyError::OpenPanicked))?;
+
+    match applied.as_ref().map(|applied| fit(applied.last)) {
+        Some(Fit::Foreign) => Err(CopyError::ForeignLog),
+        Some(Fit::Older) => {
+            tracing::info!(
+                "the copy of the applied state is older than the snapshot: rewriting it"
+            );
+            Ok((copy, None))
+        }
+        Some(Fit::Fits) | None => Ok((copy, applied)),
+    }
 }
 
 /// Deletes renamed copies except the last `keep`, so that the cause can still be examined.
@@ -74,9 +84,11 @@ fn remove_discarded_copies(dir: &Path, keep: usize) {
         path.file_name()?.to_str()?.strip_prefix(&prefix)?.parse().ok()
     };
     let files = fs::read_dir(dir).unwrap_or_default();
-    let mut diverged: Vec<_> = files.into_iter().filter_map(|p| Some((number(&p)?, p))).collect();
-    diverged.sort();
-    for (_, old) in diverged.iter().rev().skip(keep) {
+    let mut copies: Vec<_> =
+        files.into_iter().filter_map(|path| Some((number(&path)?, path))).collect();
+    copies.sort();
+
+    for (_, old) in copies.iter().rev().skip(keep) {
         if let Err(error) = fs::remove_dir_all(old) {
             tracing::warn!(%error, path = %old.display(), "could not delete an old copy of the applied state");
         }
@@ -108,9 +120,11 @@ fn create(dir: &Path, path: &Path) -> Result<(), StartError> {
         if fs::exists(&temp_path) {
             fs::remove_dir_all(&temp_path)?;
         }
+
         let db = sled_open(&temp_path).map_err(|e| std::io::Error::other(e.to_string()))?;
         db.flush().map_err(|e| std::io::Error::other(e.to_string()))?;
         drop(db);
+
         sync_all(&temp_path)?;
         fs::rename(&temp_path, path)?;
         fs::sync_dir(dir)
@@ -129,12 +143,16 @@ fn sync_all(dir: &Path) -> std::io::Result<()> {
     fs::sync_dir(dir)
 }
 
+/// Opens an existing copy, loads its objects and verifies their hash.
 fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> {
     if let Ok(reason) = fs::read_to_string(path.join(FAILURE_MARKER_FILE)) {
         return Err(CopyError::Abandoned { reason });
     }
+
+    // A crash may have left unfinished files of sled behind.
     for file in fs::read_dir(path)? {
-        let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+        let name =
+            file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         if name.starts_with("snap.") && name.ends_with(".generating") {
             fs::remove_file(&file)?; // D3
         }
@@ -142,6 +160,7 @@ fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> 
     if fs::read_dir(path.join("blobs")).is_ok_and(|files| !files.is_empty()) {
         return Err(CopyError::HasBlobs); // D4
     }
+
     let db = sled_open(path)?;
     let Some(meta) = db.get(META)? else {
         return if db.is_empty() {
@@ -150,31 +169,36 @@ fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> 
             Err(CopyError::MissingMeta)
         };
     };
+
     let (last, membership, hash) = decode_meta(&meta)?;
     let mut applied = Applied { last, membership, ..Applied::default() };
     let mut sums = ObjectHashes::default();
+
+    // The chunks of an object are adjacent, and the first one begins with their number.
     let mut value = Vec::new();
     let mut chunks_left = 0u16;
     for item in db.scan_prefix(b"o") {
-        let (key, piece) = item?;
-        let split = key.len().checked_sub(2).ok_or(CopyError::TruncatedKey)?;
-        let mut piece: &[u8] = &piece;
+        let (key, chunk) = item?;
+        let key_end = key.len().checked_sub(2).ok_or(CopyError::TruncatedKey)?;
+        let mut chunk: &[u8] = &chunk;
         if chunks_left == 0 {
             value.clear();
             let count;
-            (count, piece) = piece.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
+            (count, chunk) = chunk.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
             chunks_left = u16::from_le_bytes([count[0], count[1]]);
         }
-        value.extend_from_slice(piece);
+
+        value.extend_from_slice(chunk);
         chunks_left = chunks_left.checked_sub(1).ok_or(CopyError::NoChunks)?;
         if chunks_left == 0 {
-            let key = &key[1..split];
+            let key = &key[1..key_end];
             sums.set(key, Some(&value));
             let key: Key = rmp_serde::from_slice(key)?;
             let object: Object = rmp_serde::from_slice(&value)?;
             applied.state.put(key, object)?;
         }
     }
+
     if chunks_left != 0 || sums.sum != hash {
         return Err(CopyError::HashMismatch);
     }

@@ -112,16 +112,19 @@ impl CopyWriter {
     pub(super) fn close_within(&self, timeout: Duration) {
         let Some(thread) = self.thread.lock().take() else { return };
         let deadline = Instant::now() + timeout;
-        let (done, wait) = std::sync::mpsc::channel();
+
+        // The queue may be full, and a blocking send would never return if the writer hangs.
+        let (done, closed) = std::sync::mpsc::channel();
         let mut close = Job::Close(done);
-        while let Err(TrySendError::Full(back)) = self.jobs.try_send(close) {
+        while let Err(TrySendError::Full(unsent)) = self.jobs.try_send(close) {
             if Instant::now() > deadline {
                 return self.health.fail("sled does not answer, and the nameserver stops");
             }
-            close = back;
+            close = unsent;
             std::thread::sleep(Duration::from_millis(5));
         }
-        match wait.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+
+        match closed.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Err(RecvTimeoutError::Timeout) => {
                 self.health.fail("sled does not answer, and the nameserver stops");
             }
@@ -141,8 +144,11 @@ pub fn start(
 ) -> Result<CopyWriter, StartError> {
     let (jobs, queue) = sync_channel(QUEUE_CAPACITY);
     let needs_rewrite = Arc::new(AtomicBool::new(fresh));
-    let (calling, failed) = (Mutex::default(), AtomicBool::new(false));
-    let health = Arc::new(Health { dir: dir.join(DIR), call_started: calling, failed });
+    let health = Arc::new(Health {
+        dir: dir.join(DIR),
+        call_started: Mutex::default(),
+        failed: AtomicBool::new(false),
+    });
     let mut writer = Writer {
         db: Some(stored.db),
         sums: stored.sums,
@@ -152,6 +158,7 @@ pub fn start(
         needs_rewrite: needs_rewrite.clone(),
         health: health.clone(),
     };
+
     let run = move || {
         // Only the next start reads the copy, so its writer yields the CPU to Raft and to requests.
         stela_common::priority::lower_current_thread();
@@ -191,25 +198,14 @@ impl Writer {
         let mut flush_at: Option<Instant> = None;
         loop {
             if self.needs_rewrite.load(Ordering::Acquire) {
-                // The queued deltas are older than the state that is about to be copied.
-                let mut closing = None;
-                while let Ok(job) = queue.try_recv() {
-                    if let Job::Close(done) = job {
-                        closing = Some(done);
-                        break;
-                    }
-                }
-                self.needs_rewrite.store(false, Ordering::Release);
-                self.pending = None;
-                let all = (self.full_state)();
-                self.attempt(|w| w.write_all(&all));
-                self.attempt(Self::flush);
+                let closing = self.rewrite(queue);
                 if let Some(done) = closing {
                     self.db = None;
                     let _ = done.send(());
                     return;
                 }
             }
+
             let wait = flush_at.map_or(IDLE_TIMEOUT, |flush_at| {
                 flush_at.saturating_duration_since(Instant::now())
             });
@@ -219,6 +215,7 @@ impl Writer {
                 self.attempt(Self::flush);
                 continue;
             }
+
             match queue.recv_timeout(wait) {
                 Ok(Job::Delta(delta)) => {
                     self.merge_delta(delta);
@@ -237,15 +234,36 @@ impl Writer {
         }
     }
 
+    /// Rewrites the copy from the full state. If a request to close was queued, returns the sender that confirms it.
+    fn rewrite(&mut self, queue: &Receiver<Job>) -> Option<std::sync::mpsc::Sender<()>> {
+        // The queued deltas are older than the state that is about to be copied.
+        let mut closing = None;
+        while let Ok(job) = queue.try_recv() {
+            if let Job::Close(done) = job {
+                closing = Some(done);
+                break;
+            }
+        }
+        self.needs_rewrite.store(false, Ordering::Release);
+        self.pending = None;
+
+        let applied = (self.full_state)();
+        self.attempt(|writer| writer.write_all(&applied));
+        self.attempt(Self::flush);
+        closing
+    }
+
     /// Runs a sled operation and catches errors and panics. After a failure, nothing more is written.
     fn attempt(&mut self, operation: impl FnOnce(&mut Self) -> Result<(), CopyError>) {
         if self.db.is_none() {
             return;
         }
+
         *self.health.call_started.lock() = Some(Instant::now());
-        let done = catch_unwind(AssertUnwindSafe(|| operation(self)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| operation(self)));
         *self.health.call_started.lock() = None;
-        if let Err(error) = done.unwrap_or(Err(CopyError::WritePanicked)) {
+
+        if let Err(error) = outcome.unwrap_or(Err(CopyError::WritePanicked)) {
             self.health.fail(&error.to_string());
         }
         if self.health.has_failed() {
@@ -258,6 +276,7 @@ impl Writer {
         if delta.last <= self.upto {
             return; // already included by a rewrite from a later state
         }
+
         self.upto = delta.last;
         let pending = self.pending.get_or_insert_default();
         pending.membership = delta.membership;
@@ -272,29 +291,35 @@ impl Writer {
         let Some(PendingChanges { membership, objects }) = self.pending.take() else {
             return Ok(());
         };
+
         let mut batch = sled::Batch::default();
         for (key, object) in objects {
             let key = rmp_serde::to_vec(&key)?;
             let value = object.as_ref().map(rmp_serde::to_vec_named).transpose();
             self.put(&mut batch, &key, value?.as_deref());
         }
+
         batch.insert(META, encode_meta(self.upto, &membership, self.sums.sum));
         self.apply(batch)
     }
 
-    fn write_all(&mut self, all: &Applied) -> Result<(), CopyError> {
+    fn write_all(&mut self, applied: &Applied) -> Result<(), CopyError> {
         let mut batch = sled::Batch::default();
-        let mut gone: HashSet<Vec<u8>> = self.sums.objects.keys().cloned().collect();
-        self.upto = all.last;
-        for key in all.state.keys() {
-            let Some(object) = all.state.get(&key) else { continue };
+        let mut obsolete_keys: HashSet<Vec<u8>> = self.sums.objects.keys().cloned().collect();
+        self.upto = applied.last;
+
+        for key in applied.state.keys() {
+            let Some(object) = applied.state.get(&key) else { continue };
             let key = rmp_serde::to_vec(&key)?;
             let value = rmp_serde::to_vec_named(&object)?;
             self.put(&mut batch, &key, Some(&value));
-            gone.remove(&key);
+            obsolete_keys.remove(&key);
         }
-        gone.iter().for_each(|key| self.put(&mut batch, key, None));
-        batch.insert(META, encode_meta(all.last, &all.membership, self.sums.sum));
+        for key in &obsolete_keys {
+            self.put(&mut batch, key, None);
+        }
+
+        batch.insert(META, encode_meta(applied.last, &applied.membership, self.sums.sum));
         self.apply(batch)
     }
 
@@ -317,10 +342,9 @@ impl Writer {
         let Some(db) = &self.db else { return Ok(()) };
         db.flush()?;
         failpoint::pass(|| Some("raft.copy.flushed".into()));
-        let synced = Disk::real()
-            .open(&self.health.dir.join("db"))
-            .and_then(|f| f.sync(SyncReason::Replace)); // D1
-        synced?;
+
+        // sled's flush does not sync the file (D1).
+        Disk::real().open(&self.health.dir.join("db"))?.sync(SyncReason::Replace)?;
         failpoint::pass(|| Some("raft.copy.synced".into()));
         Ok(())
     }

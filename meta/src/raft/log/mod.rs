@@ -38,7 +38,6 @@ use stela_common::failpoint;
 use stela_common::fs::Disk;
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_meta_state::command::Batch;
-use stela_proto::raft as pb;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use tokio::sync::watch;
 
@@ -122,59 +121,60 @@ impl LogStore {
         let (log, recovery) =
             Log::open(disk, dir, options, on_fatal).map_err(|e| StartError::Log(e.to_string()))?;
         let corrupt = |what: String| StartError::Corrupt { dir: dir.to_owned(), what };
+
         let mut tail = Tail::default();
-        if let Some(blob) = &recovery.checkpoint {
-            tail.restore(blob).map_err(|e| corrupt(e.to_string()))?;
+        if let Some(checkpoint) = &recovery.checkpoint {
+            tail.restore(checkpoint).map_err(|e| corrupt(e.to_string()))?;
         }
+
         // Corruption may have destroyed votes or entries, so it is always an error. The other members still have the
         // data.
-        if let Some(damage) = recovery.corruption.first() {
+        if let Some(corruption) = recovery.corruption.first() {
             return Err(corrupt(format!(
                 "its log is corrupt at byte {}, in {}: {}",
-                damage.at,
-                damage.path.display(),
-                damage.reason
+                corruption.at,
+                corruption.path.display(),
+                corruption.reason
             )));
         }
+
         let mut walk = log.walk(Position(0));
         loop {
-            let at = walk.position();
+            let position = walk.position();
             let Some(record) = walk.next() else { break };
-            tail.replay(&record, at).map_err(|e| corrupt(e.to_string()))?;
+            tail.replay(&record, position).map_err(|e| corrupt(e.to_string()))?;
         }
-        let follows = match (tail.entries.front(), tail.purged) {
-            (Some(first), Some(purged)) => first.id.index == purged.index + 1,
-            (Some(first), None) => first.id.index == 0,
-            (None, _) => true,
-        };
-        if !follows {
+        if !tail.follows_purge() {
             return Err(corrupt("its log lacks entries after the last purge".into()));
         }
+
         if let Some(committed) = tail.committed {
             // The hint may be ahead of the entries on this disk, so cap it at the last entry.
             tail.committed = Some(committed.min(tail.last().unwrap_or(committed)));
         }
         tail.written_commit = tail.committed;
         log.set_checkpoint(tail.checkpoint());
-        let batch = usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX);
+
+        // The process may have exited between installing a snapshot and purging the log.
         let ends_before = |snapshot: &LogId| !tail.is_pristine() && tail.last() < Some(*snapshot);
         let newer_snapshot = (*covered.borrow()).filter(ends_before);
-        let (tail, owed) = (Mutex::new(tail), Mutex::new(None));
-        let opened = Self {
+
+        let store = Self {
             inner: Arc::new(Inner {
                 log,
-                max_batch_bytes: batch,
-                tail,
+                max_batch_bytes: usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX),
+                tail: Mutex::new(tail),
                 covered,
-                pending_purge: owed,
+                pending_purge: Mutex::new(None),
                 is_appending: watch::Sender::new(false),
                 _keep: keep,
             }),
         };
+
         if let Some(snapshot) = newer_snapshot {
-            opened.write_purge(snapshot).map_err(StartError::io(dir))?;
+            store.write_purge(snapshot).map_err(StartError::io(dir))?;
         }
-        Ok(opened)
+        Ok(store)
     }
 
     /// Subscribes to whether openraft is waiting for an append to be synced.
@@ -216,19 +216,19 @@ impl LogStore {
     #[must_use]
     pub fn undo_purge(&self) -> bool {
         let mut tail = self.inner.tail.lock();
-        let taken_back = tail.undo_purge();
+        let was_undone = tail.undo_purge();
         self.inner.log.set_checkpoint(tail.checkpoint());
-        taken_back
+        was_undone
     }
 
     /// Returns the ID of the entry at `index`, if it is in the log.
     #[must_use]
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let tail = self.inner.tail.lock();
-        if let Some(purged) = tail.purged.filter(|p| p.index == index) {
+        if let Some(purged) = tail.purged.filter(|purged| purged.index == index) {
             return Some(purged);
         }
-        tail.position_of(index).map(|at| tail.entries[at].id)
+        tail.position_of(index).map(|slot_index| tail.entries[slot_index].id)
     }
 
     /// Returns the command batches of the entries from `first` to `last`, each with its index.
@@ -240,19 +240,20 @@ impl LogStore {
         first: u64,
         last: u64,
     ) -> Result<Vec<(u64, Arc<Batch>)>, ReadBatchesError> {
-        let found = self
+        let entries = self
             .entries(first, last + 1, usize::MAX)
             .map_err(|e| ReadBatchesError::Storage(Box::new(e)))?;
-        if found.len() as u64 != (last + 1).saturating_sub(first) {
+        if entries.len() as u64 != (last + 1).saturating_sub(first) {
             return Err(ReadBatchesError::Missing { first, last });
         }
+
         let batch = |entry: &Entry| match &entry.payload {
             openraft::EntryPayload::Normal(payload) => {
                 Some(payload.batch().map(|batch| (entry.log_id.index, batch)))
             }
             _ => None,
         };
-        Ok(found.iter().filter_map(batch).collect::<Result<_, _>>()?)
+        Ok(entries.iter().filter_map(batch).collect::<Result<_, _>>()?)
     }
 
     /// Returns the histogram of sync latencies.
@@ -294,7 +295,7 @@ impl LogStore {
         let end = self.inner.log.end();
         let mut synced = self.inner.log.watch_synced();
         synced
-            .wait_for(|at| *at >= end)
+            .wait_for(|position| *position >= end)
             .await
             .map(drop)
             .map_err(|_| io::Error::other("the log has stopped"))
@@ -310,11 +311,13 @@ impl LogStore {
         covered.wait_for(|snapshot| snapshot_covers(snapshot, &upto)).await.map_err(|_| {
             io::Error::other(format!("the snapshot up to entry {} was not stored", upto.index))
         })?;
+
         failpoint::pass(|| Some("raft.purge.covered".into()));
         self.write_purge(upto)?;
         failpoint::pass(|| Some("raft.purge.written".into()));
         self.synced().await?;
         failpoint::pass(|| Some("raft.purge.synced".into()));
+
         self.delete_purged_segments()?;
         failpoint::pass(|| Some("raft.purge.done".into()));
         *self.inner.pending_purge.lock() = None;
@@ -325,21 +328,22 @@ impl LogStore {
     fn write_purge(&self, upto: LogId) -> io::Result<()> {
         let body = codec::log_id(&upto).encode_to_vec();
         self.write(Kind::Purge, upto.index + 1, upto.leader_id.term, &body)?;
-        let blob = {
+        let checkpoint = {
             let mut tail = self.inner.tail.lock();
             tail.purge(upto);
             tail.checkpoint()
         };
-        self.inner.log.set_checkpoint(blob);
+        self.inner.log.set_checkpoint(checkpoint);
         Ok(())
     }
 
     /// Deletes the segments that contain only purged entries. The purge record must already be synced.
     fn delete_purged_segments(&self) -> io::Result<()> {
-        let keep = self.inner.tail.lock().entries.front().map(|s| s.at);
-        self.inner.log.purge(keep.unwrap_or_else(|| self.inner.log.end()))
+        let first_needed = self.inner.tail.lock().entries.front().map(|slot| slot.position);
+        self.inner.log.purge(first_needed.unwrap_or_else(|| self.inner.log.end()))
     }
 
+    /// Appends entries without waiting for a sync.
     fn append_entries(&self, entries: Vec<Entry>) -> io::Result<()> {
         let mut tail = self.inner.tail.lock();
         for entry in &entries {
@@ -347,18 +351,10 @@ impl LogStore {
                 payload.set_logged();
             }
         }
-        let note = (tail.committed != tail.written_commit).then(|| {
-            tail.written_commit = tail.committed;
-            pb::SnapshotMeta {
-                last: tail.committed.as_ref().map(codec::log_id),
-                ..Default::default()
-            }
-            .encode_to_vec()
-        });
-        let bodies: Vec<Vec<u8>> = entries.iter().map(codec::entry_bytes).collect();
-        let mut rest: VecDeque<(Entry, &[u8])> =
-            entries.into_iter().zip(bodies.iter().map(Vec::as_slice)).collect();
-        let note_body = note.as_deref().map(|n| [n]);
+
+        // A changed commit index is written together with the first batch.
+        let note = tail.take_commit_note();
+        let note_body = note.as_deref().map(|bytes| [bytes]);
         let mut note_record = note_body.as_ref().map(|body| NewRecord {
             kind: Kind::Note,
             partition: PARTITION,
@@ -367,54 +363,65 @@ impl LogStore {
             commit_lag: 0,
             body,
         });
+
+        let bodies: Vec<Vec<u8>> = entries.iter().map(codec::entry_bytes).collect();
+        let mut rest: VecDeque<(Entry, &[u8])> =
+            entries.into_iter().zip(bodies.iter().map(Vec::as_slice)).collect();
         while !rest.is_empty() {
-            // A batch must fit into a segment.
-            let mut size = 0;
-            let count = rest
-                .iter()
-                .take_while(|(_, b)| {
-                    size += b.len() + 64;
-                    size <= self.inner.max_batch_bytes
-                })
-                .count()
-                .max(1);
+            let count = self.next_batch_len(&rest);
             let batch: Vec<(Entry, [&[u8]; 1])> =
-                rest.drain(..count).map(|(e, b)| (e, [b])).collect();
+                rest.drain(..count).map(|(entry, body)| (entry, [body])).collect();
             let mut records: Vec<NewRecord<'_>> = batch
                 .iter()
-                .map(|(e, body)| NewRecord {
+                .map(|(entry, body)| NewRecord {
                     kind: Kind::Entry,
                     partition: PARTITION,
-                    offset: Offset(e.log_id.index + 1),
-                    epoch: Epoch(e.log_id.leader_id.term),
+                    offset: Offset(entry.log_id.index + 1),
+                    epoch: Epoch(entry.log_id.leader_id.term),
                     commit_lag: 0,
                     body,
                 })
                 .collect();
             records.extend(note_record.take());
+
             let appended = self.inner.log.append(&records).map_err(io::Error::other)?;
             drop(records);
-            for ((entry, [body]), at) in batch.into_iter().zip(appended.positions.iter()) {
-                tail.push(entry.log_id, *at, Some((entry, body.len())));
+            for ((entry, [body]), position) in batch.into_iter().zip(appended.positions.iter()) {
+                tail.push(entry.log_id, *position, Some((entry, body.len())));
             }
         }
         Ok(())
     }
 
-    fn entry_at(&self, tail: &Tail, at: usize) -> Result<Entry, StorageError> {
-        let slot = &tail.entries[at];
+    /// Returns how many of the encoded entries form the next batch, which must fit into a segment. It is at least 1.
+    fn next_batch_len(&self, entries: &VecDeque<(Entry, &[u8])>) -> usize {
+        let mut size = 0;
+        for (count, (_, body)) in entries.iter().enumerate() {
+            size += body.len() + 64;
+            if size > self.inner.max_batch_bytes {
+                return count.max(1);
+            }
+        }
+        entries.len()
+    }
+
+    /// Returns the entry in a slot of the index, from the cache or else from disk.
+    fn entry_at(&self, tail: &Tail, slot_index: usize) -> Result<Entry, StorageError> {
+        let slot = &tail.entries[slot_index];
         if let Some((entry, _)) = &slot.entry {
             return Ok(entry.clone());
         }
+
         let read_error = |e: String| {
             StorageError::from(StorageIOError::read_log_at_index(
                 slot.id.index,
                 &io::Error::other(e),
             ))
         };
-        let record = self.inner.log.read(slot.at).map_err(|e| read_error(e.to_string()))?;
+        let record = self.inner.log.read(slot.position).map_err(|e| read_error(e.to_string()))?;
         let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body()))
             .map_err(|e| read_error(e.to_string()))?;
+
         if entry.log_id != slot.id {
             return Err(read_error(format!(
                 "the log holds {} at the position of {}",
@@ -424,24 +431,26 @@ impl LogStore {
         Ok(entry)
     }
 
-    fn entries(&self, from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>, StorageError> {
+    /// Reads the entries in `from..to`, up to about `max_bytes`. The first one is returned whatever its size.
+    fn entries(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError> {
         let tail = self.inner.tail.lock();
         let from = from.max(tail.first());
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut size = 0;
+
         for index in from..to {
-            let Some(at) = tail.position_of(index) else { break };
-            let entry = self.entry_at(&tail, at)?;
+            let Some(slot_index) = tail.position_of(index) else { break };
+            let entry = self.entry_at(&tail, slot_index)?;
             size += match &entry.payload {
                 openraft::EntryPayload::Normal(payload) => payload.bytes().len() + 64,
                 _ => 256,
             };
-            if size > bytes && !found.is_empty() {
+            if size > max_bytes && !entries.is_empty() {
                 break;
             }
-            found.push(entry);
+            entries.push(entry);
         }
-        Ok(found)
+        Ok(entries)
     }
 }
 
@@ -476,8 +485,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let ends = self.bounds();
-        Ok(LogState { last_purged_log_id: ends.purged, last_log_id: ends.last })
+        let bounds = self.bounds();
+        Ok(LogState { last_purged_log_id: bounds.purged, last_log_id: bounds.last })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -486,14 +495,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let body = codec::vote(vote).encode_to_vec();
-        let blob = {
+        let checkpoint = {
             let mut tail = self.inner.tail.lock();
             tail.vote = Some(*vote);
             tail.checkpoint()
         };
+
         let write_error = |e: io::Error| StorageIOError::write_vote(&e);
         self.write(Kind::Vote, 0, vote.leader_id.term, &body).map_err(write_error)?;
-        self.inner.log.set_checkpoint(blob);
+        self.inner.log.set_checkpoint(checkpoint);
         self.synced().await.map_err(write_error)?;
         Ok(())
     }
@@ -523,6 +533,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
         self.append_entries(entries).map_err(|e| StorageIOError::write_logs(&e))?;
+
         // The core awaits the callback inline (O1), so another task would not make this faster.
         self.inner.is_appending.send_replace(true);
         let synced = self.synced().await;
@@ -550,6 +561,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             *purge_upto = Some(furthest);
             furthest
         };
+
         failpoint::pass(|| Some("raft.purge.owed".into()));
         if snapshot_covers(&self.inner.covered.borrow(), &purge_upto) {
             self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;

@@ -55,7 +55,7 @@ pub(super) struct Tail {
 /// The index slot of one entry.
 pub(super) struct Slot {
     pub(super) id: LogId,
-    pub(super) at: Position,
+    pub(super) position: Position,
     /// The decoded entry, with the length of its encoding.
     pub(super) entry: Option<(Entry, usize)>,
 }
@@ -67,32 +67,55 @@ impl Tail {
     }
 
     pub(super) fn first(&self) -> u64 {
-        self.entries.front().map_or_else(|| self.purged.map_or(0, |p| p.index + 1), |s| s.id.index)
+        self.entries
+            .front()
+            .map_or_else(|| self.purged.map_or(0, |purged| purged.index + 1), |slot| slot.id.index)
     }
 
     pub(super) fn last(&self) -> Option<LogId> {
-        self.entries.back().map(|s| s.id).or(self.purged)
+        self.entries.back().map(|slot| slot.id).or(self.purged)
+    }
+
+    /// Returns whether the entries start right after the last purged one, or at index 0 if none was purged.
+    pub(super) fn follows_purge(&self) -> bool {
+        let Some(first) = self.entries.front() else { return true };
+        first.id.index == self.purged.map_or(0, |purged| purged.index + 1)
+    }
+
+    /// Encodes the commit index if it has changed since it was last written, and marks it as written.
+    pub(super) fn take_commit_note(&mut self) -> Option<Vec<u8>> {
+        if self.committed == self.written_commit {
+            return None;
+        }
+
+        self.written_commit = self.committed;
+        let last = self.committed.as_ref().map(codec::log_id);
+        Some(pb::SnapshotMeta { last, ..Default::default() }.encode_to_vec())
     }
 
     pub(super) fn position_of(&self, index: u64) -> Option<usize> {
-        let at = usize::try_from(index.checked_sub(self.entries.front()?.id.index)?).ok()?;
-        (at < self.entries.len()).then_some(at)
+        let slot_index =
+            usize::try_from(index.checked_sub(self.entries.front()?.id.index)?).ok()?;
+        (slot_index < self.entries.len()).then_some(slot_index)
     }
 
-    pub(super) fn push(&mut self, id: LogId, at: Position, entry: Option<(Entry, usize)>) {
-        self.cached_bytes += entry.as_ref().map_or(0, |e| e.1);
-        self.entries.push_back(Slot { id, at, entry });
+    pub(super) fn push(&mut self, id: LogId, position: Position, entry: Option<(Entry, usize)>) {
+        self.cached_bytes += entry.as_ref().map_or(0, |(_, bytes)| *bytes);
+        self.entries.push_back(Slot { id, position, entry });
+
+        // The oldest entries leave the cache first, and the newest one always stays.
         while self.cached_bytes > CACHE_BYTES && self.cached_from + 1 < self.entries.len() {
-            self.cached_bytes -= self.entries[self.cached_from].entry.take().map_or(0, |e| e.1);
+            self.cached_bytes -=
+                self.entries[self.cached_from].entry.take().map_or(0, |(_, bytes)| bytes);
             self.cached_from += 1;
         }
     }
 
     /// Removes the entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
-        while self.entries.back().is_some_and(|s| s.id.index >= index) {
+        while self.entries.back().is_some_and(|slot| slot.id.index >= index) {
             if let Some(slot) = self.entries.pop_back() {
-                self.cached_bytes -= slot.entry.map_or(0, |e| e.1);
+                self.cached_bytes -= slot.entry.map_or(0, |(_, bytes)| bytes);
             }
         }
         self.cached_from = self.cached_from.min(self.entries.len());
@@ -101,16 +124,18 @@ impl Tail {
     /// Removes the entries up to `id`. If the log has a different entry at that index, the later entries are removed
     /// too: their truncation preceded the snapshot that covers `id`, but may not have reached the disk.
     pub(super) fn purge(&mut self, id: LogId) {
-        if self.position_of(id.index).is_some_and(|at| self.entries[at].id != id) {
+        if self.position_of(id.index).is_some_and(|slot_index| self.entries[slot_index].id != id) {
             self.truncate(id.index);
         }
-        while self.entries.front().is_some_and(|s| s.id.index <= id.index) {
+
+        while self.entries.front().is_some_and(|slot| slot.id.index <= id.index) {
             if let Some(slot) = self.entries.pop_front() {
-                self.cached_bytes -= slot.entry.map_or(0, |e| e.1);
+                self.cached_bytes -= slot.entry.map_or(0, |(_, bytes)| bytes);
             }
             self.cached_from = self.cached_from.saturating_sub(1);
         }
-        if self.purged.is_none_or(|p| p.index < id.index) {
+
+        if self.purged.is_none_or(|purged| purged.index < id.index) {
             self.purged = Some(id);
         }
     }
@@ -119,7 +144,8 @@ impl Tail {
     /// was stored.
     pub(super) fn undo_purge(&mut self) -> bool {
         let Some((entries, purged)) = self.before_purge.take() else { return false };
-        (self.entries, self.purged) = (entries, purged);
+        self.entries = entries;
+        self.purged = purged;
         true
     }
 
@@ -141,7 +167,7 @@ impl Tail {
     pub(super) fn restore(&mut self, blob: &[u8]) -> Result<(), ReplayError> {
         let chunk = pb::SnapshotChunk::decode(blob)?;
         self.vote = chunk.vote.as_ref().map(codec::decode_vote);
-        self.purged = chunk.meta.and_then(|m| m.last).as_ref().map(codec::decode_log_id);
+        self.purged = chunk.meta.and_then(|meta| meta.last).as_ref().map(codec::decode_log_id);
         let committed = pb::SnapshotMeta::decode(chunk.data)?;
         self.committed = committed.last.as_ref().map(codec::decode_log_id);
         Ok(())
@@ -156,34 +182,27 @@ impl Tail {
     }
 
     /// Adds one record to the index.
-    pub(super) fn replay(&mut self, record: &Record<'_>, at: Position) -> Result<(), ReplayError> {
+    pub(super) fn replay(
+        &mut self,
+        record: &Record<'_>,
+        position: Position,
+    ) -> Result<(), ReplayError> {
         if record.partition != PARTITION {
             return Err(ReplayError::TabletRecord(record.partition));
         }
-        let unreadable = |what| ReplayError::CorruptRecord { what, byte: at.0 };
+
+        let unreadable = |what| ReplayError::CorruptRecord { what, byte: position.0 };
         match record.kind {
             Kind::Entry => {
                 // Only the id is kept: entries are decoded when they are read.
                 let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body))
                     .map_err(|_| unreadable("an entry"))?;
-                let id = entry.log_id;
-                self.undo_purge_covering(id.index);
-                self.truncate(id.index);
-                if self.purged.is_some_and(|p| id.index <= p.index) {
-                    return Ok(());
-                }
-                self.before_purge = None;
-                if let Some(last) = self.entries.back().map(|s| s.id)
-                    && id.index != last.index + 1
-                {
-                    return Err(ReplayError::Gap { index: id.index, previous: last.index });
-                }
-                self.push(id, at, None);
+                self.replay_entry(entry.log_id, position)?;
             }
             Kind::Vote => {
                 let vote = pb::Vote::decode(record.body).map_err(|_| unreadable("a vote"))?;
                 let vote = codec::decode_vote(&vote);
-                if self.vote.is_none_or(|v| v <= vote) {
+                if self.vote.is_none_or(|current| current <= vote) {
                     self.vote = Some(vote);
                 }
             }
@@ -194,9 +213,14 @@ impl Tail {
             Kind::Purge => {
                 let id = pb::LogId::decode(record.body).map_err(|_| unreadable("a purge"))?;
                 let id = codec::decode_log_id(&id);
-                let beyond = self.entries.back().is_some_and(|last| last.id.index < id.index);
-                self.before_purge =
-                    beyond.then(|| (std::mem::take(&mut self.entries), self.purged));
+
+                let is_beyond_end =
+                    self.entries.back().is_some_and(|last| last.id.index < id.index);
+                self.before_purge = if is_beyond_end {
+                    Some((std::mem::take(&mut self.entries), self.purged))
+                } else {
+                    None
+                };
                 self.purge(id);
             }
             Kind::Note => {
@@ -206,6 +230,26 @@ impl Tail {
             }
             Kind::EpochStart | Kind::Ends | Kind::Installed => {}
         }
+        Ok(())
+    }
+
+    /// Indexes a replayed entry, which replaces the entries from its index on.
+    fn replay_entry(&mut self, id: LogId, position: Position) -> Result<(), ReplayError> {
+        self.undo_purge_covering(id.index);
+        self.truncate(id.index);
+        if self.purged.is_some_and(|purged| id.index <= purged.index) {
+            return Ok(());
+        }
+
+        // An entry that follows a purge makes the purge final.
+        self.before_purge = None;
+        if let Some(last) = self.entries.back().map(|slot| slot.id)
+            && id.index != last.index + 1
+        {
+            return Err(ReplayError::Gap { index: id.index, previous: last.index });
+        }
+
+        self.push(id, position, None);
         Ok(())
     }
 }
