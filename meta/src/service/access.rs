@@ -1,5 +1,6 @@
 //! Manages users and switches authentication on or off.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,33 +43,42 @@ const FIRST_CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) async fn sync_access_policy(group: Group, guard: Arc<Guard>) {
     let store = group.store();
     let mut applied = store.watch();
-    let mut last = None;
+    let mut applied_json = None;
     let mut confirmed = Box::pin(confirmed(group.clone(), Duration::ZERO));
+
     loop {
         applied.borrow_and_update();
+
         // Entries are applied often but users rarely change, so only parse a changed policy.
-        let new = store.read(|state| {
-            let set = state.config.get(ACCESS).map_or("", |set| set.value.as_str());
-            let is_new = last.as_deref() != Some(set);
-            is_new.then(|| (set.to_owned(), state.access()))
+        let changed_policy = store.read(|state| {
+            let json = state.config.get(ACCESS).map_or("", |setting| setting.value.as_str());
+            let is_new = applied_json.as_deref() != Some(json);
+            is_new.then(|| (json.to_owned(), state.access()))
         });
-        if let Some((value, access)) = new {
+        if let Some((value, access)) = changed_policy {
             guard.apply_local_policy(&access);
-            last = Some(value);
+            applied_json = Some(value);
         }
+
         store.read(|state| guard.set_cluster_id(state.cluster_id()));
         configure_secret_sending(&store.read(may_have_legacy_peers));
+
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
-            now = &mut confirmed => {
-                if now {
+            is_current = &mut confirmed => {
+                if is_current {
                     if !guard.policy_freshness.is_confirmed() {
                         discard_initial_policy(&group);
                     }
                     guard.policy_freshness.confirm();
-                    last = None;
+                    applied_json = None;
                 }
-                let pause = if guard.policy_freshness.is_confirmed() { POLICY_CONFIRM_INTERVAL } else { FIRST_CONFIRM_RETRY_DELAY };
+
+                let pause = if guard.policy_freshness.is_confirmed() {
+                    POLICY_CONFIRM_INTERVAL
+                } else {
+                    FIRST_CONFIRM_RETRY_DELAY
+                };
                 confirmed = Box::pin(self::confirmed(group.clone(), pause));
             }
         }
@@ -97,9 +107,9 @@ fn may_have_legacy_peers(state: &State) -> Option<bool> {
     (state.level >= PROOFS || !is_new).then_some(state.level < PROOFS)
 }
 
-fn configure_secret_sending(older: &Option<bool>) {
+fn configure_secret_sending(has_legacy_peers: &Option<bool>) {
     let security = secure::Security::process_default();
-    match older {
+    match has_legacy_peers {
         Some(true) => security.set_secret_recipients(SendsSecret::ToAll),
         Some(false) => security.set_secret_recipients(SendsSecret::ToNobody),
         None => {}
@@ -114,19 +124,22 @@ pub(crate) async fn peers_have_auth_disabled(others: Vec<String>, timeout: Durat
         let mut request = tonic::Request::new(pb::ClusterRequest {});
         request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
         let mut client = NameserverClient::new(channel.ok()?);
+
         match tokio::time::timeout(timeout, client.cluster(request)).await.ok()? {
             // The first release has no users and does not return a caller name.
             Ok(reply) => reply
                 .metadata()
                 .get(CALLER_HEADER)
-                .is_none_or(|who| who != UNKNOWN_CALLER)
+                .is_none_or(|caller| caller != UNKNOWN_CALLER)
                 .then_some(true),
             Err(status) => (status.code() == tonic::Code::Unauthenticated).then_some(false),
         }
     });
-    let known: Vec<bool> = futures::future::join_all(probes).await.into_iter().flatten().collect();
-    let open = known.iter().filter(|open| **open).count();
-    open > known.len() - open
+
+    let answers: Vec<bool> =
+        futures::future::join_all(probes).await.into_iter().flatten().collect();
+    let open_count = answers.iter().filter(|is_open| **is_open).count();
+    open_count > answers.len() - open_count
 }
 
 fn address(endpoint: &str) -> Option<Endpoint> {
@@ -135,6 +148,17 @@ fn address(endpoint: &str) -> Option<Endpoint> {
 
 fn invalid_parameter<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::new(Code::InvalidParameter, text))
+}
+
+/// Parses a user's role in a database. An empty name revokes the role.
+fn parse_role((db, role): (String, String)) -> Result<(String, Option<Role>), Refusal> {
+    match Role::named(&role) {
+        _ if role.is_empty() => Ok((db, None)),
+        Some(role) => Ok((db, Some(role))),
+        None => invalid_parameter(format!(
+            "'{role}' is not a role: it must be reader, writer, operator or admin"
+        )),
+    }
 }
 
 /// The reason why another server is not confirmed to accept this one as a peer.
@@ -158,26 +182,30 @@ async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckEr
         let address = address(endpoint).ok_or(PeerCheckError::InvalidEndpoint)?;
         let channel = secure::connect(&address).await.map_err(|_| PeerCheckError::Unreachable)?;
         let encrypted = channel.is_encrypted();
-        let who = MetadataValue::from_static("?");
+
+        // The header asks the server to report as whom it has authenticated this request.
+        let caller = MetadataValue::from_static("?");
         let answer = if is_tablet {
             let mut request = tonic::Request::new(IdentityRequest {});
-            request.metadata_mut().insert(CALLER_HEADER, who);
+            request.metadata_mut().insert(CALLER_HEADER, caller);
             TabletClient::new(channel).identity(request).await.map(|reply| reply.metadata().clone())
         } else {
             let mut request = tonic::Request::new(pb::ClusterRequest {});
-            request.metadata_mut().insert(CALLER_HEADER, who);
+            request.metadata_mut().insert(CALLER_HEADER, caller);
             NameserverClient::new(channel)
                 .cluster(request)
                 .await
                 .map(|reply| reply.metadata().clone())
         };
+
         let answer = answer.map_err(PeerCheckError::Rpc)?;
-        match answer.get(CALLER_HEADER).and_then(|who| who.to_str().ok()) {
+        match answer.get(CALLER_HEADER).and_then(|caller| caller.to_str().ok()) {
             Some(PEER) => Ok(encrypted),
             Some(_) => Err(PeerCheckError::NotAuthenticated),
             None => Err(PeerCheckError::VersionTooOld),
         }
     };
+
     secure::timeout(endpoint, PEER_CHECK_TIMEOUT, send_request)
         .await
         .unwrap_or(Err(PeerCheckError::Unreachable))
@@ -197,9 +225,9 @@ impl NameserverService {
             password: !user.password.is_empty(),
             tokens: user.tokens.iter().map(token).collect(),
         };
-        let (on, tls) = (access.on, access.tls);
+
         let users = access.users.iter().map(user).collect();
-        Ok(pb::ShowAccessReply { status: wire::ok(), on, tls, users })
+        Ok(pb::ShowAccessReply { status: wire::ok(), on: access.on, tls: access.tls, users })
     }
 
     pub(super) async fn set_access(&self, request: pb::SetAccessRequest) -> pb::WriteReply {
@@ -210,20 +238,25 @@ impl NameserverService {
                 return super::nameserver::write_reply(imported);
             }
         }
+
+        // A stricter policy must not lock out any server of the cluster.
         let mut encrypted = false;
         if on == Some(true) || tls == Some(true) {
             match self.check_all_peers().await {
-                Ok(all) => encrypted = all,
+                Ok(all_use_tls) => encrypted = all_use_tls,
                 Err(refusal) => return super::nameserver::write_reply(Err(refusal)),
             }
         }
+
         let change = AccessChange::Switch { on, tls };
         let reply = self.write(Command::ChangeAccess(change), request).await;
-        let done = wire::outcome(reply.status.as_ref()).is_ok();
-        if done && encrypted && self.group().store().read(|state| state.level) >= PROOFS {
+
+        // If all servers already use TLS among themselves, it becomes mandatory for them.
+        let has_switched = wire::outcome(reply.status.as_ref()).is_ok();
+        if has_switched && encrypted && self.group().store().read(|state| state.level) >= PROOFS {
             let change = Command::ChangeAccess(AccessChange::ServersTls(true));
-            let also = self.write(change, None).await;
-            if let Err(refusal) = wire::outcome(also.status.as_ref()) {
+            let tls_reply = self.write(change, None).await;
+            if let Err(refusal) = wire::outcome(tls_reply.status.as_ref()) {
                 tracing::warn!(%refusal, "failed to require TLS between servers");
             }
         }
@@ -248,10 +281,12 @@ impl NameserverService {
         });
         let tablets = tablets.await?.into_iter().map(|endpoint| (endpoint, true));
         let members = self.group().members().into_iter().map(|(_, endpoint)| (endpoint, false));
+
         let checks = members.chain(tablets).map(|(endpoint, is_tablet)| async move {
-            let known = check_peer(&endpoint, is_tablet).await;
-            known.map_err(|reason| format!("{endpoint}: {reason}"))
+            let outcome = check_peer(&endpoint, is_tablet).await;
+            outcome.map_err(|reason| format!("{endpoint}: {reason}"))
         });
+
         let mut encrypted = true;
         let mut errors: Vec<String> = Vec::new();
         for answer in futures::future::join_all(checks).await {
@@ -260,6 +295,7 @@ impl NameserverService {
                 Err(reason) => errors.push(reason),
             }
         }
+
         if errors.is_empty() {
             return Ok(encrypted);
         }
@@ -269,56 +305,60 @@ impl NameserverService {
         ))
     }
 
+    /// Checks the length of a new password, and returns its hash.
+    async fn hash_new_password(&self, password: String) -> Result<String, Refusal> {
+        let min_length = self.min_password;
+        if password.chars().count() < min_length {
+            return invalid_parameter(format!(
+                "a password must have at least {min_length} characters"
+            ));
+        }
+
+        // Hashing is slow, so it runs on a blocking thread.
+        let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
+        let hash = hash.or_else(|e| invalid_parameter(e.to_string()))?;
+        hash.or_else(|e| invalid_parameter(e.to_string()))
+    }
+
+    /// Creates, changes or removes a user. The reply contains the value of a new token.
     pub(super) async fn change_user(
         &self,
         request: pb::ChangeUserRequest,
     ) -> Result<pb::ChangeUserReply, Refusal> {
         let pb::ChangeUserRequest { name, create, remove, password, .. } = request;
         let password = match password {
-            Some(password) if !password.is_empty() => {
-                if password.chars().count() < self.min_password {
-                    let least = self.min_password;
-                    return invalid_parameter(format!(
-                        "a password must have at least {least} characters"
-                    ));
-                }
-                // Hashing is slow, so it runs on a blocking thread.
-                let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
-                let hash = hash.or_else(|e| invalid_parameter(e.to_string()))?;
-                Some(hash.or_else(|e| invalid_parameter(e.to_string()))?)
-            }
+            Some(password) if !password.is_empty() => Some(self.hash_new_password(password).await?),
             other => other,
         };
-        let role = |(db, role): (String, String)| match Role::named(&role) {
-            _ if role.is_empty() => Ok((db, None)),
-            Some(role) => Ok((db, Some(role))),
-            None => invalid_parameter(format!(
-                "'{role}' is not a role: it must be reader, writer, operator or admin"
-            )),
-        };
-        let roles = request.roles.into_iter().map(role).collect::<Result<_, _>>()?;
-        let mut tokens = std::collections::BTreeMap::new();
+
+        let roles: BTreeMap<_, _> =
+            request.roles.into_iter().map(parse_role).collect::<Result<_, _>>()?;
+
+        // Only the hash of a token is stored. An entry of `None` revokes the token with that name.
+        let mut tokens = BTreeMap::new();
         let mut token = String::new();
         if !request.end_token.is_empty() {
             tokens.insert(request.end_token, None);
         }
         if !request.new_token.is_empty() {
             token = new_token();
-            let made = wall_ms();
+            let now = wall_ms();
             let until = match request.ends_after_s {
                 0 => 0,
-                seconds => made.saturating_add(seconds.saturating_mul(1000)),
+                seconds => now.saturating_add(seconds.saturating_mul(1000)),
             };
-            tokens.insert(request.new_token, Some(Token { hash: token_hash(&token), made, until }));
+            tokens.insert(
+                request.new_token,
+                Some(Token { hash: token_hash(&token), made: now, until }),
+            );
         }
+
         let change = if remove {
             AccessChange::Remove { name }
         } else if create {
             let user = User {
                 password: password.unwrap_or_default(),
-                roles: std::collections::BTreeMap::into_iter(roles)
-                    .filter_map(|(db, role)| Some((db, role?)))
-                    .collect(),
+                roles: roles.into_iter().filter_map(|(db, role)| Some((db, role?))).collect(),
                 tokens: tokens
                     .into_iter()
                     .filter_map(|(name, token)| Some((name, token?)))
@@ -328,18 +368,25 @@ impl NameserverService {
         } else {
             AccessChange::Change { name, password, roles, tokens }
         };
+
         let reply = self.write(Command::ChangeAccess(change), request.request).await;
         wire::outcome(reply.status.as_ref())?;
+
         if !token.is_empty() {
-            // A retried request is applied only once, with the token of the first attempt.
-            let hash = token_hash(&token);
-            let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
-            if !self.read(|state| state.access().users.values().any(has_token)).await? {
-                let text =
-                    "the token was created, but the reply with its value was lost: create it again";
-                return Err(Refusal::new(Code::SetFailed, text));
-            }
+            self.check_token_stored(&token).await?;
         }
         Ok(pb::ChangeUserReply { status: wire::ok(), token })
+    }
+
+    /// Checks that a new token is valid. A retried request is applied only once, with the token of the first attempt.
+    async fn check_token_stored(&self, token: &str) -> Result<(), Refusal> {
+        let hash = token_hash(token);
+        let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
+        if self.read(|state| state.access().users.values().any(has_token)).await? {
+            return Ok(());
+        }
+
+        let text = "the token was created, but the reply with its value was lost: create it again";
+        Err(Refusal::new(Code::SetFailed, text))
     }
 }

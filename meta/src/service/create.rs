@@ -47,66 +47,77 @@ impl NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let table =
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
-        let mut table = Table { hidden, ..table };
-        let id = request.get_ref().request;
-        let has_min_insync = request.get_ref().has_min_insync;
-        let allows_missing_replicas = request.get_ref().allow_missing_replicas && hidden.is_none();
+        let table = Table { hidden, ..table };
         let unspecified = Unspecified::from_names(&request.get_ref().unspecified);
 
         // An invalid definition is invalid for every retry too, so it can be rejected here.
-        if let Err(what) = check_definition(&table, &unspecified) {
+        if let Err(reason) = check_definition(&table, &unspecified) {
             let refusal =
-                Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
+                Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {reason}"));
             return Ok(Response::new(write_reply(Err(refusal))));
         }
-        let created = async {
-            // A table that is created at the first level keeps that level's key encoding for good.
-            self.raise_level_of_new_cluster().await?;
-            if self.group().store().read(|state| state.level) < MERGE_LEVEL {
-                table.column_sources.clear();
-            }
-            // Below the table's level the controller may run an older version, which would ignore the options that it does
-            // not know. The proposal from this nameserver is rejected instead.
-            if table.level() <= self.group().store().read(|state| state.level) {
-                let send_request = |mut there: Peer, r| async move {
-                    if hidden.is_some() {
-                        there.begin_restore(r).await
-                    } else {
-                        there.create_table(r).await
-                    }
-                };
-                if let Routed::Forwarded(reply) =
-                    self.route_to_controller(request, send_request).await?
-                {
-                    return Ok(reply);
+
+        let outcome = self.route_and_create(request, table, unspecified).await;
+        Ok(Response::new(manual::reply_or_error(outcome)))
+    }
+
+    /// Forwards a valid definition to the active controller, or completes, places and proposes it here.
+    async fn route_and_create(
+        &self,
+        request: Request<pb::CreateTableRequest>,
+        mut table: Table,
+        unspecified: Unspecified,
+    ) -> Result<pb::WriteReply, Refusal> {
+        let is_restore = table.hidden.is_some();
+        let id = request.get_ref().request;
+        let has_min_insync = request.get_ref().has_min_insync;
+        let allows_missing_replicas = request.get_ref().allow_missing_replicas && !is_restore;
+
+        // A table that is created at the first level keeps that level's key encoding for good.
+        self.raise_level_of_new_cluster().await?;
+        if self.group().store().read(|state| state.level) < MERGE_LEVEL {
+            table.column_sources.clear();
+        }
+
+        // Below the table's level the controller may run an older version, which would ignore the options that it does
+        // not know. The proposal from this nameserver is rejected instead.
+        if table.level() <= self.group().store().read(|state| state.level) {
+            let send_request = |mut peer: Peer, request| async move {
+                if is_restore {
+                    peer.begin_restore(request).await
+                } else {
+                    peer.create_table(request).await
                 }
+            };
+            if let Routed::Forwarded(reply) =
+                self.route_to_controller(request, send_request).await?
+            {
+                return Ok(reply);
             }
+        }
 
-            self.control().record_zones().await;
-            let level = self.group().store().read(|state| state.level);
-            let may_be_degraded = allows_missing_replicas && level >= DEGRADED_CREATION_LEVEL;
+        self.control().record_zones().await;
+        let level = self.group().store().read(|state| state.level);
+        let may_be_degraded = allows_missing_replicas && level >= DEGRADED_CREATION_LEVEL;
 
-            let mut table = table.clone();
-            if may_be_degraded && unspecified.contains(REPLICAS) {
-                // The client has also counted drained tablets, which never receive a replica.
-                let tablets = self.group().store().read(|state| state.cluster_size().tablets);
-                table.replica_num = table.replica_num.min(tablets.max(table.options.min_insync));
-            }
-            if hidden.is_none() {
-                self.group()
-                    .store()
-                    .read(|state| apply_defaults(state, &mut table, &unspecified, has_min_insync));
-            }
+        if may_be_degraded && unspecified.contains(REPLICAS) {
+            // The client has also counted drained tablets, which never receive a replica.
+            let tablets = self.group().store().read(|state| state.cluster_size().tablets);
+            table.replica_num = table.replica_num.min(tablets.max(table.options.min_insync));
+        }
+        if !is_restore {
+            self.group()
+                .store()
+                .read(|state| apply_defaults(state, &mut table, &unspecified, has_min_insync));
+        }
 
-            if may_be_degraded {
-                let command = self.control().read_state(|volatile, state| {
-                    plan_degraded_table(state, volatile.observed(), &table)
-                });
-                return Ok(self.write(command, id).await);
-            }
-            Ok(self.place_and_commit(&table, id).await)
-        };
-        Ok(Response::new(manual::reply_or_error(created.await)))
+        if may_be_degraded {
+            let command = self.control().read_state(|volatile, state| {
+                plan_degraded_table(state, volatile.observed(), &table)
+            });
+            return Ok(self.write(command, id).await);
+        }
+        Ok(self.place_and_commit(&table, id).await)
     }
 
     /// Places a new table and proposes it. The table is placed again if one of its tablets has gone offline in between.

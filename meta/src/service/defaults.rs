@@ -18,7 +18,9 @@ impl NameserverService {
     ) -> Result<pb::WriteReply, Refusal> {
         let pb::SetTableDefaultsRequest { db, changes, creates_database, request } = request;
         if creates_database {
-            caller.map_or(Ok(()), |caller| caller.require_role(Role::Operator, None))?;
+            if let Some(caller) = caller {
+                caller.require_role(Role::Operator, None)?;
+            }
             check_database(&db)?;
         }
 

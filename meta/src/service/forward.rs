@@ -45,10 +45,12 @@ impl Forwarder {
         let channel = self.0.channel(to, Lane::Requests);
         let channel = channel.map_err(|e| Refusal::new(Code::NotLeader, e.message()))?;
         let client = NameserverClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES);
+
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
         request.set_timeout(FORWARD_TIMEOUT);
-        let unreachable = |e: tonic::Status| match e.code() {
+
+        let to_refusal = |status: tonic::Status| match status.code() {
             tonic::Code::Unimplemented => Refusal::new(
                 Code::LevelTooLow,
                 format!("the leading nameserver {to} does not support this request: upgrade it"),
@@ -58,10 +60,10 @@ impl Forwarder {
                 format!(
                     "{}, and the leader {to} does not answer: {}",
                     Code::NotLeader.text(),
-                    e.message()
+                    status.message()
                 ),
             ),
         };
-        Ok(call(client, request).await.map_err(unreachable)?.into_inner())
+        Ok(call(client, request).await.map_err(to_refusal)?.into_inner())
     }
 }

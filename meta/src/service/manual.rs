@@ -68,12 +68,13 @@ impl NameserverService {
     /// Lists the job `id`, or all jobs if `id` is 0, with the number of remaining steps.
     pub(super) async fn jobs(&self, id: u64) -> Result<pb::ShowJobsReply, Refusal> {
         self.group().linearizable().await?;
+
         Ok(self.control().read_state(|volatile, state| {
-            let selected = state.jobs.iter().filter(|(at, _)| id == 0 || at.0 == id);
+            let selected = state.jobs.iter().filter(|(job_id, _)| id == 0 || job_id.0 == id);
             let rows = selected.map(|(id, job)| pb::JobRow {
                 id: id.0,
                 kind: job.kind.word().into(),
-                endpoints: job.tablets.iter().map(|t| state.endpoint(*t)).collect(),
+                endpoints: job.tablets.iter().map(|tablet| state.endpoint(*tablet)).collect(),
                 status: job.status.word().into(),
                 start_time: job.start,
                 end_time: job.end,
@@ -97,11 +98,13 @@ impl NameserverService {
         request: &pb::CandidatesRequest,
     ) -> Result<pb::CandidatesReply, Refusal> {
         self.group().linearizable().await?;
+
         self.control().read_state(|volatile, state| {
             let (key, partition) = find_partition(state, &request.db, &request.name, request.pid)?;
             let endpoint = |id: TabletId| {
-                state.tablets.get(&id).map(|t| t.endpoint.clone()).unwrap_or_default()
+                state.tablets.get(&id).map(|tablet| tablet.endpoint.clone()).unwrap_or_default()
             };
+
             let rows = partition.replicas.iter().map(|replica| {
                 let report = volatile.report_of(state, key, replica.tablet);
                 let member = partition.member(replica.tablet);
@@ -109,17 +112,18 @@ impl NameserverService {
                     endpoint: endpoint(replica.tablet),
                     healthy: state.is_healthy(replica.tablet),
                     in_sync: member.is_some(),
-                    untrusted: member.is_some_and(|m| m.untrusted),
+                    untrusted: member.is_some_and(|member| member.untrusted),
                     held: replica.held,
                     known: report.is_some(),
-                    quarantined: report.is_some_and(|r| r.quarantined),
-                    last_epoch: report.map_or(0, |r| r.last_epoch.0),
-                    offset: report.map_or(0, |r| r.offset.0),
-                    commit: report.map_or(0, |r| r.commit.0),
+                    quarantined: report.is_some_and(|report| report.quarantined),
+                    last_epoch: report.map_or(0, |report| report.last_epoch.0),
+                    offset: report.map_or(0, |report| report.offset.0),
+                    commit: report.map_or(0, |report| report.commit.0),
                     doubt: partition.doubt(replica.tablet).map_or("", Doubt::text).into(),
-                    set_aside: report.is_some_and(|r| r.set_aside),
+                    set_aside: report.is_some_and(|report| report.set_aside),
                 }
             });
+
             Ok(pb::CandidatesReply {
                 status: wire::ok(),
                 epoch: partition.epoch.0,
@@ -142,6 +146,7 @@ impl NameserverService {
             holds: process.holds,
             needed: process.needed,
         });
+
         Ok(pb::ShowLevelReply {
             status: wire::ok(),
             level: census.level.0,
@@ -160,17 +165,20 @@ impl NameserverService {
     /// part in a later epoch.
     pub(super) async fn check_undrop(&self, order: &Order) -> Result<(), Refusal> {
         let Order::Undrop { table, .. } = order else { return Ok(()) };
-        let doubted = |state: &State| {
-            let found = state.dropped(table).filter(|found| state.may_be_restored(found))?;
-            Some(found.tid.0)
+        let possibly_incomplete = |state: &State| {
+            let dropped = state.dropped(table).filter(|dropped| state.may_be_restored(dropped))?;
+            Some(dropped.tid.0)
         };
-        let Some(restoring) = self.read(doubted).await? else { return Ok(()) };
+        let Some(restoring) = self.read(possibly_incomplete).await? else { return Ok(()) };
+
         let request = pb::ShowTableRequest { restoring, ..Default::default() };
-        let shown = self.tables(tonic::Request::new(request)).await?.tables;
-        let mut replicas = shown.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas);
+        let rows = self.tables(tonic::Request::new(request)).await?.tables;
+        let mut replicas =
+            rows.iter().flat_map(|row| &row.partitions).flat_map(|partition| &partition.replicas);
         if replicas.any(|replica| replica.epoch > 1) {
             return Ok(());
         }
+
         let text = "no tablet confirms that the table was fully restored: restore it from the backup again";
         Err(Refusal::new(Code::TableNotFound, text))
     }
@@ -183,14 +191,16 @@ impl NameserverService {
         let deadline = Instant::now() + LEASE_EXPIRY_TIMEOUT;
         let control = self.control();
         let key = control.read_state(|_, state| {
-            find_partition(state, &request.db, &request.name, request.pid).map(|f| f.0)
+            find_partition(state, &request.db, &request.name, request.pid).map(|(key, _)| key)
         })?;
-        let _turn = ManualElectionGuard::begin(control, key)?;
+        let _election = ManualElectionGuard::begin(control, key)?;
+
         loop {
             self.group().linearizable().await?;
-            match control.update_volatile(|volatile, state| {
+            let step = control.update_volatile(|volatile, state| {
                 unclean_election_step(volatile, state, &request)
-            })? {
+            })?;
+            match step {
                 ElectionStep::Elect(elect) => {
                     return Ok(self.write(Command::Elect(elect), request.request).await);
                 }
@@ -221,6 +231,7 @@ fn unclean_election_step(
     let (key, partition) = find_partition(state, &request.db, &request.name, request.pid)?;
     let (leader, incarnation) = find_tablet(state, &request.endpoint)?;
     let report = volatile.report_of(state, key, leader).copied().unwrap_or_default();
+
     // Older tablets do not distinguish a corrupt replica from a diverged one.
     let reports_divergence = volatile.level_of(leader, incarnation) >= Some(REPLACE_LEADER_LEVEL);
     if reports_divergence && report.quarantined && !report.loading {
@@ -230,26 +241,35 @@ fn unclean_election_step(
         );
         return Err(Refusal::new(Code::Quarantined, text));
     }
-    let old = (partition.leader, partition.leader_incarnation);
+
+    // The old leader must have stopped serving before another one is elected.
+    let old_leader = partition.leader;
+    let old_incarnation = partition.leader_incarnation;
     let mut surrendered = None;
     if state.is_leader_running(partition) {
-        let is_over = has_stepped_down(volatile, state, key, partition);
-        check_replaceable(state, partition, report, is_over)?;
-        if !is_over {
+        let stepped_down = has_stepped_down(volatile, state, key, partition);
+        check_replaceable(state, partition, report, stepped_down)?;
+        if !stepped_down {
             volatile
                 .manual_elections_mut()
-                .step(key, OldLeaderState::Surrenders(old.0, partition.epoch))?;
+                .step(key, OldLeaderState::Surrenders(old_leader, partition.epoch))?;
             return Ok(ElectionStep::Wait("the old leader has not surrendered: stop its tablet"));
         }
-        surrendered = Some(old.0);
+        surrendered = Some(old_leader);
     } else {
-        let succeeded = state.tablets.get(&old.0).is_none_or(|t| t.incarnation != old.1);
+        let has_exited = state
+            .tablets
+            .get(&old_leader)
+            .is_none_or(|tablet| tablet.incarnation != old_incarnation);
         // A leader that is silent may still hold a lease.
-        if !succeeded && !volatile.detector.liveness_of(old.0, old.1, Millis::now()).silent {
+        if !has_exited
+            && !volatile.detector.liveness_of(old_leader, old_incarnation, Millis::now()).silent
+        {
             return Ok(ElectionStep::Wait("the old leader may still hold a lease"));
         }
     }
-    volatile.manual_elections_mut().step(key, OldLeaderState::Replaced(old.0))?;
+
+    volatile.manual_elections_mut().step(key, OldLeaderState::Replaced(old_leader))?;
     Ok(ElectionStep::Elect(Elect {
         key,
         expected: Version(request.version),
@@ -270,8 +290,9 @@ fn has_stepped_down(
     partition: &Partition,
 ) -> bool {
     let report = volatile.report_of(state, key, partition.leader);
-    report.is_some_and(|r| {
-        r.surrendered == partition.epoch || (r.epoch == partition.epoch && !r.leading)
+    report.is_some_and(|report| {
+        report.surrendered == partition.epoch
+            || (report.epoch == partition.epoch && !report.leading)
     })
 }
 
@@ -281,18 +302,24 @@ fn check_replaceable(
     state: &State,
     partition: &Partition,
     chosen: Report,
-    is_over: bool,
+    stepped_down: bool,
 ) -> Result<(), Refusal> {
     let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
-    let others = partition.in_sync.iter().map(|m| m.tablet).filter(|t| *t != partition.leader);
-    let able = others.into_iter().find(|t| state.is_electable(partition, *t));
-    match able {
-        _ if !chosen.set_aside && !is_over => {
+    let others = partition
+        .in_sync
+        .iter()
+        .map(|member| member.tablet)
+        .filter(|tablet| *tablet != partition.leader);
+    let electable = others.into_iter().find(|tablet| state.is_electable(partition, *tablet));
+
+    match electable {
+        _ if !chosen.set_aside && !stepped_down => {
             refused("the leader is running: use changeleader, which loses nothing".into())
         }
-        Some(able) if !chosen.set_aside => {
-            refused(format!("{} can lead without any loss: use changeleader", state.endpoint(able)))
-        }
+        Some(electable) if !chosen.set_aside => refused(format!(
+            "{} can lead without any loss: use changeleader",
+            state.endpoint(electable)
+        )),
         _ if state.level < REPLACE_LEADER_LEVEL => refused(format!(
             "the leader is running: stop its tablet, or raise the format level to {REPLACE_LEADER_LEVEL} first"
         )),

@@ -11,22 +11,25 @@ use crate::raft::voters::{MemberStatus, MembershipChange};
 
 impl NameserverService {
     pub(super) async fn members(&self) -> Result<pb::MembersReply, Refusal> {
-        let row = |m: MemberStatus| pb::MemberRow {
-            id: m.id,
-            endpoint: m.endpoint,
-            voter: m.voter,
-            leader: m.leader,
-            answers: m.responsive,
-            behind: m.lag,
+        let row = |member: MemberStatus| pb::MemberRow {
+            id: member.id,
+            endpoint: member.endpoint,
+            voter: member.voter,
+            leader: member.leader,
+            answers: member.responsive,
+            behind: member.lag,
         };
+
         let members = self.group().committed_members().await?.into_iter().map(row).collect();
         Ok(pb::MembersReply { status: wire::ok(), members })
     }
 
     pub(super) async fn change(&self, request: pb::ChangeMembersRequest) -> pb::WriteReply {
-        let (group, asked) = (self.group(), request.change());
+        let group = self.group();
+        let kind = request.change();
         let pb::ChangeMembersRequest { endpoint, instead_of, .. } = request;
-        let change = match asked {
+
+        let change = match kind {
             RequestedChange::Promote => MembershipChange::Promote(endpoint),
             RequestedChange::Remove => MembershipChange::Remove(endpoint),
             RequestedChange::Replace => {
@@ -42,6 +45,7 @@ impl NameserverService {
                 return write_reply(transferred.map(|()| Committed::done(0)));
             }
         };
+
         write_reply(group.change_members(&change).await.map(|()| Committed::done(0)))
     }
 }

@@ -1,11 +1,13 @@
 //! The gRPC services of a nameserver, except those of the Raft group.
 //!
-//! * `nameserver`: client requests, which any nameserver accepts. `access`: users and their roles. `manual`: manual
-//!   elections and table options. `members`: Raft membership. `orders`: operator commands. `replicas`: operator commands
-//!   that remove or hold a replica. `table_changes`: changes that the tablets must apply before the reply. `show`: the
-//!   rows of `showtable`. `forward`: forwarding to the active controller.
-//! * `replication`: operator commands for replication between clusters. `sites`: requests from other clusters.
-//! * `registry`: requests from tablets to the active controller.
+//! * [`mod@nameserver`]: client requests, which any nameserver accepts. [`forward`]: forwarding to the active
+//!   controller.
+//! * [`create`], [`defaults`]: new tables. [`table_changes`]: changes that the tablets must apply before the reply.
+//! * [`orders`]: operator commands. [`replicas`]: those that remove or hold a replica. [`manual`]: manual elections and
+//!   table options. [`members`]: Raft membership. [`access`]: users and their roles.
+//! * [`show`], [`placement`], [`quotas`], [`timeline`]: listings and reports.
+//! * [`replication`]: operator commands for replication between clusters. [`mod@sites`]: requests from other clusters.
+//! * [`mod@registry`]: requests from tablets to the active controller.
 
 mod access;
 mod create;

@@ -2,7 +2,8 @@
 //!
 //! **Invariants**
 //! * Reads are linearizable: they reflect everything that was acknowledged before the request (guarantee 2). Only
-//!   [`cluster`](Nameserver::cluster) answers immediately from local state. The timeline falls back to it without a quorum.
+//!   [`cluster`](Nameserver::cluster) answers immediately from local state. The timeline falls back to that state
+//!   without a quorum.
 //! * A write is proposed to the Raft group with its request id. It is never rejected here for a reason that depends on
 //!   the state, because an earlier attempt may have been accepted. The state machine decides, so all retries get the
 //!   same reply.
@@ -67,7 +68,7 @@ macro_rules! orders {
                     let order: Result<Order, Refusal> = ($order)(request.get_ref().clone());
                     Ok(Response::new(match order {
                         Ok(order) if plan::may_remove_replicas(&order) => {
-                            let ask = |mut there: Peer, r| async move { there.$name(r).await };
+                            let ask = |mut peer: Peer, request| async move { peer.$name(request).await };
                             match self.route_to_controller(request, ask).await {
                                 Ok(Routed::Local(_)) => self.propose_replica_removal(order, id).await,
                                 Ok(Routed::Forwarded(reply)) => reply,
@@ -112,16 +113,20 @@ impl NameserverService {
         &self.control
     }
 
+    /// Proposes a command, and converts the outcome to a reply. The client ID 0 means that there is no request ID.
     pub(super) async fn write(
         &self,
         command: Command,
         request: Option<pb::RequestId>,
     ) -> pb::WriteReply {
-        let request =
-            request.filter(|r| r.client != 0).map(|r| RequestId { client: r.client, seq: r.seq });
+        let request = request
+            .filter(|id| id.client != 0)
+            .map(|id| RequestId { client: id.client, seq: id.seq });
+
         let steps = failpoints::pass(&self.group, [&command], When::Before);
         let outcome = self.group.propose(command, request).await.map_err(Refusal::from);
         failpoints::pass_again(&steps, When::After);
+
         write_reply(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
             Some(refusal) => Err(refusal),
             None => Ok(Committed { reply, index }),
@@ -139,25 +144,27 @@ impl NameserverService {
         let all_databases = name.is_empty();
         let request =
             pb::ShowTableRequest { db, name: name.clone(), all_databases, ..Default::default() };
-        let shown = self.tables(Request::new(request)).await?.tables;
-        let is_target = |t: &&pb::TableRow| {
-            let table = t.table.as_ref();
-            !name.is_empty() || table.is_some_and(|t| t.tid == tid)
-        };
-        let indexes = shown.iter().filter(is_target).filter_map(|t| t.table.as_ref());
-        if indexes.clone().flat_map(|t| &t.indexes).any(|i| i.name == index && !i.deleted) {
+        let mut rows = self.tables(Request::new(request)).await?.tables;
+        if name.is_empty() {
+            rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
+        }
+
+        let tables = || rows.iter().filter_map(|row| row.table.as_ref());
+        let mut indexes = tables().flat_map(|table| &table.indexes);
+        if indexes.any(|existing| existing.name == index && !existing.deleted) {
             // The state machine rejects this, unless it is the retry of the request that added the index.
             return Ok(());
         }
-        if indexes.clone().any(|t| !t.columns.is_empty()) {
+        if tables().any(|table| !table.columns.is_empty()) {
             return Ok(());
         }
-        let mut replicas = shown
-            .iter()
-            .filter(is_target)
-            .flat_map(|t| &t.partitions)
-            .flat_map(|p| p.replicas.iter().filter(|r| r.leader && r.alive || r.offset > 0));
-        match replicas.find(|r| !r.known || r.offset > 0) {
+
+        // A live leader that has not reported its offset may have rows.
+        let may_have_rows = |replica: &&pb::ReplicaRow| {
+            replica.offset > 0 || (replica.leader && replica.alive && !replica.known)
+        };
+        let partitions = rows.iter().flat_map(|row| &row.partitions);
+        match partitions.flat_map(|partition| &partition.replicas).find(may_have_rows) {
             None => Ok(()),
             Some(_) => Err(Refusal::new(
                 Code::AddIndexFailed,
@@ -166,77 +173,108 @@ impl NameserverService {
         }
     }
 
+    /// Lists the tablets by address. Only the active controller has their reports.
     async fn tablets(&self) -> Result<pb::ShowTabletReply, Refusal> {
         self.group.linearizable().await?;
         let now = wall_ms();
         Ok(self.control.read_state(|volatile, state| {
             let mut replicas: BTreeMap<TabletId, u32> = BTreeMap::new();
-            for replica in state.partitions.values().flat_map(|p| &p.replicas) {
+            for replica in state.partitions.values().flat_map(|partition| &partition.replicas) {
                 *replicas.entry(replica.tablet).or_default() += 1;
             }
+
             let mut tablets: Vec<pb::TabletRow> = state
                 .tablets
                 .iter()
-                .map(|(id, t)| pb::TabletRow {
-                    endpoint: t.endpoint.clone(),
-                    healthy: t.healthy,
-                    age_ms: now.saturating_sub(t.since),
+                .map(|(id, tablet)| pb::TabletRow {
+                    endpoint: tablet.endpoint.clone(),
+                    healthy: tablet.healthy,
+                    age_ms: now.saturating_sub(tablet.since),
                     id: id.0,
                     known_index: volatile.applied_index_of(*id),
-                    sdk_endpoint: t.sdk_endpoint.clone(),
-                    leaving: t.leaving,
+                    sdk_endpoint: tablet.sdk_endpoint.clone(),
+                    leaving: tablet.leaving,
                     replicas: replicas.get(id).copied().unwrap_or(0),
                     unreachable: volatile
                         .reachability
-                        .failure_reason(*id, t.incarnation)
+                        .failure_reason(*id, tablet.incarnation)
                         .unwrap_or_default(),
-                    version: volatile.version_of(*id, t.incarnation).to_owned(),
-                    leased: volatile.is_suspected_with_lease(*id, t.incarnation, Millis::now()),
+                    version: volatile.version_of(*id, tablet.incarnation).to_owned(),
+                    leased: volatile.is_suspected_with_lease(
+                        *id,
+                        tablet.incarnation,
+                        Millis::now(),
+                    ),
                 })
                 .collect();
+
             tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
             pb::ShowTabletReply { status: wire::ok(), tablets }
         }))
     }
 
+    /// Returns the active controller's rows for `showtable`.
     pub(super) async fn tables(
         &self,
         request: Request<pb::ShowTableRequest>,
     ) -> Result<pb::ShowTableReply, Refusal> {
-        let send_request = |mut there: Peer, r| async move { there.show_table(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.show_table(request).await };
         let request = match self.route_to_controller(request, send_request).await? {
             Routed::Local(request) => request,
             Routed::Forwarded(reply) => return Ok(reply),
         };
+
         self.group.linearizable().await?;
         let complete_until = self.control.complete_until();
         Ok(self.control.read_state(|volatile, state| {
             let (mut tables, more) = show::tables(volatile, state, &request, Millis::now());
             for row in &mut tables {
-                row.complete_until = row
-                    .table
-                    .as_ref()
-                    .and_then(|table| complete_until.get(&TableId(table.tid)))
-                    .copied();
+                let tid = row.table.as_ref().map(|table| TableId(table.tid));
+                row.complete_until = tid.and_then(|tid| complete_until.get(&tid)).copied();
             }
-            let (index, level) = (state.applied, state.level.0);
+
+            let index = state.applied;
+            let level = state.level.0;
             let cluster_id = state.cluster_id().to_owned();
             pb::ShowTableReply { status: wire::ok(), tables, index, more, level, cluster_id }
         }))
     }
 
+    /// Returns the active controller's rows for `showopstatus`.
     async fn ops(
         &self,
         request: Request<pb::ShowOpStatusRequest>,
     ) -> Result<pb::ShowOpStatusReply, Refusal> {
-        let send_request = |mut there: Peer, r| async move { there.show_op_status(r).await };
+        let send_request =
+            |mut peer: Peer, request| async move { peer.show_op_status(request).await };
         let request = match self.route_to_controller(request, send_request).await? {
             Routed::Local(request) => request,
             Routed::Forwarded(reply) => return Ok(reply),
         };
+
         self.group.linearizable().await?;
         let ops = self.control.read_state(|volatile, state| show::ops(volatile, state, &request));
         Ok(pb::ShowOpStatusReply { status: wire::ok(), ops })
+    }
+
+    /// Returns a copy of the metadata in chunks. The first chunk also carries the access policy.
+    async fn metadata_chunks(&self, passwords: bool) -> Result<Vec<pb::MetadataPart>, Refusal> {
+        self.group.linearizable().await?;
+
+        let malformed = |text| Refusal::new(Code::Malformed, text);
+        let access = self.group.store().read(State::access);
+        let access = if passwords { access } else { access.without_passwords() };
+        let access = serde_json::to_string(&access).map_err(|e| malformed(e.to_string()))?;
+        let data =
+            recovery::save(&self.group.store(), passwords).map_err(|e| malformed(e.to_string()))?;
+
+        let chunk = |start| pb::MetadataPart {
+            status: wire::ok(),
+            data: data.slice(start..data.len().min(start + METADATA_CHUNK_BYTES)),
+            access: if start == 0 { access.clone() } else { String::new() },
+            without_passwords: !passwords,
+        };
+        Ok((0..data.len()).step_by(METADATA_CHUNK_BYTES).map(chunk).collect())
     }
 
     /// Forwards the request if another nameserver is the active controller, because only the controller has the
@@ -264,10 +302,10 @@ impl NameserverService {
     /// is a controller.
     async fn remote_controller(&self) -> Result<Option<String>, Refusal> {
         let mut leadership = self.group.leadership();
-        let known = leadership.wait_for(|l| l.here || l.leader.is_some());
-        match tokio::time::timeout(crate::group::REQUEST_TIMEOUT, known).await {
-            Ok(Ok(known)) if known.here => Ok(None),
-            Ok(Ok(known)) => Ok(known.leader.clone()),
+        let elected = leadership.wait_for(|current| current.here || current.leader.is_some());
+        match tokio::time::timeout(crate::group::REQUEST_TIMEOUT, elected).await {
+            Ok(Ok(current)) if current.here => Ok(None),
+            Ok(Ok(current)) => Ok(current.leader.clone()),
             _ => Err(Code::NotLeader.into()),
         }
     }
@@ -314,6 +352,41 @@ fn is_admin(caller: Option<&Caller>) -> bool {
     caller.is_none_or(|caller| caller.require_role(Role::Admin, None).is_ok())
 }
 
+/// Returns the rows of `confget` for a key, or the listed switches if the key is empty.
+fn conf_rows(state: &State, key: String) -> Result<Vec<pb::ConfRow>, Refusal> {
+    if ["", "auto_failover", AUTO_BALANCE, LEADERS_TOGETHER, DEFAULT_MIN_INSYNC].contains(&&*key) {
+        return Ok(switch_rows(state, &key));
+    }
+
+    // The access policy contains password hashes, so it is never returned.
+    match state.config.get(&key) {
+        Some(setting) if key != ACCESS => {
+            Ok(vec![pb::ConfRow { key, value: setting.value.clone() }])
+        }
+        _ => Err(Refusal::new(Code::InvalidParameter, format!("cannot found key {key}"))),
+    }
+}
+
+/// Returns the row of the switch `key`, or those of the listed switches if `key` is empty.
+fn switch_rows(state: &State, key: &str) -> Vec<pb::ConfRow> {
+    let balance = state.auto_balance();
+    let together = state.leaders_together();
+    let min_insync = state.default_min_insync();
+    let switches = [
+        ("auto_failover", state.auto_failover().to_string(), true),
+        // Released clients expect a single row.
+        (AUTO_BALANCE, balance.to_string(), !balance && state.level >= Level(3)),
+        (LEADERS_TOGETHER, together.to_string(), together),
+        (DEFAULT_MIN_INSYNC, min_insync.to_owned(), min_insync == MAJORITY),
+    ];
+
+    switches
+        .into_iter()
+        .filter(|(name, _, is_listed)| *name == key || (key.is_empty() && *is_listed))
+        .map(|(name, value, _)| pb::ConfRow { key: name.into(), value })
+        .collect()
+}
+
 /// Returns the reply of a read, or on error an empty reply with the error status.
 fn read_response<T: Default>(
     outcome: Result<T, Refusal>,
@@ -341,6 +414,7 @@ impl Nameserver for NameserverService {
             leader: endpoint == leader,
             endpoint,
         };
+
         Ok(Response::new(pb::ClusterReply {
             cluster: self.group.cluster().to_owned(),
             nameservers: self.group.members().into_iter().map(row).collect(),
@@ -357,13 +431,13 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ShowTabletRequest>,
     ) -> Result<Response<pb::ShowTabletReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.show_tablet(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.show_tablet(request).await };
         let tablets = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.tablets().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(tablets, |r| &mut r.status))
+        Ok(read_response(tablets, |reply| &mut reply.status))
     }
 
     async fn show_table(
@@ -371,20 +445,20 @@ impl Nameserver for NameserverService {
         request: Request<pb::ShowTableRequest>,
     ) -> Result<Response<pb::ShowTableReply>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let shown = self.tables(request).await.map(|mut reply| {
+        let permitted = self.tables(request).await.map(|mut reply| {
             let db =
                 |row: &pb::TableRow| row.table.as_ref().map_or("", |table| &table.db).to_owned();
             reply.tables.retain(|row| may_read(caller.as_ref(), &db(row)));
             reply
         });
-        Ok(read_response(shown, |r| &mut r.status))
+        Ok(read_response(permitted, |reply| &mut reply.status))
     }
 
     async fn show_op_status(
         &self,
         request: Request<pb::ShowOpStatusRequest>,
     ) -> Result<Response<pb::ShowOpStatusReply>, Status> {
-        Ok(read_response(self.ops(request).await, |r| &mut r.status))
+        Ok(read_response(self.ops(request).await, |reply| &mut reply.status))
     }
 
     async fn conf_get(
@@ -392,43 +466,10 @@ impl Nameserver for NameserverService {
         request: Request<pb::ConfGetRequest>,
     ) -> Result<Response<pb::ConfGetReply>, Status> {
         let key = request.into_inner().key;
-        let rows = if ["", "auto_failover", AUTO_BALANCE, LEADERS_TOGETHER, DEFAULT_MIN_INSYNC]
-            .contains(&&*key)
-        {
-            let switches = |state: &State| {
-                let (balance, together) = (state.auto_balance(), state.leaders_together());
-                let min_insync = state.default_min_insync();
-                let shown = [
-                    ("auto_failover", state.auto_failover().to_string(), true),
-                    // Released clients expect a single row.
-                    (AUTO_BALANCE, balance.to_string(), !balance && state.level >= Level(3)),
-                    (LEADERS_TOGETHER, together.to_string(), together),
-                    (DEFAULT_MIN_INSYNC, min_insync.to_owned(), min_insync == MAJORITY),
-                ];
-                let shown = shown
-                    .into_iter()
-                    .filter(|(name, _, listed)| *name == key || (key.is_empty() && *listed));
-                shown.map(|(name, value, _)| pb::ConfRow { key: name.into(), value }).collect()
-            };
-            let rows = self.read(switches).await;
-            rows.map(|rows| pb::ConfGetReply { status: wire::ok(), rows })
-        } else {
-            let shown = |state: &State| {
-                let setting = state.config.get(&key).filter(|_| key != ACCESS);
-                setting.map(|s| s.value.clone())
-            };
-            let found = self.read(shown).await;
-            found.and_then(|value| match value {
-                Some(value) => Ok(pb::ConfGetReply {
-                    status: wire::ok(),
-                    rows: vec![pb::ConfRow { key, value }],
-                }),
-                None => {
-                    Err(Refusal::new(Code::InvalidParameter, format!("cannot found key {key}")))
-                }
-            })
-        };
-        Ok(read_response(rows, |r| &mut r.status))
+        let rows = self.read(|state| conf_rows(state, key)).await;
+        let outcome =
+            rows.and_then(|rows| Ok(pb::ConfGetReply { status: wire::ok(), rows: rows? }));
+        Ok(read_response(outcome, |reply| &mut reply.status))
     }
 
     async fn conf_set(
@@ -460,7 +501,7 @@ impl Nameserver for NameserverService {
                 table_defaults: defaults.map(|(db, defaults)| (db, defaults.into())).collect(),
             }
         });
-        Ok(read_response(names.await, |r| &mut r.status))
+        Ok(read_response(names.await, |reply| &mut reply.status))
     }
 
     async fn create_db(
@@ -496,16 +537,16 @@ impl Nameserver for NameserverService {
         request: Request<pb::DbRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let name = request.into_inner().name;
-        let known = self.read(|state| {
-            let there =
+        let outcome = self.read(|state| {
+            let exists =
                 INTERNAL_DATABASES.contains(&name.as_str()) || state.databases.contains_key(&name);
-            if there {
+            if exists {
                 Ok(Committed::done(state.applied))
             } else {
                 Err(Refusal::from(Code::DatabaseNotFound))
             }
         });
-        Ok(Response::new(write_reply(known.await.and_then(|known| known))))
+        Ok(Response::new(write_reply(outcome.await.and_then(|outcome| outcome))))
     }
 
     async fn create_table(
@@ -520,7 +561,9 @@ impl Nameserver for NameserverService {
         request: Request<pb::CreateTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let db = request.get_ref().table.as_ref().map_or("", |table| &table.db);
-        if let Err(refusal) = if db.is_empty() { Ok(()) } else { check_database(db) } {
+        if !db.is_empty()
+            && let Err(refusal) = check_database(db)
+        {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
         self.create(request, Some(Hidden::Restoring(wall_ms()))).await
@@ -531,11 +574,13 @@ impl Nameserver for NameserverService {
         request: Request<pb::EndRestoreRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let pb::EndRestoreRequest { tables, remove, request } = request.into_inner();
-        let members = |p: &pb::RestoredPartition| p.replicas.iter().map(Into::into).collect();
+        let members =
+            |partition: &pb::RestoredPartition| partition.replicas.iter().map(Into::into).collect();
         let restored = |table: pb::RestoredTable| {
             let partitions: Vec<Vec<Member>> = table.partitions.iter().map(members).collect();
             (TableId(table.tid), partitions)
         };
+
         let command = match remove {
             0 => Command::EndRestore { restored: tables.into_iter().map(restored).collect() },
             tid => Command::Purge { tid: TableId(tid) },
@@ -565,8 +610,8 @@ impl Nameserver for NameserverService {
         add_replica(ReplicasRequest) = orders::add_replica;
         del_replica(ReplicasRequest) = orders::del_replica;
         migrate(MigrateRequest) = IntoOrder::order;
-        offline_endpoint(EndpointRequest) = |r| Ok(orders::offline(r));
-        recover_endpoint(EndpointRequest) = |r| Ok(orders::recover(r));
+        offline_endpoint(EndpointRequest) = |request| Ok(orders::offline(request));
+        recover_endpoint(EndpointRequest) = |request| Ok(orders::recover(request));
         recover_table(ReplicaRequest) = IntoOrder::order;
         update_table_alive(AliveRequest) = IntoOrder::order;
         set_table_partition(SetTablePartitionRequest) = IntoOrder::order;
@@ -574,7 +619,7 @@ impl Nameserver for NameserverService {
         cancel_op(OpRequest) = IntoOrder::order;
         delete_op(DeleteOpRequest) = IntoOrder::order;
         set_sdk_endpoint(SetSdkEndpointRequest) = IntoOrder::order;
-        forget_tablet(EndpointRequest) = |r: pb::EndpointRequest| Ok(Order::Forget { endpoint: r.endpoint });
+        forget_tablet(EndpointRequest) = |request: pb::EndpointRequest| Ok(Order::Forget { endpoint: request.endpoint });
         adopt_table(AdoptTableRequest) = IntoOrder::order;
         start_job(StartJobRequest) = IntoOrder::order;
         cancel_job(JobRequest) = IntoOrder::order;
@@ -590,6 +635,7 @@ impl Nameserver for NameserverService {
             Ok(order) => self.check_undrop(&order).await.map(|()| order),
             Err(refusal) => Err(refusal),
         };
+
         Ok(Response::new(match order {
             Ok(order) => self.write(Command::Order(order), id).await,
             Err(refusal) => write_reply(Err(refusal)),
@@ -606,6 +652,7 @@ impl Nameserver for NameserverService {
         {
             return Ok(Response::new(write_reply(Err(refusal))));
         }
+
         let id = request.request;
         Ok(Response::new(match orders::alteration(request) {
             Ok((table, change)) => {
@@ -622,73 +669,51 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<tonic::codegen::BoxStream<pb::MetadataPart>>, Status> {
         let caller_is_admin = is_admin(request.extensions().get());
         let passwords = caller_is_admin && !request.into_inner().without_passwords;
-        let saved = self.group.linearizable().await.map_err(Refusal::from);
-        let saved = saved.and_then(|_| {
-            let failed = |e| Refusal::new(Code::Malformed, e);
-            let access = self.group.store().read(State::access);
-            let access = if passwords { access } else { access.without_passwords() };
-            let access = serde_json::to_string(&access).map_err(|e| failed(e.to_string()))?;
-            Ok((
-                recovery::save(&self.group.store(), passwords)
-                    .map_err(|e| failed(e.to_string()))?,
-                access,
-            ))
+
+        let chunks = self.metadata_chunks(passwords).await.unwrap_or_else(|refusal| {
+            vec![pb::MetadataPart { status: wire::refused(&refusal), ..Default::default() }]
         });
-        let parts = match saved {
-            Ok((data, access)) => {
-                let part = |at| pb::MetadataPart {
-                    status: wire::ok(),
-                    data: data.slice(at..data.len().min(at + METADATA_CHUNK_BYTES)),
-                    access: if at == 0 { access.clone() } else { String::new() },
-                    without_passwords: !passwords,
-                };
-                (0..data.len()).step_by(METADATA_CHUNK_BYTES).map(part).collect()
-            }
-            Err(refusal) => {
-                let status = wire::refused(&refusal);
-                vec![pb::MetadataPart { status, ..Default::default() }]
-            }
-        };
-        Ok(Response::new(Box::pin(futures::stream::iter(parts.into_iter().map(Ok)))))
+        Ok(Response::new(Box::pin(futures::stream::iter(chunks.into_iter().map(Ok)))))
     }
 
     async fn show_jobs(
         &self,
         request: Request<pb::JobRequest>,
     ) -> Result<Response<pb::ShowJobsReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.show_jobs(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.show_jobs(request).await };
         let jobs = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.jobs(request.id).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(jobs, |r| &mut r.status))
+        Ok(read_response(jobs, |reply| &mut reply.status))
     }
 
     async fn show_placement(
         &self,
         request: Request<pb::ShowPlacementRequest>,
     ) -> Result<Response<pb::ShowPlacementReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.show_placement(r).await };
+        let send_request =
+            |mut peer: Peer, request| async move { peer.show_placement(request).await };
         let placement = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.placement().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(placement, |r| &mut r.status))
+        Ok(read_response(placement, |reply| &mut reply.status))
     }
 
     async fn plan_job(
         &self,
         request: Request<pb::PlanJobRequest>,
     ) -> Result<Response<pb::PlanJobReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.plan_job(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.plan_job(request).await };
         let forecast = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.dry_run(request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(forecast, |r| &mut r.status))
+        Ok(read_response(forecast, |reply| &mut reply.status))
     }
 
     async fn show_timeline(
@@ -714,17 +739,18 @@ impl Nameserver for NameserverService {
         request: Request<pb::ShowQuotasRequest>,
     ) -> Result<Response<pb::ShowQuotasReply>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let send_request = |mut there: Peer, r| async move { there.show_quotas(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.show_quotas(request).await };
         let quotas = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.quotas().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
+
         let permitted = quotas.map(|mut reply| {
             reply.quotas.retain(|row| may_read(caller.as_ref(), &row.db));
             reply
         });
-        Ok(read_response(permitted, |r| &mut r.status))
+        Ok(read_response(permitted, |reply| &mut reply.status))
     }
 
     async fn change_replication(
@@ -739,7 +765,7 @@ impl Nameserver for NameserverService {
                         .group
                         .store()
                         .read(State::replication)
-                        .is_some_and(|r| r.membership.users)
+                        .is_some_and(|replication| replication.membership.users)
             }
             Some(pb::change_replication_request::Change::Allow(_)) => true,
             _ => false,
@@ -748,11 +774,13 @@ impl Nameserver for NameserverService {
             && let Some(caller) = request.extensions().get::<Caller>()
             && let Err(refusal) = caller.require_role(Role::Admin, None)
         {
-            return Ok(read_response(Err(refusal), |r: &mut pb::ChangeReplicationReply| {
-                &mut r.status
+            return Ok(read_response(Err(refusal), |reply: &mut pb::ChangeReplicationReply| {
+                &mut reply.status
             }));
         }
-        let send_request = |mut there: Peer, r| async move { there.change_replication(r).await };
+
+        let send_request =
+            |mut peer: Peer, request| async move { peer.change_replication(request).await };
         let changed = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => {
                 let warning = self.apply_replication_change(request).await;
@@ -761,7 +789,7 @@ impl Nameserver for NameserverService {
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(changed, |r| &mut r.status))
+        Ok(read_response(changed, |reply| &mut reply.status))
     }
 
     async fn show_replication(
@@ -769,7 +797,8 @@ impl Nameserver for NameserverService {
         request: Request<pb::ShowReplicationRequest>,
     ) -> Result<Response<pb::ShowReplicationReply>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let send_request = |mut there: Peer, r| async move { there.show_replication(r).await };
+        let send_request =
+            |mut peer: Peer, request| async move { peer.show_replication(request).await };
         let status = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => {
                 self.read(|_| ()).await.map(|()| self.control.replication_status())
@@ -777,37 +806,37 @@ impl Nameserver for NameserverService {
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
+
         let permitted = status.map(|mut reply| {
             reply.databases.retain(|db| may_read(caller.as_ref(), db));
             reply.repairs.retain(|repair| may_read(caller.as_ref(), &repair.db));
             reply.canceled_repairs.retain(|repair| may_read(caller.as_ref(), &repair.db));
-            reply
-                .clusters
-                .iter_mut()
-                .for_each(|row| row.tables.retain(|table| may_read(caller.as_ref(), &table.db)));
+            for row in &mut reply.clusters {
+                row.tables.retain(|table| may_read(caller.as_ref(), &table.db));
+            }
             reply
         });
-        Ok(read_response(permitted, |r| &mut r.status))
+        Ok(read_response(permitted, |reply| &mut reply.status))
     }
 
     async fn show_level(
         &self,
         request: Request<pb::ShowLevelRequest>,
     ) -> Result<Response<pb::ShowLevelReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.show_level(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.show_level(request).await };
         let level = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.level().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(level, |r| &mut r.status))
+        Ok(read_response(level, |reply| &mut reply.status))
     }
 
     async fn raise_level(
         &self,
         request: Request<pb::RaiseLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.raise_level(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.raise_level(request).await };
         let raised = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => Ok(write_reply(self.control.raise_level().await)),
             Ok(Routed::Forwarded(reply)) => Ok(reply),
@@ -820,9 +849,10 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::HoldLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let held = self.group.hold_level(request.into_inner().hold).await;
-        let held = held.map_err(|reason| Refusal::new(Code::WriteDataFailed, reason.to_string()));
-        let reply = write_reply(held.map(|()| Committed::done(0)));
+        let outcome = self.group.hold_level(request.into_inner().hold).await;
+        let outcome =
+            outcome.map_err(|reason| Refusal::new(Code::WriteDataFailed, reason.to_string()));
+        let reply = write_reply(outcome.map(|()| Committed::done(0)));
         Ok(Response::new(pb::WriteReply { spreads: true, ..reply }))
     }
 
@@ -830,20 +860,21 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::MembersRequest>,
     ) -> Result<Response<pb::MembersReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.members(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.members(request).await };
         let members = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(_)) => self.members().await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(members, |r| &mut r.status))
+        Ok(read_response(members, |reply| &mut reply.status))
     }
 
     async fn change_members(
         &self,
         request: Request<pb::ChangeMembersRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.change_members(r).await };
+        let send_request =
+            |mut peer: Peer, request| async move { peer.change_members(request).await };
         let changed = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => Ok(self.change(request).await),
             Ok(Routed::Forwarded(reply)) => Ok(reply),
@@ -856,20 +887,20 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::CandidatesRequest>,
     ) -> Result<Response<pb::CandidatesReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.candidates(r).await };
-        let known = match self.route_to_controller(request, send_request).await {
+        let send_request = |mut peer: Peer, request| async move { peer.candidates(request).await };
+        let candidates = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.candidates_of(&request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
             Err(refusal) => Err(refusal),
         };
-        Ok(read_response(known, |r| &mut r.status))
+        Ok(read_response(candidates, |reply| &mut reply.status))
     }
 
     async fn elect(
         &self,
         request: Request<pb::ElectRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
-        let send_request = |mut there: Peer, r| async move { there.elect(r).await };
+        let send_request = |mut peer: Peer, request| async move { peer.elect(request).await };
         let elected = match self.route_to_controller(request, send_request).await {
             Ok(Routed::Local(request)) => self.elect_unclean(request).await,
             Ok(Routed::Forwarded(reply)) => Ok(reply),
@@ -882,7 +913,7 @@ impl Nameserver for NameserverService {
         &self,
         _: Request<pb::ShowAccessRequest>,
     ) -> Result<Response<pb::ShowAccessReply>, Status> {
-        Ok(read_response(self.access().await, |r| &mut r.status))
+        Ok(read_response(self.access().await, |reply| &mut reply.status))
     }
 
     async fn set_access(
@@ -896,6 +927,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::ChangeUserRequest>,
     ) -> Result<Response<pb::ChangeUserReply>, Status> {
-        Ok(read_response(Self::change_user(self, request.into_inner()).await, |r| &mut r.status))
+        Ok(read_response(Self::change_user(self, request.into_inner()).await, |reply| {
+            &mut reply.status
+        }))
     }
 }

@@ -28,17 +28,26 @@ fn pids(pids: Vec<u32>) -> Result<Vec<u32>, Refusal> {
     if pids.is_empty() { Err(Malformed("pids").into()) } else { Ok(pids) }
 }
 
-pub(super) fn add_replica(r: pb::ReplicasRequest) -> Result<Order, Refusal> {
-    Ok(Order::AddReplica { table: table(r.table)?, pids: pids(r.pids)?, endpoint: r.endpoint })
+pub(super) fn add_replica(request: pb::ReplicasRequest) -> Result<Order, Refusal> {
+    Ok(Order::AddReplica {
+        table: table(request.table)?,
+        pids: pids(request.pids)?,
+        endpoint: request.endpoint,
+    })
 }
 
-pub(super) fn del_replica(r: pb::ReplicasRequest) -> Result<Order, Refusal> {
-    Ok(Order::DelReplica { table: table(r.table)?, pids: pids(r.pids)?, endpoint: r.endpoint })
+pub(super) fn del_replica(request: pb::ReplicasRequest) -> Result<Order, Refusal> {
+    Ok(Order::DelReplica {
+        table: table(request.table)?,
+        pids: pids(request.pids)?,
+        endpoint: request.endpoint,
+    })
 }
 
 impl IntoOrder for pb::MigrateRequest {
     fn order(self) -> Result<Order, Refusal> {
-        let (table, pids) = (table(self.table)?, pids(self.pids)?);
+        let table = table(self.table)?;
+        let pids = pids(self.pids)?;
         Ok(Order::Migrate { from: self.from, table, pids, to: self.to })
     }
 }
@@ -50,25 +59,29 @@ impl IntoOrder for pb::ChangeLeaderRequest {
             _ if self.if_leaderless => Candidate::IfNobodyLeads,
             _ => Candidate::Auto,
         };
+
         let name = pb::TableName { db: self.db, name: self.name, tid: self.tid };
-        let (table, pid) = (table(Some(name))?, self.pid);
-        Ok(Order::ChangeLeader { table, pid, candidate, always: !self.by_hand })
+        let table = table(Some(name))?;
+        Ok(Order::ChangeLeader { table, pid: self.pid, candidate, always: !self.by_hand })
     }
 }
 
-pub(super) fn offline(r: pb::EndpointRequest) -> Order {
-    Order::OfflineEndpoint { endpoint: r.endpoint, concurrency: r.concurrency }
+pub(super) fn offline(request: pb::EndpointRequest) -> Order {
+    Order::OfflineEndpoint { endpoint: request.endpoint, concurrency: request.concurrency }
 }
 
-pub(super) fn recover(r: pb::EndpointRequest) -> Order {
-    let pb::EndpointRequest { endpoint, need_restore, concurrency, .. } = r;
+pub(super) fn recover(request: pb::EndpointRequest) -> Order {
+    let pb::EndpointRequest { endpoint, need_restore, concurrency, .. } = request;
     Order::RecoverEndpoint { endpoint, need_restore, concurrency }
 }
 
 impl IntoOrder for pb::ReplicaRequest {
     fn order(self) -> Result<Order, Refusal> {
-        let (table, pid, endpoint) = (table(self.table)?, self.pid, self.endpoint);
-        Ok(Order::RecoverTable { table, pid, endpoint })
+        Ok(Order::RecoverTable {
+            table: table(self.table)?,
+            pid: self.pid,
+            endpoint: self.endpoint,
+        })
     }
 }
 
@@ -81,8 +94,11 @@ impl IntoOrder for pb::AliveRequest {
 
 impl IntoOrder for pb::SetTablePartitionRequest {
     fn order(self) -> Result<Order, Refusal> {
-        let row =
-            |r: pb::ReplicaState| Row { endpoint: r.endpoint, leader: r.leader, alive: r.alive };
+        let row = |replica: pb::ReplicaState| Row {
+            endpoint: replica.endpoint,
+            leader: replica.leader,
+            alive: replica.alive,
+        };
         let rows = self.rows.into_iter().map(row).collect();
         Ok(Order::SetPartition { table: table(self.table)?, pid: self.pid, rows })
     }
@@ -127,6 +143,7 @@ fn nullable_column(column: &stela_proto::common::Column) -> Result<Column, Malfo
 /// Returns the table that a request alters, and the change.
 pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Alter), Refusal> {
     use pb::alter_table_request::Change;
+
     let change = match request.change.ok_or(Malformed("change"))? {
         Change::Ttl(pb::SetTtl { ttl, index }) => {
             let ttl: Ttl = ttl_of(&ttl.ok_or(Malformed("ttl"))?)?;
@@ -140,13 +157,14 @@ pub(super) fn alteration(request: pb::AlterTableRequest) -> Result<(TableRef, Al
         Change::AddIndex(index) => Alter::AddIndex(Index::try_from(&index)?),
         Change::DeleteIndex(name) => Alter::DeleteIndex(name),
     };
+
     Ok((table(request.table)?, change))
 }
 
 impl IntoOrder for pb::StartJobRequest {
     fn order(self) -> Result<Order, Refusal> {
         let kind = JobKind::parse(&self.kind).ok_or(Malformed("kind"))?;
-        let (endpoints, allow_single_replica) = (self.endpoints, self.allow_single_replica);
+        let Self { endpoints, allow_single_replica, .. } = self;
         Ok(Order::StartJob { kind, endpoints, allow_single_replica })
     }
 }
@@ -154,9 +172,9 @@ impl IntoOrder for pb::StartJobRequest {
 impl IntoOrder for pb::AdoptTableRequest {
     fn order(self) -> Result<Order, Refusal> {
         let table = Table::try_from(&self.table.ok_or(Malformed("table"))?)?;
-        let adopted = |p: pb::AdoptedPartition| AdoptedReplicas {
-            epoch: Epoch(p.epoch),
-            endpoints: p.endpoints,
+        let adopted = |partition: pb::AdoptedPartition| AdoptedReplicas {
+            epoch: Epoch(partition.epoch),
+            endpoints: partition.endpoints,
         };
         Ok(Order::Adopt { table, partitions: self.partitions.into_iter().map(adopted).collect() })
     }

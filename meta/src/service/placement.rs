@@ -37,7 +37,8 @@ impl NameserverService {
             responsive: member.responsive,
         });
         let nameservers = nameservers.collect();
-        let quorum_survives = number(self.quorum_survival(&members));
+        let quorum_survives = encode_survival(self.quorum_survival(&members));
+
         Ok(self.control().read_state(|volatile, state| pb::ShowPlacementReply {
             status: wire::ok(),
             tablets: tablets(state, volatile.observed()),
@@ -53,10 +54,11 @@ impl NameserverService {
     pub(crate) fn quorum_survival(&self, members: &[MemberStatus]) -> Survival {
         let voters = || members.iter().filter(|member| member.voter);
         let responsive = voters().filter(|member| member.responsive);
-        let responsive: Vec<Locality> =
-            responsive.map(|m| self.group().locality_of(m.id, &m.endpoint)).collect();
-        Survival::of(&responsive.iter().collect::<Vec<_>>(), |left| {
-            2 * left.len() > voters().count()
+        let responsive: Vec<Locality> = responsive
+            .map(|member| self.group().locality_of(member.id, &member.endpoint))
+            .collect();
+        Survival::of(&responsive.iter().collect::<Vec<_>>(), |survivors| {
+            2 * survivors.len() > voters().count()
         })
     }
 
@@ -67,6 +69,7 @@ impl NameserverService {
                 tokio::time::sleep(REPORT_POLL_INTERVAL).await;
             }
         };
+
         tokio::time::timeout(REPORT_TIMEOUT, reported).await.map_err(|_| {
             Refusal::new(
                 Code::TabletNotHealthy,
@@ -92,14 +95,14 @@ impl NameserverService {
             let forecast = plan::dry_run(state, &observed, kind, &request.endpoints)?;
             let changes = forecast.changes.iter().filter_map(|change| {
                 let table = state.tables.get(&change.tid).filter(|table| table.hidden.is_none())?;
-                let (before, after) = (number(change.before), number(change.after));
                 Some(pb::SurvivalChange {
                     db: table.db.clone(),
                     name: table.name.clone(),
-                    before,
-                    after,
+                    before: encode_survival(change.before),
+                    after: encode_survival(change.after),
                 })
             });
+
             Ok(pb::PlanJobReply {
                 status: wire::ok(),
                 moves: forecast.moves.iter().map(|planned| move_row(state, planned)).collect(),
@@ -110,13 +113,14 @@ impl NameserverService {
                 purged_tables: forecast.purged_tables,
             })
         });
+
         forecast.await.map_err(|error| {
             Refusal::new(Code::CreateOpFailed, format!("the dry run failed: {error}"))
         })?
     }
 }
 
-fn number(survival: Survival) -> i32 {
+fn encode_survival(survival: Survival) -> i32 {
     pb::Survival::from(survival).into()
 }
 
@@ -124,6 +128,7 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
+/// Returns the resources and the load of each tablet, sorted by address.
 fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
     let rows = state.tablets.iter().map(|(id, tablet)| {
         let row = pb::TabletPlacement {
@@ -146,6 +151,7 @@ fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
         (*id, row)
     });
     let mut rows: BTreeMap<TabletId, pb::TabletPlacement> = rows.collect();
+
     for (key, partition) in &state.partitions {
         for replica in &partition.replicas {
             let Some(row) = rows.get_mut(&replica.tablet) else { continue };
@@ -155,30 +161,34 @@ fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
             row.data_bytes = row.data_bytes.saturating_add(report.map_or(0, |report| report.disk));
         }
     }
+
     let mut rows: Vec<_> = rows.into_values().collect();
     rows.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     rows
 }
 
+/// Returns the fault tolerance of each table, sorted by database and name.
 fn tables(state: &State, observed: &Observed) -> Vec<pb::TablePlacement> {
     let rows = placement::table_safety(state, observed).into_iter().filter_map(|(tid, safety)| {
         let table = state.tables.get(&tid)?;
         Some(pb::TablePlacement {
             db: table.db.clone(),
             name: table.name.clone(),
-            survives: number(safety.survives),
-            accepts_writes: number(safety.accepts_writes),
-            achievable: number(safety.achievable),
+            survives: encode_survival(safety.survives),
+            accepts_writes: encode_survival(safety.accepts_writes),
+            achievable: encode_survival(safety.achievable),
             misplaced_partitions: count(safety.misplaced_partitions),
             insync_zones: count(safety.in_sync_zones),
             leaders_outside_zone: count(safety.leaders_outside_zone),
         })
     });
+
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|a, b| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
     rows
 }
 
+/// Returns the operations that are copying a replica now.
 fn running_moves(state: &State, observed: &Observed) -> Vec<pb::Move> {
     let running = |key: PartitionKey, partition| {
         let (id, op) =
@@ -191,6 +201,7 @@ fn running_moves(state: &State, observed: &Observed) -> Vec<pb::Move> {
             to: Some(op.copies_to()?),
             bytes,
         };
+
         let row = move_row(state, &copy);
         Some(pb::Move {
             from: if op.kind == OpKind::Migrate { row.from } else { String::new() },
@@ -200,6 +211,7 @@ fn running_moves(state: &State, observed: &Observed) -> Vec<pb::Move> {
             ..row
         })
     };
+
     state.partitions.iter().filter_map(|(key, partition)| running(*key, partition)).collect()
 }
 

@@ -42,8 +42,11 @@ impl RegistryService {
         self.group.leadership().borrow().leader.clone().unwrap_or_default()
     }
 
+    /// Validates and commits a registration. Returns the tablet's ID and the index of the entry.
     async fn admit(&self, request: pb::RegisterRequest) -> Result<(TabletId, u64), Refusal> {
         self.control.check_cluster_name(&request.cluster)?;
+
+        // Every nameserver records the tablet as a witness, because that matters most while there is no leader.
         self.group.record_tablet_witness(
             request.known_term,
             request.known_index,
@@ -52,58 +55,77 @@ impl RegistryService {
         if self.control.active().borrow().is_none() {
             return Err(Code::NotLeader.into());
         }
-        let accepts =
-            |state: &State| state.accepts_directory(&request.cluster_id, &request.dir_uuid);
-        if !self.group.store().read(accepts) {
-            let text = format!(
-                "this directory belongs to another cluster named '{}' (cluster ID {}): correct --nameservers, restore the metadata of that cluster with `stela cluster restore`, or start with an empty --db_root_path",
-                request.cluster, request.cluster_id
-            );
-            return Err(Refusal::new(Code::WrongCluster, text));
-        }
-        let (known, level) =
-            (Level::of_message(request.level), self.group.store().read(|state| state.level));
-        if known < level {
+
+        self.check_directory(&request)?;
+        let tablet_level = Level::of_message(request.level);
+        let level = self.group.store().read(|state| state.level);
+        if tablet_level < level {
             return Err(Refusal::new(
                 Code::InvalidParameter,
-                heartbeat_stream::too_old_message(level, known),
+                heartbeat_stream::too_old_message(level, tablet_level),
             ));
         }
         let locality =
             request.locality.as_ref().map(Locality::try_from).transpose()?.unwrap_or_default();
-        let key = |i: &pb::Inventory| PartitionKey::new(i.tid, i.pid);
-        let starts: Vec<Incarnation> = request.starts.iter().map(|run| Incarnation(*run)).collect();
-        let run = starts.last().copied().unwrap_or_default();
-        let (endpoint, dir_uuid) = (&request.endpoint, &request.dir_uuid);
-        if let Some(there) = self.control.find_conflicting_process(endpoint, dir_uuid, run).await {
+
+        // Two processes must never act as the same tablet.
+        let starts: Vec<Incarnation> =
+            request.starts.iter().map(|incarnation| Incarnation(*incarnation)).collect();
+        let incarnation = starts.last().copied().unwrap_or_default();
+        let pb::RegisterRequest { endpoint, dir_uuid, .. } = &request;
+        if let Some(address) =
+            self.control.find_conflicting_process(endpoint, dir_uuid, incarnation).await
+        {
             let text = format!(
-                "another process answers at {there} as this tablet: stop that one first; if this directory is a copy, start with an empty one and another --endpoint"
+                "another process answers at {address} as this tablet: stop that one first; if this directory is a copy, start with an empty one and another --endpoint"
             );
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
+
+        let key = |replica: &pb::Inventory| PartitionKey::new(replica.tid, replica.pid);
         let register = Register {
             endpoint: request.endpoint,
             starts,
             dir_uuid: request.dir_uuid,
             boot_id: request.boot_id,
             clean: request.clean,
-            corrupt: request.inventory.iter().filter(|i| i.damaged).map(key).collect(),
-            highest: TableId(request.inventory.iter().map(|i| i.tid).max().unwrap_or(0)),
+            corrupt: request.inventory.iter().filter(|replica| replica.damaged).map(key).collect(),
+            highest: TableId(
+                request.inventory.iter().map(|replica| replica.tid).max().unwrap_or(0),
+            ),
             // Format level 1 has no such field.
-            level: if level.is_first() { level } else { known },
+            level: if level.is_first() { level } else { tablet_level },
             log_end: if level < Level(3) { Position(0) } else { Position(request.log_end) },
         };
         let Committed { reply, index } =
             self.group.propose(Command::Register(register), None).await?;
+
         match reply {
             Reply::Registered(tablet) => {
-                let inventory =
-                    request.inventory.iter().map(|i| heartbeat_stream::inventory(run, i));
-                self.control.registered(tablet, run, locality, inventory);
+                let inventory = request
+                    .inventory
+                    .iter()
+                    .map(|replica| heartbeat_stream::inventory(incarnation, replica));
+                self.control.registered(tablet, incarnation, locality, inventory);
                 Ok((tablet, index))
             }
             other => Err(other.refusal().unwrap_or_else(|| Code::UnknownOutcome.into())),
         }
+    }
+
+    /// Rejects a directory that belongs to another cluster with the same name.
+    fn check_directory(&self, request: &pb::RegisterRequest) -> Result<(), Refusal> {
+        let accepts =
+            |state: &State| state.accepts_directory(&request.cluster_id, &request.dir_uuid);
+        if self.group.store().read(accepts) {
+            return Ok(());
+        }
+
+        let text = format!(
+            "this directory belongs to another cluster named '{}' (cluster ID {}): correct --nameservers, restore the metadata of that cluster with `stela cluster restore`, or start with an empty --db_root_path",
+            request.cluster, request.cluster_id
+        );
+        Err(Refusal::new(Code::WrongCluster, text))
     }
 
     /// Probes the tablets that the proposals would remove, according to the local state.
@@ -112,11 +134,11 @@ impl RegistryService {
         let mut isolates_leader = false;
         self.group.store().read(|state| {
             for change in changes {
-                let members =
-                    state.partitions.get(&change.key).into_iter().flat_map(|p| &p.in_sync);
-                for member in members
-                    .filter(|member| change.in_sync.iter().all(|m| m.tablet != member.tablet))
-                {
+                let Some(partition) = state.partitions.get(&change.key) else { continue };
+                for member in &partition.in_sync {
+                    if change.in_sync.iter().any(|proposed| proposed.tablet == member.tablet) {
+                        continue;
+                    }
                     removed.insert(member.tablet);
                     isolates_leader |= change.in_sync.len() == 1;
                 }
@@ -231,11 +253,11 @@ impl Registry for RegistryService {
         &self,
         request: Request<Streaming<pb::HeartbeatUp>>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::HeartbeatDown>>, Status> {
-        let (service, stream) = mpsc::channel(heartbeat_stream::SEND_QUEUE_CAPACITY);
+        let (sender, stream) = mpsc::channel(heartbeat_stream::SEND_QUEUE_CAPACITY);
         tokio::spawn(heartbeat_stream::serve_stream(
             self.control.clone(),
             request.into_inner(),
-            service,
+            sender,
         ));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }

@@ -25,19 +25,22 @@ impl NameserverService {
         request: Option<pb::RequestId>,
     ) -> pb::WriteReply {
         let deadline = Instant::now() + LEADER_SERVING_TIMEOUT;
+
         // A retry of an applied request skips the check, so that it gets the same reply.
-        let answered = |state: &State| {
-            let known = request.and_then(|r| Some((state.sessions.get(&r.client)?.seq, r.seq)));
-            known.is_some_and(|(last, this)| last >= this)
+        let is_applied = |state: &State| {
+            let Some(id) = request else { return false };
+            state.sessions.get(&id.client).is_some_and(|session| session.seq >= id.seq)
         };
+
         loop {
             if let Err(refusal) = self.group().linearizable().await {
                 return write_reply(Err(refusal.into()));
             }
-            let needed = self.control().read_state(|volatile, state| {
-                if answered(state) { None } else { volatile.removal_blocker(state, &order) }
+
+            let blocker = self.control().read_state(|volatile, state| {
+                if is_applied(state) { None } else { volatile.removal_blocker(state, &order) }
             });
-            match needed {
+            match blocker {
                 None => return self.write(Command::Order(order), request).await,
                 Some(_) if Instant::now() < deadline => tokio::time::sleep(TICK_INTERVAL).await,
                 Some(reason) => {

@@ -63,7 +63,7 @@ impl NameserverService {
                 ReplicationChange::BeginSwitchover(alias)
             }
             Change::AbortSwitchover(_) => ReplicationChange::AbortSwitchover(None),
-            Change::Failover(shown) => ReplicationChange::FailOver(shown.into()),
+            Change::Failover(generation) => ReplicationChange::FailOver(generation.into()),
             Change::Detach(_) => ReplicationChange::Leave(None),
             Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
             Change::Allow(consent) => {
@@ -72,22 +72,16 @@ impl NameserverService {
             }
             Change::Repair(repair) => self.prepare_repair(&repair).await?,
         };
+
         let reply = self.write(Command::Replication(change.clone()), request.request).await;
         wire::outcome(reply.status.as_ref())?;
+
         Ok(match (change, before) {
             (ReplicationChange::RemoveStandby(alias), Some(before)) => {
                 self.release_standby(&before, &alias).await
             }
             (ReplicationChange::AddStandby { membership, .. }, _) => {
-                let is_missing = |state: &State| {
-                    membership
-                        .databases
-                        .iter()
-                        .find(|db| !state.databases.contains_key(*db))
-                        .cloned()
-                };
-                let missing = self.group().store().read(is_missing);
-                missing.map(|db| format!("database {db} does not exist, and will be replicated once it is created")).unwrap_or_default()
+                self.group().store().read(|state| missing_database_warning(state, &membership))
             }
             _ => String::new(),
         })
@@ -103,6 +97,7 @@ impl NameserverService {
             matches!(change, ReplicationChange::BeginRepair { restored: Some(_), .. });
         let has_database = request.db.is_empty()
             || self.read(|state| state.databases.contains_key(&request.db)).await?;
+
         if restores_table && !has_database {
             let reply =
                 self.write(Command::CreateDatabase { name: request.db.clone() }, None).await;
@@ -117,31 +112,37 @@ impl NameserverService {
         before: Option<&Replication>,
         add: pb::AddStandby,
     ) -> Result<ReplicationChange, Refusal> {
-        let (own, name, check) = self
+        let (own_id, name, precheck) = self
             .read(|state| {
                 (state.site_id(), state.cluster.clone(), state.check_new_standby(&add.alias))
             })
             .await?;
-        let own = own?;
+        let own_id = own_id?;
+
+        // The first standby creates the replication group.
         let (group, generation, membership) = match before {
-            Some(known) => (known.group, known.role.generation(), known.membership.clone()),
+            Some(replication) => {
+                (replication.group, replication.role.generation(), replication.membership.clone())
+            }
             None => (
                 self.control().offer_group(&add),
-                Generation::first(own),
-                first_membership(own, name, self.control().nameservers(), &add)?,
+                Generation::first(own_id),
+                first_membership(own_id, name, self.control().nameservers(), &add)?,
             ),
         };
+
         let site = Site {
             alias: add.alias.clone(),
             name: add.cluster.clone(),
             seeds: add.nameservers.clone(),
             nameservers: Vec::new(),
         };
-        if check.is_err() {
+        if precheck.is_err() {
             // The state machine rejects this too, unless it is the retry of the request that added the standby.
-            return Ok(ReplicationChange::AddStandby { group, membership, cluster: own, site });
+            return Ok(ReplicationChange::AddStandby { group, membership, cluster: own_id, site });
         }
         check_addition(&membership, &add)?;
+
         let request = standby::JoinRequest {
             group,
             generation: Some(generation.into()),
@@ -208,7 +209,8 @@ impl NameserverService {
     where
         F: Future<Output = Result<(Option<Status>, T), tonic::Status>>,
     {
-        let (guard, call) = (self.group().guard(), &call);
+        let guard = self.group().guard();
+        let call = &call;
         let attempt = async |address: &String| {
             let client = sites::connect(guard, address).map_err(|error| error.to_string())?;
             let reply = tokio::time::timeout(REMOTE_TIMEOUT, call(client)).await;
@@ -216,6 +218,8 @@ impl NameserverService {
                 reply.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")));
             let (status, value) =
                 reply.map_err(|status| guard.remote_error(address, &status).to_string())?;
+
+            // After a retryable rejection, another nameserver may still give a definite answer.
             match wire::outcome(status.as_ref()) {
                 Err(refusal)
                     if matches!(refusal.code, Code::NotLeader | Code::SetFailed | Code::Busy) =>
@@ -225,6 +229,7 @@ impl NameserverService {
                 outcome => Ok(outcome.map(|()| value)),
             }
         };
+
         if addresses.is_empty() {
             return Err(invalid("the other cluster has no known nameserver"));
         }
@@ -233,9 +238,19 @@ impl NameserverService {
     }
 }
 
+/// Returns a warning about the first replicated database that does not exist, or an empty string.
+fn missing_database_warning(state: &State, membership: &Membership) -> String {
+    match membership.databases.iter().find(|db| !state.databases.contains_key(*db)) {
+        Some(db) => {
+            format!("database {db} does not exist, and will be replicated once it is created")
+        }
+        None => String::new(),
+    }
+}
+
 /// Returns the membership of a cluster that adds its first standby.
 fn first_membership(
-    own: ClusterId,
+    own_id: ClusterId,
     name: String,
     nameservers: Vec<String>,
     add: &pb::AddStandby,
@@ -243,13 +258,14 @@ fn first_membership(
     let alias = match add.primary_alias.as_str() {
         "" if name == add.alias => format!("{name}-1"),
         "" => name.clone(),
-        given => check_name("primary", given)
-            .map(|()| given.to_owned())
+        alias => check_name("primary", alias)
+            .map(|()| alias.to_owned())
             .map_err(|error| invalid(error.to_string()))?,
     };
+
     let site = Site { alias, name, seeds: Vec::new(), nameservers };
     Ok(Membership {
-        sites: [(own, site)].into(),
+        sites: [(own_id, site)].into(),
         databases: add.databases.iter().cloned().collect(),
         users: add.users,
     })
@@ -266,15 +282,18 @@ fn check_addition(membership: &Membership, add: &pb::AddStandby) -> Result<(), R
     for db in &add.databases {
         check_name("database", db).map_err(|error| invalid(error.to_string()))?;
     }
+
     if membership.find(&add.alias).is_some() {
         return Err(invalid(format!(
             "replica cluster alias duplicate: {} is the alias of this cluster",
             add.alias
         )));
     }
+
     let databases: BTreeSet<String> = add.databases.iter().cloned().collect();
-    if !databases.is_empty() && databases != membership.databases || add.users && !membership.users
-    {
+    let changes_databases = !databases.is_empty() && databases != membership.databases;
+    let adds_users = add.users && !membership.users;
+    if changes_databases || adds_users {
         return Err(invalid(
             "all standbys replicate the same databases and users: omit these options, or remove the other standbys first",
         ));
@@ -288,6 +307,7 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
     let Some(standby) = standby.filter(|_| status.mode() == ReplicationMode::Primary) else {
         return Ok(());
     };
+
     let oldest = status.time.saturating_sub(MAX_SWITCHOVER_LAG.as_millis() as u64);
     let lags = |table: &&pb::SiteTableRow| match table.complete_until {
         0 => table.lag_bytes > MAX_UNCOPIED_BYTES,
@@ -310,6 +330,7 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
     } else {
         return Ok(());
     };
+
     Err(Refusal::new(
         code,
         format!(

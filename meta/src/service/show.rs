@@ -26,36 +26,49 @@ pub(super) fn tables(
     request: &pb::ShowTableRequest,
     now: Millis,
 ) -> (Vec<pb::TableRow>, bool) {
-    let is_selected = |t: &&Table| {
-        let shown = match t.hidden {
-            None => !request.dropped,
-            Some(Hidden::Dropped(_)) => request.dropped,
-            Some(Hidden::Restoring(_)) => request.dropped && state.may_be_restored(t),
-        };
-        if request.restoring != 0 {
-            return t.tid.0 == request.restoring && t.hidden.is_some();
-        }
-        let named = request.name.is_empty() || t.name == request.name;
-        let everywhere = request.all_databases || (request.name.is_empty() && t.db.is_empty());
-        shown && named && (everywhere || t.db == request.db)
-    };
-    let mut tables: Vec<&Table> = state.tables.values().filter(is_selected).collect();
+    let mut tables: Vec<&Table> =
+        state.tables.values().filter(|table| is_selected(state, request, table)).collect();
     tables.sort_by(|a, b| sort_key(&a.db, &a.name).cmp(&sort_key(&b.db, &b.name)));
+
+    // A request without a cursor is not paginated.
     let Some(after) = &request.after else {
-        return (tables.into_iter().map(|t| table(volatile, state, t, now)).collect(), false);
+        return (
+            tables.into_iter().map(|definition| table(volatile, state, definition, now)).collect(),
+            false,
+        );
     };
+
     let after = sort_key(&after.db, &after.name);
-    let rest = &tables[tables.partition_point(|t| sort_key(&t.db, &t.name) <= after)..];
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for next in rest {
+    let rest = &tables[tables
+        .partition_point(|definition| sort_key(&definition.db, &definition.name) <= after)..];
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    for definition in rest {
         if bytes >= PAGE_BYTES {
             return (rows, true);
         }
-        let row = table(volatile, state, next, now);
+        let row = table(volatile, state, definition, now);
         bytes += row.encoded_len();
         rows.push(row);
     }
     (rows, false)
+}
+
+/// Returns whether the request selects this table.
+fn is_selected(state: &State, request: &pb::ShowTableRequest, table: &Table) -> bool {
+    if request.restoring != 0 {
+        return table.tid.0 == request.restoring && table.hidden.is_some();
+    }
+
+    let is_visible = match table.hidden {
+        None => !request.dropped,
+        Some(Hidden::Dropped(_)) => request.dropped,
+        Some(Hidden::Restoring(_)) => request.dropped && state.may_be_restored(table),
+    };
+    let matches_name = request.name.is_empty() || table.name == request.name;
+    let ignores_database =
+        request.all_databases || (request.name.is_empty() && table.db.is_empty());
+    is_visible && matches_name && (ignores_database || table.db == request.db)
 }
 
 /// Returns the requested operations. An open operation on a leaderless partition reports what blocks the election.
@@ -69,7 +82,9 @@ pub(super) fn ops(
             && (request.name.is_empty() || op.name == request.name)
             && request.pid.is_none_or(|pid| op.key.pid.0 == pid)
     });
-    let waits = |op: &Op| volatile.leaderless_reason(op.key).filter(|_| !op.status.is_final());
+
+    let election_blocker =
+        |op: &Op| volatile.leaderless_reason(op.key).filter(|_| !op.status.is_final());
     let row = |(id, op): (&OpId, &Op)| pb::OpRow {
         id: id.0,
         r#type: op.kind.word().to_owned(),
@@ -80,7 +95,7 @@ pub(super) fn ops(
         start_time: if op.status == OpStatus::Inited { 0 } else { op.start },
         end_time: op.end,
         cur_task: op.task.clone(),
-        why: waits(op).map_or_else(|| op.reason.clone(), str::to_owned),
+        why: election_blocker(op).map_or_else(|| op.reason.clone(), str::to_owned),
     };
     selected.map(row).collect()
 }
@@ -91,9 +106,9 @@ fn sort_key<'a>(db: &'a str, name: &'a str) -> (bool, &'a str, &'a str) {
 }
 
 fn table(volatile: &VolatileState, state: &State, table: &Table, now: Millis) -> pb::TableRow {
-    let partitions = state.partitions_of(table.tid).map(|(pid, p)| {
+    let partitions = state.partitions_of(table.tid).map(|(pid, metadata)| {
         let key = PartitionKey { tid: table.tid, pid };
-        partition(volatile, state, key, p, now)
+        partition(volatile, state, key, metadata, now)
     });
     pb::TableRow {
         complete_until: None,
@@ -112,16 +127,17 @@ fn partition(
     let PartitionKey { pid: PartitionId(pid), .. } = key;
     let leader = volatile
         .report_of(state, key, partition.leader)
-        .filter(|r| r.incarnation == partition.leader_incarnation);
+        .filter(|report| report.incarnation == partition.leader_incarnation);
+
     pb::PartitionRow {
         pid,
         epoch: partition.epoch.0,
         replicas: partition
             .replicas
             .iter()
-            .map(|r| replica(volatile, state, key, partition, *r))
+            .map(|member| replica(volatile, state, key, partition, *member))
             .collect(),
-        serving: leader.is_some_and(|r| r.serving && r.epoch == partition.epoch)
+        serving: leader.is_some_and(|report| report.serving && report.epoch == partition.epoch)
             && volatile.is_alive(state, partition.leader, now),
         waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
     }
@@ -137,8 +153,13 @@ fn replica(
     let tablet = replica.tablet;
     let reported = volatile.report_of(state, key, tablet);
     let report = reported.copied().unwrap_or_default();
+
     pb::ReplicaRow {
-        endpoint: state.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default(),
+        endpoint: state
+            .tablets
+            .get(&tablet)
+            .map(|tablet| tablet.endpoint.clone())
+            .unwrap_or_default(),
         leader: partition.leader == tablet || replica.was_leader,
         // A replica is not alive if its directory was replaced by an empty one, or while the replicas of the partition
         // are not all known.
@@ -152,14 +173,14 @@ fn replica(
         memory: report.memory,
         disk: report.disk,
         commit: report.commit.0,
-        in_sync: partition.member(tablet).is_some_and(|m| !m.untrusted),
+        in_sync: partition.member(tablet).is_some_and(|member| !member.untrusted),
         set_aside: report.set_aside,
         last_epoch: report.last_epoch.0,
         epoch: report.epoch.0,
         zone: volatile
             .observed()
             .locality(state, tablet)
-            .map(|l| l.zone.into())
+            .map(|locality| locality.zone.into())
             .unwrap_or_default(),
     }
 }

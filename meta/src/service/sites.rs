@@ -29,9 +29,9 @@ impl SitesService {
     /// Makes this cluster a standby, and returns its entry for the primary.
     async fn try_join(&self, request: pb::JoinRequest) -> Result<pb::Member, Refusal> {
         self.0.raise_level_of_new_cluster().await?;
-        let (own, name) = self.0.read(|state| (state.site_id(), state.cluster.clone())).await?;
-        let (own, (_, mut site)) =
-            (own?, decode_site(request.standby.ok_or(Malformed("standby"))?));
+        let (own_id, name) = self.0.read(|state| (state.site_id(), state.cluster.clone())).await?;
+        let own_id = own_id?;
+        let (_, mut site) = decode_site(request.standby.ok_or(Malformed("standby"))?);
         if !site.name.is_empty() && site.name != name {
             let text = format!(
                 "the other cluster is named '{name}', not '{}': correct the name or the addresses",
@@ -39,40 +39,46 @@ impl SitesService {
             );
             return Err(Refusal::new(Code::WrongCluster, text));
         }
-        (site.name, site.nameservers) = (name, self.0.control().nameservers());
+
+        // This cluster completes its own entry, which the primary has built from the operator's request.
+        site.name = name;
+        site.nameservers = self.0.control().nameservers();
         let mut membership = decode_membership(request.membership)?;
-        membership.sites.insert(own, site.clone());
-        let (group, generation) = (request.group, generation(request.generation)?);
-        self.check_consent(
-            group,
-            JoinConsent { primary: generation.primary.0, users: membership.users },
-        )
-        .await?;
+        membership.sites.insert(own_id, site.clone());
+
+        let group = request.group;
+        let generation = generation(request.generation)?;
+        let consent = JoinConsent { primary: generation.primary.0, users: membership.users };
+        self.check_consent(group, consent).await?;
+
         self.propose(ReplicationChange::Join { group, generation, membership }).await?;
-        Ok(encode_site(own, &site))
+        Ok(encode_site(own_id, &site))
     }
 
     /// Checks that an admin has agreed to joining this group. Without authentication, every caller is an admin.
     async fn check_consent(&self, group: u64, needed: JoinConsent) -> Result<(), Refusal> {
         let has_joined = move |state: &State| {
-            state
-                .replication()
-                .is_some_and(|r| r.group == group && r.membership.users == needed.users)
+            state.replication().is_some_and(|replication| {
+                replication.group == group && replication.membership.users == needed.users
+            })
         };
         if self.0.read(|state| !state.access().on || has_joined(state)).await? {
             return Ok(());
         }
+
+        // The consent is kept by the active controller, which may be another nameserver.
         let status = self.0.show_replication(Request::new(ShowReplicationRequest {})).await;
         let status = status.map_err(|_| Code::NotLeader)?.into_inner();
         wire::outcome(status.status.as_ref())?;
-        let is_given = status
-            .consent
-            .is_some_and(|given| given.primary == needed.primary && (given.users || !needed.users));
+        let has_consent = status.consent.is_some_and(|consent| {
+            consent.primary == needed.primary && (consent.users || !needed.users)
+        });
 
         // The primary asks all nameservers, and another one may have used up the consent.
-        if is_given || self.0.read(has_joined).await? {
+        if has_consent || self.0.read(has_joined).await? {
             return Ok(());
         }
+
         let text = format!(
             "the other cluster has not consented to becoming a standby: one of its admins must run stela replication allow {}{} there",
             ClusterId(needed.primary),
@@ -82,14 +88,15 @@ impl SitesService {
     }
 
     async fn try_leave(&self, request: pb::LeaveRequest) -> Result<(), Refusal> {
-        let (own, replication) =
+        let (own_id, replication) =
             self.0.read(|state| (state.site_id().ok(), state.replication())).await?;
-        if own != Some(ClusterId(request.cluster)) {
+        if own_id != Some(ClusterId(request.cluster)) {
             return Err(Refusal::new(Code::WrongCluster, "another cluster is at this address now"));
         }
         if replication.is_none_or(|replication| replication.group != request.group) {
             return Ok(());
         }
+
         // The primary asks all nameservers, and another one may have been faster.
         let outcome =
             self.propose(ReplicationChange::Leave(Some(generation(request.generation)?))).await;

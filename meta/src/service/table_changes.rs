@@ -1,7 +1,7 @@
 //! Changes a table's definition, and waits until the change is in effect on the tablets.
 //!
-//! Tablets learn of a change after the Raft group has committed it. Without the wait, a read that follows `setttl` could
-//! still use the previous TTL, and a put that follows a change of `min_insync_zones` the previous option.
+//! Tablets learn of a change after the Raft group has committed it. Without the wait, a read that follows `setttl`
+//! could still use the previous TTL, and a put that follows a change of `min_insync_zones` the previous option.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,6 +35,7 @@ impl NameserverService {
             Ok(tablets) => tablets,
             Err(error) => return write_reply(Err(error)),
         };
+
         let reply = self.write(command, request).await;
         self.wait_for_tablets(table, &tablets, &reply).await;
         reply
@@ -50,6 +51,7 @@ impl NameserverService {
         if wire::outcome(reply.status.as_ref()).is_err() {
             return;
         }
+
         let applied = self.wait_until_applied(tablets, reply.index);
         if tokio::time::timeout(PROPAGATION_TIMEOUT, applied).await.is_err() {
             tracing::warn!(?table, "not all tablets have confirmed a table change yet");
@@ -64,13 +66,14 @@ impl NameserverService {
                 && row.known_index < index
                 && tablets.contains(&TabletId(row.id))
         };
+
         let mut backoff = POLL_BACKOFF;
         loop {
             tokio::time::sleep(backoff.next_delay()).await;
-            if let Ok(listed) =
+            if let Ok(reply) =
                 self.show_tablet(Request::new(pb::ShowTabletRequest::default())).await
-                && wire::outcome(listed.get_ref().status.as_ref()).is_ok()
-                && !listed.get_ref().tablets.iter().any(is_pending)
+                && wire::outcome(reply.get_ref().status.as_ref()).is_ok()
+                && !reply.get_ref().tablets.iter().any(is_pending)
             {
                 return;
             }

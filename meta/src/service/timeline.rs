@@ -63,12 +63,15 @@ impl NameserverService {
 
 /// Returns the distinct kinds with these names.
 fn parse_kinds(names: &[String]) -> Result<Vec<EventKind>, Refusal> {
-    let known = EventKind::ALL.map(EventKind::name);
-    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
-        let text =
-            format!("unknown kind of event '{unknown:.64}'; supported kinds: {}", known.join(", "));
+    let supported = EventKind::ALL.map(EventKind::name);
+    if let Some(unknown) = names.iter().find(|name| !supported.contains(&name.as_str())) {
+        let text = format!(
+            "unknown kind of event '{unknown:.64}'; supported kinds: {}",
+            supported.join(", ")
+        );
         return Err(Refusal::new(Code::InvalidParameter, text));
     }
+
     Ok(EventKind::ALL
         .into_iter()
         .filter(|kind| names.iter().any(|name| name == kind.name()))
@@ -91,6 +94,7 @@ fn eviction_note(state: &State, filter: &EventFilter) -> Option<String> {
         let oldest = state.oldest_event_if_full(*kind);
         filter.includes(*kind) && oldest.is_some_and(|(_, event)| filter.since <= Some(event.time))
     };
+
     let kinds: Vec<&str> =
         EventKind::ALL.into_iter().filter(is_incomplete).map(EventKind::name).collect();
     (!kinds.is_empty()).then(|| {
