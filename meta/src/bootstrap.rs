@@ -59,25 +59,31 @@ enum BootstrapStep {
 pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
     let member = identity.filter(|identity| identity.node != 0);
     let dir_uuid = member.map(|identity| identity.dir_uuid.clone()).unwrap_or_default();
-    let (cluster, channels) = (config.cluster.clone(), Channels::new(&config.raft));
+    let cluster = config.cluster.clone();
+    let channels = Channels::new(&config.raft);
     let request = pb::IntroduceRequest {
         from: Some(pb::Identity { cluster, dir_uuid: dir_uuid.clone(), ..Default::default() }),
         ..Default::default()
     };
+
     let mut answers = introduce_to_peers(&channels, peer_endpoints(config), &request).await;
     check_peer_replies(config, &answers)?;
     let Some(identity) = member else { return Ok(()) };
+
     // Another process with this directory may still be running at a previous address.
-    let known = answers.values().flatten().map(|answer| answer.known_at.clone());
-    let previous_endpoints: BTreeSet<String> = known
+    let recorded_endpoints = answers.values().flatten().map(|answer| answer.known_at.clone());
+    let previous_endpoints: BTreeSet<String> = recorded_endpoints
         .chain([identity.endpoint.clone()])
-        .filter(|at| !at.is_empty() && *at != config.endpoint && !answers.contains_key(at))
+        .filter(|endpoint| {
+            !endpoint.is_empty() && *endpoint != config.endpoint && !answers.contains_key(endpoint)
+        })
         .collect();
     answers.extend(introduce_to_peers(&channels, previous_endpoints, &request).await);
-    let same = |answer: &Option<pb::IntroduceReply>| {
+
+    let has_same_directory = |answer: &Option<pb::IntroduceReply>| {
         answer.as_ref().is_some_and(|answer| answer.dir_uuid == dir_uuid)
     };
-    match answers.into_iter().find(|(_, answer)| same(answer)) {
+    match answers.into_iter().find(|(_, answer)| has_same_directory(answer)) {
         Some((endpoint, _)) => Err(StartError::InUse { dir: config.dir.clone(), endpoint }),
         None => Ok(()),
     }
@@ -114,9 +120,10 @@ pub async fn become_member(
         };
         let answers = introduce_to_peers(&channels, peer_endpoints(config), &request).await;
         check_peer_replies(config, &answers)?;
+
         match next_step(config, identity, &answers)? {
             BootstrapStep::Bootstrap(members) => {
-                let own = members
+                let own_id = members
                     .iter()
                     .find(|(_, peer)| peer.dir_uuid == identity.dir_uuid)
                     .map_or(0, |(id, _)| *id);
@@ -125,8 +132,9 @@ pub async fn become_member(
                     members = members.len(),
                     "bootstrapping the nameserver group"
                 );
+
                 node.mark_fresh_directory();
-                start(node, own).await?;
+                start(node, own_id).await?;
                 return node.bootstrap(members).await;
             }
             BootstrapStep::Join(id) => {
@@ -137,13 +145,14 @@ pub async fn become_member(
                 }
                 return start(node, id).await;
             }
-            BootstrapStep::Wait(what) => {
-                if node.set_waiting(what.clone()) || last_logged.elapsed() > WAIT_LOG_INTERVAL {
-                    tracing::warn!(endpoint = config.endpoint, "waits: {what}");
+            BootstrapStep::Wait(reason) => {
+                if node.set_waiting(reason.clone()) || last_logged.elapsed() > WAIT_LOG_INTERVAL {
+                    tracing::warn!(endpoint = config.endpoint, "waits: {reason}");
                     last_logged = Instant::now();
                 }
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -155,31 +164,41 @@ async fn start(node: &Arc<RaftNode>, id: u64) -> Result<(), StartError> {
     node.start(id).await
 }
 
+/// Checks that all peers that replied belong to this cluster, and use a format level that this version supports.
 fn check_peer_replies(config: &Config, answers: &PeerReplies) -> Result<(), StartError> {
-    let other = answers.iter().find_map(|(endpoint, answer)| {
-        let theirs = &answer.as_ref()?.cluster;
-        (*theirs != config.cluster).then(|| (endpoint.clone(), theirs.clone()))
-    });
-    let level = answers.values().flatten().map(|answer| Level::of_message(answer.level)).max();
-    match other {
-        None => match level.filter(|level| *level > Level::KNOWN) {
-            Some(level) => Err(StartError::TooOld { level }),
-            None => Ok(()),
-        },
-        Some((endpoint, theirs)) => {
-            Err(StartError::OtherCluster { endpoint, theirs, ours: config.cluster.clone() })
+    for (endpoint, answer) in answers {
+        if let Some(answer) = answer
+            && answer.cluster != config.cluster
+        {
+            return Err(StartError::OtherCluster {
+                endpoint: endpoint.clone(),
+                theirs: answer.cluster.clone(),
+                ours: config.cluster.clone(),
+            });
         }
+    }
+
+    let levels = answers.values().flatten().map(|answer| Level::of_message(answer.level));
+    match levels.max() {
+        Some(level) if level > Level::KNOWN => Err(StartError::TooOld { level }),
+        _ => Ok(()),
     }
 }
 
+/// Decides what this empty directory does next, given one round of replies.
 fn next_step(
     config: &Config,
     identity: &Identity,
     answers: &PeerReplies,
 ) -> Result<BootstrapStep, StartError> {
-    let present =
-        || answers.iter().filter_map(|(endpoint, answer)| answer.as_ref().map(|a| (endpoint, a)));
-    if let Some((endpoint, answer)) = present().find(|(_, a)| a.admitted != 0) {
+    let responders = || {
+        answers
+            .iter()
+            .filter_map(|(endpoint, answer)| answer.as_ref().map(|answer| (endpoint, answer)))
+    };
+
+    // A group that has assigned this directory a node ID takes precedence over any bootstrap.
+    if let Some((endpoint, answer)) = responders().find(|(_, answer)| answer.admitted != 0) {
         let mismatch =
             access_mismatch(config, answer).filter(|_| !answer.initial_access.is_empty());
         return Ok(match mismatch {
@@ -187,15 +206,21 @@ fn next_step(
             None => BootstrapStep::Join(answer.admitted),
         });
     }
-    let mut seen = BTreeMap::from([(identity.dir_uuid.as_str(), config.endpoint.as_str())]);
-    for (endpoint, answer) in present() {
-        if let Some(twice) = seen.insert(&answer.dir_uuid, endpoint) {
+
+    // A nameserver that is listed under two addresses must not become two members.
+    let mut endpoint_by_uuid =
+        BTreeMap::from([(identity.dir_uuid.as_str(), config.endpoint.as_str())]);
+    for (endpoint, answer) in responders() {
+        if let Some(duplicate) = endpoint_by_uuid.insert(&answer.dir_uuid, endpoint) {
             return Err(StartError::Config(format!(
-                "{twice} and {endpoint} are the same nameserver; name each one once in --nameservers"
+                "{duplicate} and {endpoint} are the same nameserver; name each one once in --nameservers"
             )));
         }
     }
-    if let Some((endpoint, _)) = present().find(|(_, a)| a.state() == pb::DirState::Group) {
+
+    if let Some((endpoint, _)) =
+        responders().find(|(_, answer)| answer.state() == pb::DirState::Group)
+    {
         return Ok(BootstrapStep::Wait(format!(
             "{endpoint} has a group already; this empty directory comes in as a learner when the group's leader takes it in"
         )));
@@ -203,44 +228,56 @@ fn next_step(
     if !config.bootstrap {
         return Ok(BootstrapStep::Wait("the directory is empty and no group takes it in; to found one, start it with --bootstrap".into()));
     }
+
+    // Every peer must consent in this round, and only the first nameserver of the list then acts.
     let list = config.list();
-    let silence = match config.guard.has_peer_credentials() {
-        true => {
-            "does not answer, or does not accept this nameserver's certificate or --peer_secrets"
+    let mut reasons = Vec::new();
+    for (endpoint, answer) in answers {
+        if let Some(obstacle) = bootstrap_obstacle(config, &list, answer.as_ref()) {
+            reasons.push(format!("{endpoint} ({obstacle})"));
         }
-        false => "does not answer",
-    };
-    let reasons: Vec<String> = answers
-        .iter()
-        .filter_map(|(endpoint, answer)| {
-            let Some(answer) = answer else { return Some(format!("{endpoint} ({silence})")) };
-            let theirs: BTreeSet<String> = answer.nameservers.iter().cloned().collect();
-            if theirs != list {
-                let theirs: Vec<_> = theirs.into_iter().collect();
-                return Some(format!(
-                    "{endpoint} (was started with the list {})",
-                    theirs.join(",")
-                ));
-            }
-            // A peer with an initial access policy sends its fingerprint in place of the flag.
-            if !answer.bootstrap && answer.initial_access.is_empty() {
-                return Some(format!("{endpoint} (was started without --bootstrap)"));
-            }
-            access_mismatch(config, answer).map(|mismatch| format!("{endpoint} ({mismatch})"))
-        })
-        .collect();
+    }
+
     if !reasons.is_empty() {
         return Ok(BootstrapStep::Wait(format!(
             "to found the group it waits for {}",
             reasons.join(", ")
         )));
     }
+
     match list.first() {
         Some(first) if *first != config.endpoint => {
             Ok(BootstrapStep::Wait(format!("{first} is about to found the group")))
         }
         _ => Ok(BootstrapStep::Bootstrap(members(config, identity, answers))),
     }
+}
+
+/// Describes why a peer does not consent to bootstrapping the nameservers in `list`. Returns `None` if it consents.
+fn bootstrap_obstacle(
+    config: &Config,
+    list: &BTreeSet<String>,
+    answer: Option<&pb::IntroduceReply>,
+) -> Option<String> {
+    let Some(answer) = answer else {
+        let silence = if config.guard.has_peer_credentials() {
+            "does not answer, or does not accept this nameserver's certificate or --peer_secrets"
+        } else {
+            "does not answer"
+        };
+        return Some(silence.to_owned());
+    };
+
+    let peer_list: BTreeSet<String> = answer.nameservers.iter().cloned().collect();
+    if peer_list != *list {
+        return Some(format!("was started with the list {}", Vec::from_iter(peer_list).join(",")));
+    }
+
+    // A peer with an initial access policy sends its fingerprint in place of the flag.
+    if !answer.bootstrap && answer.initial_access.is_empty() {
+        return Some("was started without --bootstrap".to_owned());
+    }
+    access_mismatch(config, answer)
 }
 
 /// Describes how a peer's initial access policy differs from this nameserver's, if it does.

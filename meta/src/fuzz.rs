@@ -25,38 +25,45 @@ use crate::raft::types::{Image, Payload};
 pub fn message(input: &[u8]) {
     let bytes = || Bytes::copy_from_slice(input);
     if let Ok(entry) = codec::entry_from_bytes(bytes()) {
-        let again =
+        let decoded =
             codec::entry_from_bytes(codec::entry_bytes(&entry).into()).expect("it was written");
-        assert_eq!(again, entry);
+        assert_eq!(decoded, entry);
     }
+
     if let Ok(request) = pb::AppendRequest::decode(bytes()) {
         let level = stela_types::level::Level(request.level);
         let from = request.from.clone().unwrap_or_default();
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
         if let Ok(append) = codec::decode_append(request, sender) {
-            let again = codec::decode_append(codec::append(from, &append, level), sender);
-            let again = again.expect("it was accepted before");
-            assert_eq!((again.vote, again.entries), (append.vote, append.entries));
+            let decoded = codec::decode_append(codec::append(from, &append, level), sender);
+            let decoded = decoded.expect("it was accepted before");
+            assert_eq!((decoded.vote, decoded.entries), (append.vote, append.entries));
         }
     }
+
     if let Ok(request) = pb::VoteRequest::decode(bytes()) {
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
         if let Ok(vote) = codec::decode_vote_request(&request, sender) {
-            let again = codec::vote_request(request.from.unwrap_or_default(), &vote);
-            assert_eq!(codec::decode_vote_request(&again, sender), Ok(vote));
+            let decoded = codec::vote_request(request.from.unwrap_or_default(), &vote);
+            assert_eq!(codec::decode_vote_request(&decoded, sender), Ok(vote));
         }
     }
+
     if let Ok(reply) = pb::AppendReply::decode(bytes())
-        && let Ok(read) = codec::decode_append_reply(&reply)
+        && let Ok(response) = codec::decode_append_reply(&reply)
     {
         let reported =
             LevelReport { known: stela_types::level::Level(reply.level), holds: reply.holds };
-        assert_eq!(codec::decode_append_reply(&codec::append_reply(&read, reported)), Ok(read));
+        assert_eq!(
+            codec::decode_append_reply(&codec::append_reply(&response, reported)),
+            Ok(response)
+        );
     }
+
     if let Ok(reply) = pb::VoteReply::decode(bytes())
-        && let Ok(read) = codec::decode_vote_reply(&reply)
+        && let Ok(response) = codec::decode_vote_reply(&reply)
     {
-        assert_eq!(codec::decode_vote_reply(&codec::vote_reply(&read)), Ok(read));
+        assert_eq!(codec::decode_vote_reply(&codec::vote_reply(&response)), Ok(response));
     }
 }
 
@@ -67,17 +74,21 @@ pub fn message(input: &[u8]) {
 /// * If the resulting state is invalid, or differs from its snapshot image or its tracked changes.
 pub fn commands(input: &[u8]) {
     let mut state = State::default();
-    let (mut rest, mut index) = (input, 0);
-    while let Some(([low, high], behind)) = rest.split_first_chunk() {
-        let len = usize::from(u16::from_le_bytes([*low, *high])).min(behind.len());
-        let (bytes, behind) = behind.split_at(len);
-        (rest, index) = (behind, index + 1);
+    let mut rest = input;
+    let mut index = 0;
+    while let Some(([low, high], tail)) = rest.split_first_chunk() {
+        let len = usize::from(u16::from_le_bytes([*low, *high])).min(tail.len());
+        let (bytes, tail) = tail.split_at(len);
+        rest = tail;
+        index += 1;
+
         let Ok(payload) = Payload::decode(Bytes::copy_from_slice(bytes)) else { continue };
         let batch: std::sync::Arc<Batch> = payload.batch().expect("it was decoded");
-        let again = Payload::encode(Batch::clone(&batch)).expect("a batch can be encoded");
-        let again = Payload::decode(again.bytes().clone()).and_then(|again| again.batch());
-        assert_eq!(again.expect("an encoded batch can be decoded"), batch);
+        let decoded = Payload::encode(Batch::clone(&batch)).expect("a batch can be encoded");
+        let decoded = Payload::decode(decoded.bytes().clone()).and_then(|decoded| decoded.batch());
+        assert_eq!(decoded.expect("an encoded batch can be decoded"), batch);
 
+        // Copying only the objects that were reported as changed must reproduce the new state.
         let mut stored = state.clone();
         let mut changed = Changed::new();
         let replies = state.apply_tracked(index, &batch, &mut changed);
@@ -91,6 +102,7 @@ pub fn commands(input: &[u8]) {
         }
         assert_eq!(stored, state, "all that has changed is reported");
     }
+
     let image = Image::encode(&state).expect("a state can be encoded");
     assert_eq!(image.state().ok().as_deref(), Some(&state), "the image is equal to the state");
 }
@@ -104,33 +116,40 @@ pub fn files(input: &[u8], dir: &Path) {
     for old in fs::read_dir(dir).expect("the directory is readable") {
         fs::remove_file(old).expect("files can be removed");
     }
+
+    // The raw input exercises the checks of the headers.
     for file in ["snapshot", "NAMESERVER"] {
         fs::write(dir.join(file), input).expect("files can be written");
     }
     let _ = (Snapshots::open(Disk::real(), dir), Identity::read(dir));
+
+    // With valid checksums, the input also reaches the parsers behind them.
     if let Ok(text) = std::str::from_utf8(input) {
         let crc = crc32c::crc32c(input);
         fs::write(dir.join("NAMESERVER"), format!("{text}crc {crc:08x}\n")).expect("as above");
         if let Ok(Some(identity)) = Identity::read(dir) {
             identity.write(&Disk::real(), dir).expect("as above");
-            let again = Identity::read(dir).expect("it was written");
-            assert_eq!(again, Some(identity));
+            let decoded = Identity::read(dir).expect("it was written");
+            assert_eq!(decoded, Some(identity));
         }
     }
+
     let Some((len, rest)) = input.split_first() else { return };
     let (meta, body) = rest.split_at(rest.len().min((*len).into()));
     let Ok(meta) = pb::SnapshotMeta::decode(meta) else { return };
     let Ok(meta) = codec::decode_snapshot_meta(&meta) else { return };
     let image = Image::from(Bytes::copy_from_slice(body));
+
     // A corrupt snapshot has already been renamed.
     let _ = fs::remove_file(dir.join("snapshot"));
     let (snapshots, _) = Snapshots::open(Disk::real(), dir).expect("an empty directory");
     snapshots.store(&meta, &image).expect("what is written is read back");
-    let (_, found) = Snapshots::open(Disk::real(), dir).expect("it is readable");
-    let (found, image) = found.expect("it is there");
-    assert_eq!(found, meta);
+
+    let (_, snapshot) = Snapshots::open(Disk::real(), dir).expect("it is readable");
+    let (stored_meta, image) = snapshot.expect("it is there");
+    assert_eq!(stored_meta, meta);
     if let Ok(state) = image.state() {
-        let again = Image::encode(&state).expect("a state can be encoded").state();
-        assert_eq!(again.ok(), Some(state), "the image is equal to the state");
+        let decoded = Image::encode(&state).expect("a state can be encoded").state();
+        assert_eq!(decoded.ok(), Some(state), "the image is equal to the state");
     }
 }

@@ -30,6 +30,7 @@ use crate::service::NameserverService;
 pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
     let monitor = console::start_monitor(service.group().clone());
     let console = console::router(service.clone(), monitor.clone());
+
     ApiRouter::default()
         // The target is relative, because a proxy may serve this server under a path prefix.
         .route(Route::Root, async || Redirect::temporary("console"))
@@ -109,35 +110,39 @@ async fn show_table(State(service): State<Arc<NameserverService>>, request: Requ
         Ok(body) => body,
         Err(reason) => return rejected(reason),
     };
+
+    // The tool expects one response, so all pages are merged.
     let mut request = pb::ShowTableRequest::from(body);
-    let mut all = pb::ShowTableReply::default();
+    let mut merged = pb::ShowTableReply::default();
     while request.after.is_some() {
         match service.show_table(tonic::Request::new(request.clone())).await {
-            Ok(next) => request.after = wire::add_tables(&mut all, next.into_inner()),
+            Ok(page) => request.after = wire::add_tables(&mut merged, page.into_inner()),
             Err(status) => {
                 return ok_response(status_fields(Err(http::refusal_from_status(&status))));
             }
         }
     }
-    ok_response(tables(&all))
+
+    ok_response(tables(&merged))
 }
 
 async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -> Response {
-    let known = service.cluster(tonic::Request::new(pb::ClusterRequest {})).await;
-    let mut known = known.map(tonic::Response::into_inner).unwrap_or_default();
+    let reply = service.cluster(tonic::Request::new(pb::ClusterRequest {})).await;
+    let mut reply = reply.map(tonic::Response::into_inner).unwrap_or_default();
     if service.group().is_cut_off() {
-        known.leader.clear();
+        reply.leader.clear();
     }
+
     ok_response(Map::from_iter([
         ("status".into(), json!("ok")),
         ("role".into(), json!("nameserver")),
         ("endpoint".into(), json!(endpoint)),
-        ("cluster".into(), json!(known.cluster)),
-        ("leader".into(), json!(known.leader)),
+        ("cluster".into(), json!(reply.cluster)),
+        ("leader".into(), json!(reply.leader)),
         // Tablets use this field to extend their leases while the nameservers have no quorum (R17b).
         ("majority".into(), json!(service.group().has_majority())),
         ("pid".into(), json!(std::process::id())),
-        ("version".into(), json!(known.version)),
+        ("version".into(), json!(reply.version)),
     ]))
 }
 
@@ -161,12 +166,12 @@ fn table(row: &pb::TableRow) -> Value {
 }
 
 fn partition(row: &pb::PartitionRow) -> Value {
-    let replica = |r: &pb::ReplicaRow| {
+    let replica = |replica: &pb::ReplicaRow| {
         json!({
-            "endpoint": r.endpoint,
-            "is_leader": r.leader,
-            "is_alive": r.alive,
-            "offset": r.offset,
+            "endpoint": replica.endpoint,
+            "is_leader": replica.leader,
+            "is_alive": replica.alive,
+            "offset": replica.offset,
         })
     };
     json!({ "pid": row.pid, "partition_meta": row.replicas.iter().map(replica).collect::<Value>() })

@@ -54,7 +54,8 @@ impl Identity {
     /// Generates a new identity for an empty directory.
     #[must_use]
     pub fn generate(config: &Config) -> Self {
-        let (high, low): (u64, u64) = (rand::random(), rand::random());
+        let high: u64 = rand::random();
+        let low: u64 = rand::random();
         Self {
             cluster: config.cluster.clone(),
             endpoint: config.endpoint.clone(),
@@ -84,6 +85,7 @@ impl Identity {
             }
             Err(e) => return Err(StartError::io(path)(e)),
         };
+
         let text = String::from_utf8_lossy(&bytes);
         let mut identity = Self::parse(&text, &path)?;
         if identity.hold == Hold::UNDATED {
@@ -99,26 +101,33 @@ impl Identity {
             dir: path.parent().unwrap_or(path).to_owned(),
             what: format!("file {FILE} is corrupt ({what})"),
         };
+
+        // The version is checked first, so that a newer file is not reported as corrupt.
         let mut lines = text.lines();
         let version = lines
             .next()
-            .and_then(|l| l.strip_prefix(MAGIC))
-            .and_then(|v| v.trim().parse::<u32>().ok());
+            .and_then(|line| line.strip_prefix(MAGIC))
+            .and_then(|digits| digits.trim().parse::<u32>().ok());
         let level = match version {
             None => return Err(corrupt("no header")),
-            Some(found) if found > Level::KNOWN.0 => {
-                let known = Level::KNOWN.0;
-                return Err(StartError::Newer { path: path.to_owned(), found, known });
+            Some(version) if version > Level::KNOWN.0 => {
+                return Err(StartError::Newer {
+                    path: path.to_owned(),
+                    found: version,
+                    known: Level::KNOWN.0,
+                });
             }
-            Some(found) => Level(found),
+            Some(version) => Level(version),
         };
+
         let (body, crc) = text.rsplit_once("crc ").ok_or_else(|| corrupt("no checksum"))?;
         if u32::from_str_radix(crc.trim(), 16).ok() != Some(crc32c::crc32c(body.as_bytes())) {
             return Err(corrupt("checksum"));
         }
+
         let field = |name: &str| {
             body.lines()
-                .find_map(|l| l.strip_prefix(name)?.strip_prefix(' '))
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
                 .map(str::to_owned)
                 .ok_or_else(|| corrupt(name))
         };
@@ -130,8 +139,8 @@ impl Identity {
             nameservers: field("nameservers")?.split(',').map(str::to_owned).collect(),
             level,
             hold: Hold {
-                decided: field(HOLD_TIME_KEY).ok().and_then(|at| at.parse().ok()).unwrap_or(0),
-                holds: body.lines().any(|l| l == HOLD_LINE),
+                decided: field(HOLD_TIME_KEY).ok().and_then(|time| time.parse().ok()).unwrap_or(0),
+                holds: body.lines().any(|line| line == HOLD_LINE),
             },
         })
     }
@@ -150,12 +159,14 @@ impl Identity {
             self.node,
             self.nameservers.join(",")
         );
+
         if self.hold.holds {
             body.push_str(&format!("{HOLD_LINE}\n"));
         }
         if self.hold.decided != 0 {
             body.push_str(&format!("{HOLD_TIME_KEY} {}\n", self.hold.decided));
         }
+
         let crc = crc32c::crc32c(body.as_bytes());
         let path = dir.join(FILE);
         fs::replace(disk, &path, format!("{body}crc {crc:08x}\n").as_bytes())
@@ -167,14 +178,13 @@ impl Identity {
     /// # Errors
     /// Fails if the directory belongs to another cluster.
     pub fn check(&self, config: &Config) -> Result<(), StartError> {
-        let foreign =
-            |owner, own, flag| StartError::Foreign { dir: config.dir.clone(), owner, own, flag };
         if self.cluster != config.cluster {
-            return Err(foreign(
-                format!("cluster '{}'", self.cluster),
-                format!("'{}'", config.cluster),
-                "--cluster",
-            ));
+            return Err(StartError::Foreign {
+                dir: config.dir.clone(),
+                owner: format!("cluster '{}'", self.cluster),
+                own: format!("'{}'", config.cluster),
+                flag: "--cluster",
+            });
         }
         Ok(())
     }
@@ -212,6 +222,7 @@ impl IdentityStore {
         let before = self.get();
         let mut changed = before.clone();
         change(&mut changed);
+
         if changed != before {
             changed.write(&self.disk, &self.dir)?;
             *self.identity.lock() = changed;
@@ -236,8 +247,8 @@ impl IdentityStore {
 /// # Errors
 /// Fails if the directory belongs to a tablet, has a log but no identity file, or contains unrelated files.
 pub fn check_directory_role(config: &Config) -> Result<(), StartError> {
-    let at = |name: &str| -> PathBuf { config.dir.join(name) };
-    if fs::exists(at("TABLET")) {
+    let path_of = |name: &str| -> PathBuf { config.dir.join(name) };
+    if fs::exists(path_of("TABLET")) {
         return Err(StartError::Foreign {
             dir: config.dir.clone(),
             owner: "a tablet".into(),
@@ -245,19 +256,22 @@ pub fn check_directory_role(config: &Config) -> Result<(), StartError> {
             flag: "--role",
         });
     }
-    if fs::exists(at(FILE)) {
+
+    if fs::exists(path_of(FILE)) {
         return Ok(());
     }
-    if fs::exists(at("log")) {
+    if fs::exists(path_of("log")) {
         let what = format!("it has a log, but no file {FILE} that identifies its nameserver");
         return Err(StartError::Corrupt { dir: config.dir.clone(), what });
     }
+
     // A crash before the file was renamed leaves a directory that counts as empty.
-    let ours = ["LOCK".to_owned(), format!("{FILE}.tmp"), fs::LOST_AND_FOUND.to_owned()];
-    let found = fs::read_dir(&config.dir).unwrap_or_default();
-    let foreign =
-        |p: &&PathBuf| p.file_name().is_none_or(|n| ours.iter().all(|ours| n != ours.as_str()));
-    match found.iter().find(foreign) {
+    let own_names = ["LOCK".to_owned(), format!("{FILE}.tmp"), fs::LOST_AND_FOUND.to_owned()];
+    let files = fs::read_dir(&config.dir).unwrap_or_default();
+    let is_foreign = |path: &&PathBuf| {
+        path.file_name().is_none_or(|name| own_names.iter().all(|own| name != own.as_str()))
+    };
+    match files.iter().find(is_foreign) {
         Some(file) => Err(StartError::NotEmpty { dir: config.dir.clone(), file: file.clone() }),
         None => Ok(()),
     }

@@ -27,6 +27,7 @@ pub(crate) async fn commit(group: &Group) {
             if commands.is_empty() {
                 return;
             }
+
             match group.propose_batch(commands).await {
                 Ok(_) if missing_commands().is_empty() => {
                     tracing::info!(
@@ -43,6 +44,7 @@ pub(crate) async fn commit(group: &Group) {
                 Err(error) => tracing::warn!(%error, "cannot commit the initial access policy yet"),
             }
         }
+
         tokio::time::sleep(COMMIT_RETRY_DELAY).await;
     }
 }

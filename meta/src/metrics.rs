@@ -38,6 +38,7 @@ impl NameserverService {
             text.gauge("stela_quorum_survival", help, f64::from(survival as u8));
             write_replication_metrics(&self.control().replication_status(), text);
         }
+
         self.control().read_state(|volatile, state| {
             let tables = table_survival(state, volatile.observed()).into_iter();
             let tables = tables.filter_map(|(tid, survival)| {
@@ -55,6 +56,7 @@ impl NameserverService {
             let help = "The size of the rows of a database with a quota, not counting replicas.";
             let values = quotas.iter().map(|(labels, _, stored)| (&labels[..], *stored as f64));
             text.gauges("stela_database_stored_bytes", help, values);
+
             let limited = quotas.iter().filter(|(_, quota, _)| quota.max_bytes != 0);
             let values = limited.map(|(labels, quota, _)| (&labels[..], quota.max_bytes as f64));
             text.gauges("stela_database_quota_bytes", "The storage quota of a database.", values);
@@ -66,6 +68,7 @@ impl NameserverService {
 fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsText) {
     let help = "The role in replication between clusters: 0 none, 1 primary, 2 primary during a switchover, 3 standby.";
     text.gauge("stela_replication_role", help, f64::from(status.mode));
+
     let mut gauges = |name, help, value: &dyn Fn(&SiteRow) -> Option<f64>| {
         let rows = status
             .clusters
@@ -75,18 +78,22 @@ fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsTe
         text.gauges(name, help, rows.iter().map(|(labels, value)| (&labels[..], *value)));
     };
     let has_lag = |row: &SiteRow| status.standbys().any(|standby| standby.alias == row.alias);
+
     let help = "1 while this cluster is in contact with another cluster of its group.";
     gauges("stela_replication_connected", help, &|row| {
         (!row.is_self).then(|| u8::from(row.connected).into())
     });
+
     let help = "The age of the oldest write that a standby may lack; +Inf while it has no complete copy of a table.";
     gauges("stela_replication_lag_seconds", help, &|row| {
         has_lag(row).then(|| row.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0))
     });
+
     let help = "The tables that a standby has stopped following, because it has rows that the primary lacks.";
     gauges("stela_replication_diverged_tables", help, &|row| {
         has_lag(row).then(|| row.diverged_tables().count() as f64)
     });
+
     let help = "The estimated size of the data that a standby lacks.";
     gauges("stela_replication_lag_bytes", help, &|row| {
         has_lag(row).then_some(row.lag_bytes as f64)
@@ -100,16 +107,27 @@ fn write_labelled_gauges(
     label: &str,
     values: &BTreeMap<&'static str, u64>,
 ) {
-    let labels: Vec<_> = values.iter().map(|(value, n)| ([(label, *value)], *n)).collect();
-    let values = labels.iter().map(|(labels, n)| (&labels[..] as Labels<'_>, *n as f64));
+    let labels: Vec<_> = values.iter().map(|(value, count)| ([(label, *value)], *count)).collect();
+    let values = labels.iter().map(|(labels, count)| (&labels[..] as Labels<'_>, *count as f64));
     text.gauges(name, help, values);
 }
 
+/// Writes the metrics that depend only on the metadata.
 fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
+    write_tablet_counts(state, text);
+    write_partition_counts(state, text);
+    write_operation_counts(state, text);
+    write_cluster_metrics(state, text);
+    write_backup_metrics(state, text);
+}
+
+/// Writes the numbers of online and offline tablets, without those that are leaving.
+fn write_tablet_counts(state: &State, text: &mut MetricsText) {
     let mut tablets = BTreeMap::from([("online", 0), ("offline", 0)]);
     for tablet in state.tablets.values().filter(|tablet| !tablet.leaving) {
         *tablets.entry(if tablet.healthy { "online" } else { "offline" }).or_default() += 1;
     }
+
     write_labelled_gauges(
         text,
         "stela_tablets",
@@ -117,22 +135,30 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
         "state",
         &tablets,
     );
+}
+
+/// Writes the number of partitions in each state of health, without those of hidden tables.
+fn write_partition_counts(state: &State, text: &mut MetricsText) {
     // The metadata does not record whether a leader has started serving.
-    let known = [
+    let health_states = [
         PartitionHealth::FullyReplicated,
         PartitionHealth::UnderReplicated,
         PartitionHealth::Leaderless,
     ];
-    let mut partitions = BTreeMap::from(known.map(|condition| (condition.name(), 0)));
+    let mut partitions = BTreeMap::from(health_states.map(|health| (health.name(), 0)));
     for (key, partition) in &state.partitions {
         if state.tables.get(&key.tid).is_some_and(|table| table.hidden.is_none()) {
-            *partitions
-                .entry(PartitionHealth::from_metadata(state, partition).name())
-                .or_default() += 1;
+            let health = PartitionHealth::from_metadata(state, partition);
+            *partitions.entry(health.name()).or_default() += 1;
         }
     }
+
     let help = "The partitions of the cluster, by state.";
     write_labelled_gauges(text, "stela_partitions", help, "state", &partitions);
+}
+
+/// Writes the numbers of unfinished and failed operations.
+fn write_operation_counts(state: &State, text: &mut MetricsText) {
     let mut ops = BTreeMap::from([("waiting", 0), ("running", 0), ("failed", 0)]);
     for op in state.ops.values() {
         let name = match op.status {
@@ -143,6 +169,7 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
         };
         *ops.entry(name).or_default() += 1;
     }
+
     write_labelled_gauges(
         text,
         "stela_operations",
@@ -150,8 +177,15 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
         "status",
         &ops,
     );
+}
+
+fn as_gauge(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
+}
+
+/// Writes the cluster's settings and the counts that show a risk to writes.
+fn write_cluster_metrics(state: &State, text: &mut MetricsText) {
     let access = state.access();
-    let as_gauge = |yes: bool| f64::from(u8::from(yes));
     let writes = DegradedWrites::count(state);
     for (name, help, value) in [
         (
@@ -180,30 +214,38 @@ fn write_metadata_metrics(state: &State, text: &mut MetricsText) {
     ] {
         text.gauge(&format!("stela_{name}"), help, value);
     }
+
     let in_partitions: u64 = state.partitions.values().map(|partition| partition.uncleans).sum();
     let unclean = in_partitions + state.counters.uncleans;
     let help = "Elections of a leader that may have lacked acknowledged writes.";
     text.counter("stela_unclean_elections_total", help, unclean as f64);
-    if let Some(last) = backups::age(state, wall_ms()) {
+}
+
+/// Writes the ages and the schedule of the backups.
+fn write_backup_metrics(state: &State, text: &mut MetricsText) {
+    if let Some(scheduled_age) = backups::age(state, wall_ms()) {
         let help = "The age of the last scheduled backup that succeeded; before the first one, of the schedule.";
-        text.gauge("stela_backup_age_seconds", help, last as f64);
+        text.gauge("stela_backup_age_seconds", help, scheduled_age as f64);
     }
+
     let now = wall_ms();
     let age = |time: u64| now.saturating_sub(time) as f64 / 1000.0;
-    let made = backups::last_backup(state);
+    let backup = backups::last_backup(state);
     if let Some(newest) = backups::newest_ms(state) {
         let help = "The age of the last backup of the whole cluster, whoever made it.";
         text.gauge("stela_backup_newest_age_seconds", help, age(newest));
     }
-    if let Some(made) = made {
+    if let Some(backup) = backup {
         let help = "1 if the newest backup is known not to be on a server's disk.";
-        text.gauge("stela_backup_elsewhere", help, as_gauge(made.elsewhere));
+        text.gauge("stela_backup_elsewhere", help, as_gauge(backup.elsewhere));
     }
-    if let Some(proven) = backups::last_verified(state) {
+
+    if let Some(verified) = backups::last_verified(state) {
         let help = "The age of the last backup that passed a test restore.";
-        text.gauge("stela_backup_proven_age_seconds", help, age(proven.time));
+        text.gauge("stela_backup_proven_age_seconds", help, age(verified.time));
     }
-    let every = backups::schedule(state).map_or(0, |schedule| schedule.every_s);
+
+    let interval_s = backups::schedule(state).map_or(0, |schedule| schedule.every_s);
     let help = "The interval between scheduled backups, or 0 without a schedule.";
-    text.gauge("stela_backup_interval_seconds", help, every as f64);
+    text.gauge("stela_backup_interval_seconds", help, interval_s as f64);
 }

@@ -48,8 +48,10 @@ pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult,
         }
         Ok(Err(_)) | Err(_) => return (ProbeResult::Inconclusive, None),
     }
+
+    // The port is open, but another process may have taken it over.
     match secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await {
-        Ok(Ok(answers)) if answers == incarnation => (ProbeResult::Alive, None),
+        Ok(Ok(responder)) if responder == incarnation => (ProbeResult::Alive, None),
         Ok(Ok(_)) => (ProbeResult::Gone, None),
         Ok(Err(problem)) => (ProbeResult::Inconclusive, problem),
         Err(_) => (ProbeResult::Inconclusive, None),
@@ -65,13 +67,14 @@ type SharedProbe = Shared<BoxFuture<'static, ProbeResult>>;
 
 impl ProbeCache {
     /// Returns the result of a probe of the incarnation that started at most 400 ms ago.
-    pub async fn get_or_probe(&self, endpoint: String, run: Incarnation) -> ProbeResult {
+    pub async fn get_or_probe(&self, endpoint: String, incarnation: Incarnation) -> ProbeResult {
         let now = Millis::now();
         let shared = {
             let mut probes = self.0.lock();
-            probes.retain(|_, (at, _)| now.since(*at) < RESULT_TTL);
-            let fresh = || (now, async move { probe(&endpoint, run).await }.boxed().shared());
-            probes.entry(run).or_insert_with(fresh).1.clone()
+            probes.retain(|_, (started_at, _)| now.since(*started_at) < RESULT_TTL);
+            let start_probe =
+                || (now, async move { probe(&endpoint, incarnation).await }.boxed().shared());
+            probes.entry(incarnation).or_insert_with(start_probe).1.clone()
         };
         shared.await
     }

@@ -68,39 +68,56 @@ type Ready<'a> = Box<dyn FnOnce(SocketAddr) + Send + 'a>;
 type Attach<'a> = Box<dyn FnOnce(&Group, &mut RoutesBuilder) + Send + 'a>;
 
 fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Running<'_> {
-    let (own, guard) = (config.clone(), config.guard.clone());
+    let guard = &config.guard;
     let others: Vec<String> =
-        own.list().into_iter().filter(|other| *other != own.endpoint).collect();
+        config.list().into_iter().filter(|other| *other != config.endpoint).collect();
     guard.policy_freshness.mark_unconfirmed();
     let request_timeout = config.raft.scale_timeout(service::AUTH_PROBE_TIMEOUT);
     guard.policy_freshness.set_open_probe(move || {
         Box::pin(service::peers_have_auth_disabled(others.clone(), request_timeout))
     });
+
     let preload_stop = config.preloads_tables.then(|| stop.clone());
+    let service_config = config.clone();
     let attach = move |group: &Group, routes: &mut RoutesBuilder| {
-        let control = Control::start(group.clone(), &own);
-        let nameserver =
-            Arc::new(NameserverService::new(group.clone(), control.clone(), own.min_password));
-        routes.add_service(service::nameserver(nameserver.clone()));
-        routes.add_service(service::sites(nameserver.clone()));
-        routes.add_service(service::registry(group.clone(), control));
-        discovery::attach(routes, "stela.nameserver.Nameserver");
-        let calls = http::router(nameserver, own.endpoint.clone());
-        let gateway = Gateway::new(move || {
-            // List this nameserver first, so that the gateway discovers the others through it.
-            let mut known = vec![own.endpoint.clone()];
-            known.extend(own.list().into_iter().filter(|other| *other != own.endpoint));
-            Options { cluster: Some(own.cluster.clone()), ..Options::new(known) }
-        });
-        if let Some(stop) = preload_stop {
-            let preloading = crate::preload::run(group.clone(), gateway.clone());
-            tokio::spawn(stop.run_until_cancelled_owned(preloading));
-        }
-        let calls = calls.merge(stela_rest::router(gateway));
-        stela_common::http::attach(routes, calls, guard.clone());
-        tokio::spawn(service::sync_access_policy(group.clone(), guard));
+        attach_services(service_config, group, routes, preload_stop);
     };
     run_boxed(config, stop, ready, Box::new(attach))
+}
+
+/// Starts the control loops, and adds the gRPC and HTTP services to `routes`. If `preload_stop` is set, tables are
+/// preloaded until it is cancelled.
+fn attach_services(
+    config: Config,
+    group: &Group,
+    routes: &mut RoutesBuilder,
+    preload_stop: Option<CancellationToken>,
+) {
+    let guard = config.guard.clone();
+    let control = Control::start(group.clone(), &config);
+    let nameserver =
+        Arc::new(NameserverService::new(group.clone(), control.clone(), config.min_password));
+
+    routes.add_service(service::nameserver(nameserver.clone()));
+    routes.add_service(service::sites(nameserver.clone()));
+    routes.add_service(service::registry(group.clone(), control));
+    discovery::attach(routes, "stela.nameserver.Nameserver");
+
+    let router = http::router(nameserver, config.endpoint.clone());
+    let gateway = Gateway::new(move || {
+        // List this nameserver first, so that the gateway discovers the others through it.
+        let mut seeds = vec![config.endpoint.clone()];
+        seeds.extend(config.list().into_iter().filter(|other| *other != config.endpoint));
+        Options { cluster: Some(config.cluster.clone()), ..Options::new(seeds) }
+    });
+    if let Some(stop) = preload_stop {
+        let preloading = crate::preload::run(group.clone(), gateway.clone());
+        tokio::spawn(stop.run_until_cancelled_owned(preloading));
+    }
+
+    let router = router.merge(stela_rest::router(gateway));
+    stela_common::http::attach(routes, router, guard.clone());
+    tokio::spawn(service::sync_access_policy(group.clone(), guard));
 }
 
 /// Like [`run`], but with custom services instead of the nameserver's own. `attach` receives the group before any
@@ -126,6 +143,7 @@ fn run_boxed<'a>(
     Box::pin(run_all(config, stop, ready, attach))
 }
 
+/// Runs the startup checks, opens the directory, serves until the nameserver stops, and closes the directory.
 async fn run_all(
     config: Config,
     stop: CancellationToken,
@@ -134,6 +152,7 @@ async fn run_all(
 ) -> Result<(), StartError> {
     config.check()?;
     check_directory(&config)?;
+
     // Allow plaintext until the metadata requires TLS, because the other nameservers may not support TLS yet.
     let security = secure::Security::process_default();
     security.allow_plain(true);
@@ -143,10 +162,12 @@ async fn run_all(
         Some(identity) if identity.level >= PROOFS => SendsSecret::ToNobody,
         _ => SendsSecret::To(list),
     });
+
     config.guard.set_endpoint(&config.endpoint);
     let names = config.list().into_iter().chain([config.endpoint.clone(), config.listen().into()]);
     config.guard.browsers.set_own_addresses(&names.collect::<Vec<_>>());
     bootstrap::check_cluster(&config, identity.as_ref()).await?;
+
     let bind_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
         () = stop.cancelled() => return Ok(()),
@@ -158,10 +179,12 @@ async fn run_all(
 
     // The lock now excludes other processes, but the directory may have changed since the first check.
     check_directory(&config)?;
+
     // The nameserver keeps working between the request to stop and the end of its handover.
     let stopping = CancellationToken::new();
     let _stopped = stopping.clone().drop_guard();
-    let (node, failed) = open(&config, lock, stopping.clone())?;
+    let (node, sync_failure) = open(&config, lock, stopping.clone())?;
+
     let group = node.clone();
     let mut routes = Routes::builder();
     routes.add_service(raft::service::server(node.clone()));
@@ -174,13 +197,14 @@ async fn run_all(
         std::future::pending().await
     };
     let listening = Listening { listener, address, routes };
-    let ended = tokio::select! {
-        ended = serve(&node, &group, &config, listening, failed, ready) => ended,
+    let outcome = tokio::select! {
+        outcome = serve(&node, &group, &config, listening, sync_failure, ready) => outcome,
         never = stop_after_handover => never,
     };
+
     stopping.cancel();
     node.close().await;
-    ended
+    outcome
 }
 
 /// Transfers leadership before a shutdown, so that the tablets' leases are renewed without waiting for an election.
@@ -189,12 +213,9 @@ async fn hand_over(node: &RaftNode) {
     if !is_leader || node.voters().len() < 2 || !node.store().read(State::auto_failover) {
         return;
     }
-    match tokio::time::timeout(
-        HANDOVER_TIMEOUT,
-        node.hand_over_because(None, "it was shutting down"),
-    )
-    .await
-    {
+
+    let transfer = node.hand_over_because(None, "it was shutting down");
+    match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
         Ok(Ok(())) => tracing::info!("transferred leadership to another nameserver"),
         Ok(Err(error)) => tracing::info!(%error, "stopping without a transfer of leadership"),
         Err(_) => tracing::warn!("the transfer of leadership timed out"),
@@ -208,10 +229,11 @@ async fn hand_over(node: &RaftNode) {
 pub fn check_directory(config: &Config) -> Result<(), StartError> {
     fs::check_accessible(&config.dir)?;
     identity::check_directory_role(config)?;
-    let Some(found) = Identity::read(&config.dir)? else { return Ok(()) };
-    found.check(config)?;
+
+    let Some(identity) = Identity::read(&config.dir)? else { return Ok(()) };
+    identity.check(config)?;
     snapshot::check_snapshot_format(&config.dir)?;
-    if found.node != 0 && !fs::exists(config.dir.join(LOG)) {
+    if identity.node != 0 && !fs::exists(config.dir.join(LOG)) {
         let what = "its log is missing: votes that it gave may be forgotten".into();
         return Err(StartError::Corrupt { dir: config.dir.clone(), what });
     }
@@ -232,13 +254,16 @@ fn open(
             identity
         }
     };
-    let (fail, failed) = watch::channel(None);
+
+    let (failure_sender, sync_failure) = watch::channel(None);
     let on_fatal = move |error: io::Error| {
         tracing::error!(%error, "a sync of the log failed: the nameserver stops");
-        fail.send_replace(Some(Arc::new(error)));
+        failure_sender.send_replace(Some(Arc::new(error)));
     };
     let owner = IdentityStore::new(Disk::real(), config.dir.clone(), identity.clone());
     let node = RaftNode::open(config, owner.clone(), lock, stop, on_fatal)?;
+
+    // A member keeps its UUID wherever it runs, so only its addresses are updated.
     let list: Vec<String> = config.list().into_iter().collect();
     if !node.is_empty() {
         if identity.node == 0 {
@@ -256,16 +281,18 @@ fn open(
             identity.endpoint.clone_from(&config.endpoint);
             identity.nameservers = list;
         })?;
-        return Ok((Arc::new(node), failed));
+        return Ok((Arc::new(node), sync_failure));
     }
+
     if identity.nameservers == list && identity.endpoint == config.endpoint {
-        return Ok((Arc::new(node), failed));
+        return Ok((Arc::new(node), sync_failure));
     }
+
     // Generate a new UUID, which invalidates any bootstrap replies that were sent under the old list.
     owner.change(|identity| {
         *identity = Identity { hold: identity.hold, ..Identity::generate(config) }
     })?;
-    Ok((Arc::new(node.with_reloaded_identity()), failed))
+    Ok((Arc::new(node.with_reloaded_identity()), sync_failure))
 }
 
 struct Listening {
@@ -274,12 +301,13 @@ struct Listening {
     routes: RoutesBuilder,
 }
 
+/// Serves requests while the nameserver joins its group and afterwards, until it is stopped or fails.
 async fn serve(
     node: &Arc<RaftNode>,
     group: &Group,
     config: &Config,
     listening: Listening,
-    mut failed: SyncFailure,
+    mut sync_failure: SyncFailure,
     ready: Ready<'_>,
 ) -> Result<(), StartError> {
     let Listening { listener, address, routes } = listening;
@@ -294,6 +322,7 @@ async fn serve(
         let _ = draining.await; // shut down in either case
     });
     let mut server = std::pin::pin!(server);
+
     let stop = group.stop();
     let lifecycle = async {
         if node.is_empty() {
@@ -302,6 +331,8 @@ async fn serve(
             node.start(node.owner().get().node).await?;
         }
         tokio::spawn(name_cluster(group.clone()));
+
+        // A linearizable read proves that the group has a leader, and that this member has caught up.
         while group.linearizable().await.is_err() {
             if group.stop().is_cancelled() {
                 return std::future::pending().await; // the caller also waits for the stop
@@ -314,17 +345,20 @@ async fn serve(
         if !node.is_voter() {
             tracing::warn!("following the group as a learner, without a vote until it is admitted");
         }
+
         raft::level_hold::start_propagation(node).await;
         ready(address);
         std::future::pending::<Result<(), StartError>>().await
     };
+
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
         ended = &mut server => Err(listen_error(config, ended)),
-        error = sync_failed(&mut failed) => Err(StartError::io(config.dir.join(LOG))(error)),
+        error = sync_failed(&mut sync_failure) => Err(StartError::io(config.dir.join(LOG))(error)),
         error = node.wait_for_fatal_error() => Err(error),
         ended = lifecycle => ended,
     };
+
     stop.cancel();
     drop(drain);
     // Streams that clients keep open are dropped after this timeout.
@@ -337,8 +371,8 @@ fn listen_error(config: &Config, ended: io::Result<()>) -> StartError {
     StartError::Listen { endpoint: config.listen().to_owned(), source }
 }
 
-async fn sync_failed(failed: &mut SyncFailure) -> io::Error {
-    match failed.wait_for(Option::is_some).await.ok().and_then(|e| e.clone()) {
+async fn sync_failed(sync_failure: &mut SyncFailure) -> io::Error {
+    match sync_failure.wait_for(Option::is_some).await.ok().and_then(|e| e.clone()) {
         Some(error) => io::Error::new(error.kind(), error.to_string()),
         None => std::future::pending().await, // the log was closed
     }
@@ -352,8 +386,9 @@ async fn ensure_cluster_name(group: &Group) -> bool {
     if !group.store().read(|state| state.cluster.is_empty()) {
         return true;
     }
-    let found = Command::Bootstrap { cluster: group.cluster().to_owned() };
-    let proposed = group.propose_batch(vec![found]).await;
+
+    let command = Command::Bootstrap { cluster: group.cluster().to_owned() };
+    let proposed = group.propose_batch(vec![command]).await;
     if let Err(error) = &proposed {
         tracing::debug!(%error, "the group was not named");
     }
@@ -362,7 +397,8 @@ async fn ensure_cluster_name(group: &Group) -> bool {
 
 /// Stores the cluster name as the group's first command, if this nameserver leads a group that has no name yet.
 async fn name_cluster(group: Group) {
-    let (mut leadership, stop) = (group.leadership(), group.stop());
+    let mut leadership = group.leadership();
+    let stop = group.stop();
     loop {
         let unnamed = leadership.borrow_and_update().here
             && group.store().read(|state| state.cluster.is_empty());
@@ -370,6 +406,7 @@ async fn name_cluster(group: Group) {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }
+
         tokio::select! {
             () = stop.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },

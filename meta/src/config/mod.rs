@@ -142,9 +142,9 @@ impl RaftConfig {
     /// Returns advice for an operator whose message deadline is too short for this round-trip time.
     #[must_use]
     pub fn round_trip_remedy(round_trip_ms: u64) -> String {
-        let set = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
-        if set <= LONGEST_ROUND_TRIP_MS {
-            format!("start every nameserver with --nameserver_round_trip_ms={set}")
+        let setting_ms = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
+        if setting_ms <= LONGEST_ROUND_TRIP_MS {
+            format!("start every nameserver with --nameserver_round_trip_ms={setting_ms}")
         } else {
             format!(
                 "move the nameservers closer together, because --nameserver_round_trip_ms allows at most {LONGEST_ROUND_TRIP_MS} ms"
@@ -201,7 +201,11 @@ impl Config {
     /// Returns the sorted nameserver endpoints. At bootstrap, node IDs are the positions in this list, starting at 1.
     #[must_use]
     pub fn list(&self) -> BTreeSet<String> {
-        self.nameservers.iter().map(|e| e.trim().to_owned()).filter(|e| !e.is_empty()).collect()
+        self.nameservers
+            .iter()
+            .map(|endpoint| endpoint.trim().to_owned())
+            .filter(|endpoint| !endpoint.is_empty())
+            .collect()
     }
 
     /// Returns the fingerprint of the initial access policy, which is empty if there is none.
@@ -214,29 +218,9 @@ impl Config {
     /// # Errors
     /// Returns an error for the first invalid setting.
     pub fn check(&self) -> Result<(), StartError> {
+        self.check_nameservers()?;
+
         let invalid = |text: String| Err(StartError::Config(text));
-        let list = self.list();
-        let named = self.nameservers.iter().filter(|e| !e.trim().is_empty()).count();
-        if named != list.len() {
-            return invalid("a nameserver is named twice; correct --nameservers".into());
-        }
-        if !list.contains(&self.endpoint) {
-            return Err(StartError::NotInList {
-                endpoint: self.endpoint.clone(),
-                list: list.into_iter().collect::<Vec<_>>().join(","),
-            });
-        }
-        for nameserver in &list {
-            if let Err(reason) = endpoint::check(nameserver) {
-                return invalid(format!("{reason}; correct --nameservers"));
-            }
-        }
-        if list.len() > 7 {
-            return invalid(format!(
-                "{} nameservers are too many: give 1, 3 or 5 with --nameservers",
-                list.len()
-            ));
-        }
         if self.cluster.is_empty()
             || self.cluster.len() > 255
             || self.cluster.chars().any(char::is_control)
@@ -246,25 +230,58 @@ impl Config {
                     .into(),
             );
         }
+
         if self.lease_ms < 3 * self.heartbeat_ms.max(1) {
             return invalid(format!(
                 "the lease of {} ms is shorter than three heartbeats of {} ms; raise tablet_heartbeat_timeout",
                 self.lease_ms, self.heartbeat_ms
             ));
         }
-        let r = &self.raft;
-        if r.heartbeat_ms < 20
-            || r.election_min_ms <= r.heartbeat_ms
-            || r.election_max_ms <= r.election_min_ms
-            || r.election_max_ms < 2 * r.heartbeat_ms
+
+        let raft = &self.raft;
+        if raft.heartbeat_ms < 20
+            || raft.election_min_ms <= raft.heartbeat_ms
+            || raft.election_max_ms <= raft.election_min_ms
+            || raft.election_max_ms < 2 * raft.heartbeat_ms
         {
             return invalid(
                 "raft timing: needs heartbeat >= 20 ms, election_min above it, election_max above that and >= 2 heartbeats"
                     .into(),
             );
         }
-        if r.segment_bytes < 256 << 10 {
+        if raft.segment_bytes < 256 << 10 {
             return invalid("the segments of the log need at least 256 KiB".into());
+        }
+        Ok(())
+    }
+
+    /// Checks that the list has at most seven valid and distinct endpoints, including this nameserver's.
+    fn check_nameservers(&self) -> Result<(), StartError> {
+        let invalid = |text: String| Err(StartError::Config(text));
+        let list = self.list();
+        let entry_count = self.nameservers.iter().filter(|entry| !entry.trim().is_empty()).count();
+        if entry_count != list.len() {
+            return invalid("a nameserver is named twice; correct --nameservers".into());
+        }
+
+        if !list.contains(&self.endpoint) {
+            return Err(StartError::NotInList {
+                endpoint: self.endpoint.clone(),
+                list: Vec::from_iter(list).join(","),
+            });
+        }
+
+        for nameserver in &list {
+            if let Err(reason) = endpoint::check(nameserver) {
+                return invalid(format!("{reason}; correct --nameservers"));
+            }
+        }
+
+        if list.len() > 7 {
+            return invalid(format!(
+                "{} nameservers are too many: give 1, 3 or 5 with --nameservers",
+                list.len()
+            ));
         }
         Ok(())
     }

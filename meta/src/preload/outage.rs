@@ -1,7 +1,7 @@
 //! Checks a nameserver's access policy against the tablets' while no quorum confirms it.
 //!
 //! A nameserver that is cut off or was removed misses changes of the policy, so it stops forwarding users' requests.
-//! It may continue as long as the tablets apply the same policy, because they would admit the same requests.
+//! It may continue as long as the tablets apply the same policy, because they would authorize the same requests.
 
 use std::time::Duration;
 
