@@ -380,8 +380,8 @@ mod tests {
             bootstrap: false,
             ..empty("uc")
         };
-        let admitting = pb::IntroduceReply { admitted: 1, ..secured.clone() };
-        for answer in [secured, admitting] {
+        let accepting = pb::IntroduceReply { admitted: 1, ..secured.clone() };
+        for answer in [secured, accepting] {
             let step = step("a:1", &[("b:1", Some(empty("ub"))), ("c:1", Some(answer))]);
             waits_for(&step, "was started with --admin_password_file");
         }

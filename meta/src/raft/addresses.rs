@@ -218,7 +218,7 @@ impl RaftNode {
         let Some(member) = self.member() else { return };
         let Some(moved) = moved.filter(|moved| !moved.is_empty()) else { return };
 
-        let Some(_change) = self.admission.begin() else { return };
+        let Some(_change) = self.membership_changes.begin() else { return };
         for (id, peer) in &moved {
             tracing::info!(id, endpoint = peer.endpoint, "a nameserver has another address now");
         }

@@ -34,13 +34,13 @@ const MAX_LOGGED_REJECTIONS: usize = 100;
 
 /// Ensures that only one membership change runs at a time.
 #[derive(Default)]
-pub(super) struct Admission {
+pub(super) struct MembershipChanges {
     busy: Arc<Mutex<()>>,
     /// The rejected nameservers that were already logged. They retry many times per second.
     rejected: parking_lot::Mutex<BTreeSet<String>>,
 }
 
-impl Admission {
+impl MembershipChanges {
     /// Starts a membership change, which lasts until the guard is dropped. Returns `None` if another one is in
     /// progress.
     pub(super) fn begin(&self) -> Option<OwnedMutexGuard<()>> {
@@ -95,9 +95,9 @@ impl RaftNode {
         let level = self.store().read(|state| state.level);
         if is_same_cluster && sender_id == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {
             if Level::of_message(request.level) >= level {
-                self.admit(Peer { endpoint: request.endpoint.clone(), dir_uuid: uuid });
+                self.spawn_add_learner(Peer { endpoint: request.endpoint.clone(), dir_uuid: uuid });
             } else if self.leadership().borrow().here {
-                self.admission.log_rejection(&request.endpoint, level);
+                self.membership_changes.log_rejection(&request.endpoint, level);
             }
         }
 
@@ -160,11 +160,11 @@ impl RaftNode {
 
     /// Adds a directory as a learner, if this nameserver is the leader and no other membership change is in progress.
     /// The joining nameserver retries, so a failure only causes a delay.
-    fn admit(self: &Arc<Self>, peer: Peer) {
+    fn spawn_add_learner(self: &Arc<Self>, peer: Peer) {
         if !self.leadership().borrow().here {
             return;
         }
-        let Some(busy) = self.admission.begin() else { return };
+        let Some(busy) = self.membership_changes.begin() else { return };
 
         let node = self.clone();
         tokio::spawn(async move {

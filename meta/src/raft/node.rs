@@ -35,7 +35,7 @@ use super::committed::Committed;
 use super::compare;
 use super::diverged::DivergedLeader;
 use super::error::{NotLeading, ProposeError};
-use super::learners::Admission;
+use super::learners::MembershipChanges;
 use super::levels::{LevelReport, PeerLevels};
 use super::log::LogStore;
 use super::machine::{Machine, MachineError, Store, WeakMachine};
@@ -95,7 +95,7 @@ pub struct RaftNode {
     member: SetOnce<RunningMember>,
     leadership: watch::Sender<Leadership>,
     waiting: watch::Sender<Option<String>>,
-    pub(super) admission: Admission,
+    pub(super) membership_changes: MembershipChanges,
     stop: CancellationToken,
 }
 
@@ -156,7 +156,7 @@ impl RaftNode {
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
             waiting: watch::Sender::default(),
-            admission: Admission::default(),
+            membership_changes: MembershipChanges::default(),
             stop,
         })
     }

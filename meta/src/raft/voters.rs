@@ -193,7 +193,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             Some(voters) => Some(voters),
             None => voters_after_rejoin(&node.member_statuses()),
         };
-        let Some(_change) = node.admission.begin() else { continue };
+        let Some(_change) = node.membership_changes.begin() else { continue };
         let Some(voters) = voters else { continue };
 
         match node.set_voters(voters.clone()).await {
@@ -296,7 +296,7 @@ impl RaftNode {
             return Err(Code::NotLeader.into());
         }
 
-        let Some(_change) = self.admission.begin() else {
+        let Some(_change) = self.membership_changes.begin() else {
             return Err(rejected(
                 "another change of the nameservers is in progress: try again".into(),
             ));

@@ -43,7 +43,10 @@ impl RegistryService {
     }
 
     /// Validates and commits a registration. Returns the tablet's ID and the index of the entry.
-    async fn admit(&self, request: pb::RegisterRequest) -> Result<(TabletId, u64), Refusal> {
+    async fn register_tablet(
+        &self,
+        request: pb::RegisterRequest,
+    ) -> Result<(TabletId, u64), Refusal> {
         self.control.check_cluster_name(&request.cluster)?;
 
         // Every nameserver records the tablet as a witness, because that matters most while there is no leader.
@@ -228,7 +231,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<pb::RegisterReply>, Status> {
         let request = request.into_inner();
         let endpoint = request.endpoint.clone();
-        Ok(Response::new(match self.admit(request).await {
+        Ok(Response::new(match self.register_tablet(request).await {
             Ok((tablet, index)) => {
                 tracing::info!(%tablet, endpoint, index, "registered");
                 pb::RegisterReply {
