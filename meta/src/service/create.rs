@@ -17,8 +17,9 @@ use stela_types::wire;
 use tonic::{Request, Response, Status};
 
 use super::defaults::apply_defaults;
+use super::forward::{Peer, Routed};
 use super::manual;
-use super::nameserver::{NameserverService, Peer, Routed, write_reply};
+use super::nameserver::{NameserverService, write_reply};
 
 /// The number of partitions from which tablets need longer to create a table than a client needs for its first retry.
 const LARGE_TABLE_PARTITIONS: u32 = 256;

@@ -5,7 +5,7 @@
 //! * [`create`], [`defaults`]: new tables. [`table_changes`]: changes that the tablets must apply before the reply.
 //! * [`orders`]: operator commands. [`replicas`]: those that remove or hold a replica. [`manual`]: manual elections and
 //!   table options. [`members`]: Raft membership. [`access`]: users and their roles.
-//! * [`show`], [`placement`], [`quotas`], [`timeline`]: listings and reports.
+//! * [`listings`], [`show`], [`placement`], [`quotas`], [`timeline`]: reports. [`metadata`]: exporting the metadata.
 //! * [`replication`]: operator commands for replication between clusters. [`mod@sites`]: requests from other clusters.
 //! * [`mod@registry`]: requests from tablets to the active controller.
 
@@ -13,8 +13,10 @@ mod access;
 mod create;
 mod defaults;
 mod forward;
+mod listings;
 mod manual;
 mod members;
+mod metadata;
 mod nameserver;
 mod orders;
 mod placement;

@@ -9,11 +9,9 @@
 //!   same reply.
 //! * A rejection is a status in the reply. The gRPC call itself fails only if the request cannot be decoded.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use stela_client::secure::Channel;
-use stela_common::clock::{Millis, wall_ms};
+use stela_common::clock::wall_ms;
 use stela_common::guard::{ALL, Caller, Role, may_read};
 use stela_common::version;
 use stela_meta_state::apply::ACCESS;
@@ -25,29 +23,24 @@ use stela_meta_state::state::{
     AUTO_BALANCE, BACKUP_SCHEDULE, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER, MAJORITY, State,
 };
 use stela_proto::nameserver as pb;
-use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::nameserver::nameserver_server::Nameserver;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{TableId, TabletId};
+use stela_types::ids::TableId;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, check_name};
 use stela_types::wire::{self, Member};
 use tonic::{Request, Response, Status};
 
-use super::forward::Forwarder;
+use super::forward::{Forwarder, Peer, Routed};
 use super::orders::IntoOrder;
-use super::{manual, orders, show};
+use super::{manual, orders};
 use crate::control::failpoints::{self, When};
 use crate::control::{Control, backups, sites};
 use crate::group::Committed;
 use crate::group::Group;
-use crate::raft::recovery;
 
 /// Internal databases that OpenMLDB's tools refer to. They can be used, but are never listed.
 const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
-
-/// The size of the chunks in which saved metadata is streamed.
-const METADATA_CHUNK_BYTES: usize = 1 << 20;
 
 /// Implements the RPCs that map directly to an operator command.
 macro_rules! orders {
@@ -88,7 +81,7 @@ macro_rules! orders {
 pub struct NameserverService {
     group: Group,
     control: Arc<Control>,
-    forward: Forwarder,
+    pub(super) forward: Forwarder,
     /// The minimum length of a new password, in characters.
     pub(super) min_password: usize,
 }
@@ -132,194 +125,6 @@ impl NameserverService {
             None => Ok(Committed { reply, index }),
         }))
     }
-
-    /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a
-    /// schema. A schemaless table must therefore be empty.
-    async fn check_add_index(
-        &self,
-        table: Option<pb::TableName>,
-        index: &str,
-    ) -> Result<(), Refusal> {
-        let pb::TableName { db, name, tid } = table.unwrap_or_default();
-        let all_databases = name.is_empty();
-        let request =
-            pb::ShowTableRequest { db, name: name.clone(), all_databases, ..Default::default() };
-        let mut rows = self.tables(Request::new(request)).await?.tables;
-        if name.is_empty() {
-            rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
-        }
-
-        let tables = || rows.iter().filter_map(|row| row.table.as_ref());
-        let mut indexes = tables().flat_map(|table| &table.indexes);
-        if indexes.any(|existing| existing.name == index && !existing.deleted) {
-            // The state machine rejects this, unless it is the retry of the request that added the index.
-            return Ok(());
-        }
-        if tables().any(|table| !table.columns.is_empty()) {
-            return Ok(());
-        }
-
-        // A live leader that has not reported its offset may have rows.
-        let may_have_rows = |replica: &&pb::ReplicaRow| {
-            replica.offset > 0 || (replica.leader && replica.alive && !replica.known)
-        };
-        let partitions = rows.iter().flat_map(|row| &row.partitions);
-        match partitions.flat_map(|partition| &partition.replicas).find(may_have_rows) {
-            None => Ok(()),
-            Some(_) => Err(Refusal::new(
-                Code::AddIndexFailed,
-                "add index failed. msg the table has rows, which it would not find: make a table with the index, and write them there",
-            )),
-        }
-    }
-
-    /// Lists the tablets by address. Only the active controller has their reports.
-    async fn tablets(&self) -> Result<pb::ShowTabletReply, Refusal> {
-        self.group.linearizable().await?;
-        let now = wall_ms();
-        Ok(self.control.read_state(|volatile, state| {
-            let mut replicas: BTreeMap<TabletId, u32> = BTreeMap::new();
-            for replica in state.partitions.values().flat_map(|partition| &partition.replicas) {
-                *replicas.entry(replica.tablet).or_default() += 1;
-            }
-
-            let mut tablets: Vec<pb::TabletRow> = state
-                .tablets
-                .iter()
-                .map(|(id, tablet)| pb::TabletRow {
-                    endpoint: tablet.endpoint.clone(),
-                    healthy: tablet.healthy,
-                    age_ms: now.saturating_sub(tablet.since),
-                    id: id.0,
-                    known_index: volatile.applied_index_of(*id),
-                    sdk_endpoint: tablet.sdk_endpoint.clone(),
-                    leaving: tablet.leaving,
-                    replicas: replicas.get(id).copied().unwrap_or(0),
-                    unreachable: volatile
-                        .reachability
-                        .failure_reason(*id, tablet.incarnation)
-                        .unwrap_or_default(),
-                    version: volatile.version_of(*id, tablet.incarnation).to_owned(),
-                    leased: volatile.is_suspected_with_lease(
-                        *id,
-                        tablet.incarnation,
-                        Millis::now(),
-                    ),
-                })
-                .collect();
-
-            tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
-            pb::ShowTabletReply { status: wire::ok(), tablets }
-        }))
-    }
-
-    /// Returns the active controller's rows for `showtable`.
-    pub(super) async fn tables(
-        &self,
-        request: Request<pb::ShowTableRequest>,
-    ) -> Result<pb::ShowTableReply, Refusal> {
-        let send_request = |mut peer: Peer, request| async move { peer.show_table(request).await };
-        let request = match self.route_to_controller(request, send_request).await? {
-            Routed::Local(request) => request,
-            Routed::Forwarded(reply) => return Ok(reply),
-        };
-
-        self.group.linearizable().await?;
-        let complete_until = self.control.complete_until();
-        Ok(self.control.read_state(|volatile, state| {
-            let (mut tables, more) = show::tables(volatile, state, &request, Millis::now());
-            for row in &mut tables {
-                let tid = row.table.as_ref().map(|table| TableId(table.tid));
-                row.complete_until = tid.and_then(|tid| complete_until.get(&tid)).copied();
-            }
-
-            let index = state.applied;
-            let level = state.level.0;
-            let cluster_id = state.cluster_id().to_owned();
-            pb::ShowTableReply { status: wire::ok(), tables, index, more, level, cluster_id }
-        }))
-    }
-
-    /// Returns the active controller's rows for `showopstatus`.
-    async fn ops(
-        &self,
-        request: Request<pb::ShowOpStatusRequest>,
-    ) -> Result<pb::ShowOpStatusReply, Refusal> {
-        let send_request =
-            |mut peer: Peer, request| async move { peer.show_op_status(request).await };
-        let request = match self.route_to_controller(request, send_request).await? {
-            Routed::Local(request) => request,
-            Routed::Forwarded(reply) => return Ok(reply),
-        };
-
-        self.group.linearizable().await?;
-        let ops = self.control.read_state(|volatile, state| show::ops(volatile, state, &request));
-        Ok(pb::ShowOpStatusReply { status: wire::ok(), ops })
-    }
-
-    /// Returns a copy of the metadata in chunks. The first chunk also carries the access policy.
-    async fn metadata_chunks(&self, passwords: bool) -> Result<Vec<pb::MetadataPart>, Refusal> {
-        self.group.linearizable().await?;
-
-        let malformed = |text| Refusal::new(Code::Malformed, text);
-        let access = self.group.store().read(State::access);
-        let access = if passwords { access } else { access.without_passwords() };
-        let access = serde_json::to_string(&access).map_err(|e| malformed(e.to_string()))?;
-        let data =
-            recovery::save(&self.group.store(), passwords).map_err(|e| malformed(e.to_string()))?;
-
-        let chunk = |start| pb::MetadataPart {
-            status: wire::ok(),
-            data: data.slice(start..data.len().min(start + METADATA_CHUNK_BYTES)),
-            access: if start == 0 { access.clone() } else { String::new() },
-            without_passwords: !passwords,
-        };
-        Ok((0..data.len()).step_by(METADATA_CHUNK_BYTES).map(chunk).collect())
-    }
-
-    /// Forwards the request if another nameserver is the active controller, because only the controller has the
-    /// tablets' reports.
-    pub(super) async fn route_to_controller<T, R, A>(
-        &self,
-        request: Request<T>,
-        send_request: impl FnOnce(Peer, Request<T>) -> A,
-    ) -> Result<Routed<T, R>, Refusal>
-    where
-        A: Future<Output = Result<Response<R>, Status>>,
-    {
-        let forwarded = Forwarder::is_forwarded(&request);
-        let request = request.into_inner();
-        match self.remote_controller().await? {
-            None => Ok(Routed::Local(request)),
-            Some(_) if forwarded => Err(Code::NotLeader.into()),
-            Some(leader) => {
-                Ok(Routed::Forwarded(self.forward.send_to(&leader, request, send_request).await?))
-            }
-        }
-    }
-
-    /// Returns the address of the active controller, or `None` if this nameserver is the controller. Waits until there
-    /// is a controller.
-    async fn remote_controller(&self) -> Result<Option<String>, Refusal> {
-        let mut leadership = self.group.leadership();
-        let elected = leadership.wait_for(|current| current.here || current.leader.is_some());
-        match tokio::time::timeout(crate::group::REQUEST_TIMEOUT, elected).await {
-            Ok(Ok(current)) if current.here => Ok(None),
-            Ok(Ok(current)) => Ok(current.leader.clone()),
-            _ => Err(Code::NotLeader.into()),
-        }
-    }
-}
-
-/// A client of another nameserver.
-pub(super) type Peer = NameserverClient<Channel>;
-
-/// The result of routing a request to the active controller.
-pub(super) enum Routed<T, R> {
-    /// This nameserver is the controller and must handle the request.
-    Local(T),
-    /// The request was forwarded, and this is the controller's reply.
-    Forwarded(R),
 }
 
 pub(super) fn write_reply(outcome: Result<Committed, Refusal>) -> pb::WriteReply {

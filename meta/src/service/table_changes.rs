@@ -12,6 +12,7 @@ use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::backoff::Backoff;
+use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
 use stela_types::wire;
 use tonic::Request;
@@ -39,6 +40,46 @@ impl NameserverService {
         let reply = self.write(command, request).await;
         self.wait_for_tablets(table, &tablets, &reply).await;
         reply
+    }
+
+    /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a
+    /// schema. A schemaless table must therefore be empty.
+    pub(super) async fn check_add_index(
+        &self,
+        table: Option<pb::TableName>,
+        index: &str,
+    ) -> Result<(), Refusal> {
+        let pb::TableName { db, name, tid } = table.unwrap_or_default();
+        let all_databases = name.is_empty();
+        let request =
+            pb::ShowTableRequest { db, name: name.clone(), all_databases, ..Default::default() };
+        let mut rows = self.tables(Request::new(request)).await?.tables;
+        if name.is_empty() {
+            rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
+        }
+
+        let tables = || rows.iter().filter_map(|row| row.table.as_ref());
+        let mut indexes = tables().flat_map(|table| &table.indexes);
+        if indexes.any(|existing| existing.name == index && !existing.deleted) {
+            // The state machine rejects this, unless it is the retry of the request that added the index.
+            return Ok(());
+        }
+        if tables().any(|table| !table.columns.is_empty()) {
+            return Ok(());
+        }
+
+        // A live leader that has not reported its offset may have rows.
+        let may_have_rows = |replica: &&pb::ReplicaRow| {
+            replica.offset > 0 || (replica.leader && replica.alive && !replica.known)
+        };
+        let partitions = rows.iter().flat_map(|row| &row.partitions);
+        match partitions.flat_map(|partition| &partition.replicas).find(may_have_rows) {
+            None => Ok(()),
+            Some(_) => Err(Refusal::new(
+                Code::AddIndexFailed,
+                "add index failed. msg the table has rows, which it would not find: make a table with the index, and write them there",
+            )),
+        }
     }
 
     /// Waits for a limited time until `tablets` have applied the change to `table` that `reply` confirms.
