@@ -7,10 +7,11 @@
 //! * openraft owns the state machine. When openraft stops, the log therefore learns that no further snapshot will be
 //!   stored.
 //! * A restarted process does not resume its earlier leadership, and knows no leader until it receives a message from
-//!   one ([`LogStore::forget_leadership`]). The [`witnesses`] module decides when it may stand for election.
+//!   one ([`LogStore::forget_leadership`]). [`super::witnesses`] decides when it may stand for election.
+
+mod start;
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
-use stela_common::version;
 use stela_meta_state::command::{Command, Proposal};
 use stela_meta_state::reply::Reply;
 use stela_types::ids::NodeId;
@@ -27,29 +27,23 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::{self, Addresses};
+use super::addresses::Addresses;
 use super::applied::CopyWriter;
 use super::channels::Channels;
 use super::coalesce::Coalesce;
 use super::committed::Committed;
-use super::compare;
 use super::diverged::DivergedLeader;
 use super::error::{NotLeading, ProposeError};
 use super::learners::MembershipChanges;
 use super::levels::{LevelReport, PeerLevels};
 use super::log::LogStore;
 use super::machine::{Machine, MachineError, Store, WeakMachine};
-use super::membership;
 use super::membership::Leadership;
-use super::network::{Network, SenderIdentity};
-use super::propose::{Limits, Proposer};
-use super::retain;
-use super::round_trip;
-use super::slow_sync;
+use super::network::SenderIdentity;
+use super::propose::Proposer;
 use super::stored;
-use super::types::{Image, Metrics, Peer, Raft, SnapshotMeta};
-use super::voters;
-use super::witnesses::{self, Witnesses};
+use super::types::{Image, Metrics, Raft, SnapshotMeta};
+use super::witnesses::Witnesses;
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
 use crate::identity::IdentityStore;
@@ -172,93 +166,6 @@ impl RaftNode {
     #[must_use]
     pub fn with_reloaded_identity(self) -> Self {
         Self { dir_uuid: self.owner.get().dir_uuid, ..self }
-    }
-
-    /// Starts openraft as member `id`. The ID must already be on disk.
-    ///
-    /// # Errors
-    /// Fails if openraft cannot start, or was already started.
-    pub async fn start(self: &Arc<Self>, id: u64) -> Result<(), StartError> {
-        let raft_error = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
-
-        // Elections stay disabled until the witnesses allow them.
-        let settings = openraft::Config { enable_elect: false, ..settings(&self.config) };
-        let settings = settings.validate().map_err(|e| raft_error(e.to_string()))?;
-
-        self.addresses.learn(&self.dir_uuid, self.endpoint());
-        self.addresses.record_version(&self.dir_uuid, &version::with_commit());
-        let network = Network::new(
-            self.sender_identity(id),
-            self.channels.clone(),
-            self.addresses.clone(),
-            self.levels.clone(),
-            self.store.clone(),
-        );
-
-        self.log.forget_leadership();
-        let machine = self.machine.lock().take();
-        let machine = machine.ok_or_else(|| raft_error("it was started twice".into()))?;
-        let raft = Raft::new(id, Arc::new(settings), network, self.log.clone(), machine);
-        let raft = raft.await.map_err(|e| raft_error(e.to_string()))?;
-
-        let metrics = raft.metrics();
-        let member = self.start_member(id, raft);
-        if self.member.set(member).is_err() {
-            return Err(raft_error("it was started twice".into()));
-        }
-        self.waiting.send_replace(None);
-
-        self.spawn_background_tasks(metrics);
-        Ok(())
-    }
-
-    /// Starts the tasks that confirm reads, propose commands and bound the log.
-    fn start_member(self: &Arc<Self>, id: u64, raft: Raft) -> RunningMember {
-        let confirm_rounds = {
-            let node = Arc::downgrade(self);
-            let raft = raft.clone();
-            Coalesce::start(move || super::confirm::round(node.clone(), raft.clone()))
-        };
-        let read_index_rounds = {
-            let node = Arc::downgrade(self);
-            Coalesce::start(move || {
-                let node = node.upgrade();
-                async move { node?.request_read_index().await }
-            })
-        };
-
-        let proposer =
-            Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
-        tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
-        RunningMember { id, raft, proposer, confirm_rounds, read_index_rounds }
-    }
-
-    /// Spawns the tasks that watch and maintain the group. None of them keeps the node alive.
-    fn spawn_background_tasks(self: &Arc<Self>, metrics: watch::Receiver<Metrics>) {
-        tokio::spawn(compare::run(Arc::downgrade(self)));
-        tokio::spawn(round_trip::run(Arc::downgrade(self)));
-        let problems = self.channels.credential_problems();
-        problems.watch_own_certificate(self.config.guard.clone(), self.config.endpoint.clone());
-
-        let leadership = self.leadership.clone();
-        let addresses = self.addresses.clone();
-        tokio::spawn(membership::publish_leadership(metrics, leadership, addresses));
-        tokio::spawn(addresses::run(Arc::downgrade(self)));
-        tokio::spawn(voters::run(Arc::downgrade(self)));
-
-        tokio::spawn(witnesses::run(Arc::downgrade(self)));
-        let heartbeat = Duration::from_millis(self.config.raft.heartbeat_ms);
-        tokio::spawn(slow_sync::run(Arc::downgrade(self), self.log.watch_appending(), heartbeat));
-    }
-
-    /// Bootstraps a new group with these members. This directory is a member once the entry is on its disk.
-    ///
-    /// # Errors
-    /// Fails if the node has not been started, or openraft rejects the initialization.
-    pub async fn bootstrap(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
-        let raft_error = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
-        let member = self.member().ok_or_else(|| raft_error("it has no number yet".into()))?;
-        member.raft.initialize(members).await.map_err(|e| raft_error(e.to_string()))
     }
 
     /// Waits until openraft stops or this node must exit, and returns the reason.

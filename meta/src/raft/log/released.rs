@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
-use openraft::storage::RaftLogStorageExt as _;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::testing::log_id;
 use stela_common::log::parse;
 use stela_golden as golden;
