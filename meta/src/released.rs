@@ -157,7 +157,8 @@ fn the_saved_metadata() {
     let write = |state: &State| recovery::save(&store(state.clone()), true).unwrap().to_vec();
     let read = |bytes: &[u8]| {
         let dir = tempdir().unwrap();
-        let (file, new) = (dir.path().join("metadata"), dir.path().join("new"));
+        let file = dir.path().join("metadata");
+        let new = dir.path().join("new");
         fs::write(&file, bytes).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let started = runtime.block_on(recovery::restore_directory(&file, &new, "10.0.0.9:6527"));

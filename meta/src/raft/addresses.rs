@@ -286,7 +286,8 @@ mod tests {
     #[test]
     fn address_belongs_to_last_responding_directory() {
         let addresses = Addresses::default();
-        let (a, b) = (peer("a", "old:1"), peer("b", "old:2"));
+        let a = peer("a", "old:1");
+        let b = peer("b", "old:2");
         assert_eq!(addresses.endpoint_of(&a), "old:1");
         addresses.learn("a", "new:1");
         assert_eq!(
@@ -325,7 +326,8 @@ mod tests {
     #[test]
     fn duplicate_process_at_known_address_wins() {
         let answer = |uuid: &str, known_at: &str| {
-            let (dir_uuid, known_at) = (uuid.into(), known_at.into());
+            let dir_uuid = uuid.into();
+            let known_at = known_at.into();
             Some(pb::IntroduceReply { dir_uuid, known_at, ..Default::default() })
         };
         let answers = |known_at: &str| -> PeerReplies {

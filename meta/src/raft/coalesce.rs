@@ -58,11 +58,14 @@ mod tests {
     /// Round n ends when the gate is opened for the n-th time.
     #[tokio::test]
     async fn callers_during_a_round_share_the_next_one() {
-        let (started, gate) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
+        let started = Arc::new(AtomicU32::new(0));
+        let gate = Arc::new(Semaphore::new(0));
         let rounds = {
-            let (started, gate) = (started.clone(), gate.clone());
+            let started = started.clone();
+            let gate = gate.clone();
             Arc::new(Coalesce::start(move || {
-                let (n, gate) = (started.fetch_add(1, Ordering::SeqCst) + 1, gate.clone());
+                let n = started.fetch_add(1, Ordering::SeqCst) + 1;
+                let gate = gate.clone();
                 async move {
                     gate.acquire().await.map(|permit| permit.forget()).ok();
                     n

@@ -92,7 +92,8 @@ mod tests {
     use super::*;
 
     fn apply(state: &mut State, digest: &mut Digest, command: Command) {
-        let (index, mut changed) = (state.applied + 1, Changed::new());
+        let index = state.applied + 1;
+        let mut changed = Changed::new();
         let proposal = Proposal { request: None, now: 1, command };
         state.apply_tracked(index, &Batch { commands: vec![proposal] }, &mut changed);
         digest.applied(state, index, &changed);
@@ -114,8 +115,8 @@ mod tests {
         assert_ne!(digest.at(before + 1), Some(sum));
         // A later entry that changes nothing, such as the first one of a new leader.
         assert_eq!(digest.at(before + 9), Some(digest.last().sum));
-        let (another, mut other) =
-            (State::default(), Digest::from_state(&State::default(), before));
+        let another = State::default();
+        let mut other = Digest::from_state(&State::default(), before);
         assert_eq!(other.at(before - 1), None, "nobody knows any more");
         let mut another = another;
         another.applied = before;

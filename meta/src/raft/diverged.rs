@@ -194,7 +194,8 @@ mod tests {
             let tables = names.iter().map(|name| format!("db.{name}")).collect();
             StateSummary { last, tables }
         };
-        let (ours, theirs) = (side(40, &["a", "b", "c"]), side(12, &["a"]));
+        let ours = side(40, &["a", "b", "c"]);
+        let theirs = side(12, &["a"]);
         assert_eq!(
             ours.describe(Some(&theirs)),
             "3 tables, up to entry 40 (only there: db.b, db.c)"

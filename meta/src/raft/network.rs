@@ -331,7 +331,8 @@ mod tests {
         let speaker = SenderIdentity { cluster: "c".into(), node: 1, dir_uuid: "u".into() };
         let store = Arc::new(Store::new(Applied::default()));
         let raft = RaftConfig::default();
-        let (channels, addresses) = (Channels::new(&raft), Addresses::default());
+        let channels = Channels::new(&raft);
+        let addresses = Addresses::default();
         let network = Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store);
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
         let mut line = PeerClient { network, target: 2, peer };

@@ -75,7 +75,8 @@ impl Group {
     }
 
     fn add_machine(&mut self) {
-        let (endpoint, disk) = (self.address(), self.empty_disk());
+        let endpoint = self.address();
+        let disk = self.empty_disk();
         self.machines.push(Machine { endpoint, disk, up: true });
     }
 

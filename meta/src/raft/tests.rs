@@ -38,7 +38,8 @@ fn fatal(error: std::io::Error) {
 /// Opens a log whose purges never wait for a snapshot.
 pub(super) fn open_log(dir: &Path) -> Result<LogStore, StartError> {
     let covered = watch::Sender::new(None);
-    let (keep, behind) = (Arc::new(()), covered.subscribe());
+    let keep = Arc::new(());
+    let behind = covered.subscribe();
     let log = LogStore::open(Disk::real(), &dir.join("log"), SEGMENT, behind, keep, fatal)?;
     covered.send_replace(Some(log_id(u64::MAX, 1, u64::MAX)));
     Ok(log)
@@ -169,7 +170,8 @@ async fn pending_purge_is_not_replaced_by_shorter_one() {
     let dir = tempfile::tempdir().unwrap();
     let covered = watch::Sender::new(None);
     {
-        let (log_dir, behind) = (dir.path().join("log"), covered.subscribe());
+        let log_dir = dir.path().join("log");
+        let behind = covered.subscribe();
         let mut log =
             LogStore::open(Disk::real(), &log_dir, SEGMENT, behind, Arc::new(()), fatal).unwrap();
         log.blocking_append([first_entry()]).await.unwrap();
@@ -286,7 +288,8 @@ async fn open_fails_if_state_does_not_reach_log_start() {
 
 #[tokio::test]
 async fn installed_snapshot_survives_restart() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let (_log, mut machine) = filled(from.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     {
@@ -327,7 +330,8 @@ async fn directory_is_marked_before_storing_higher_level() {
 /// openraft requests the purge without waiting for the preceding snapshot installation.
 #[tokio::test]
 async fn purge_waits_for_covering_snapshot() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let (_log, mut machine) = filled(from.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     let next = [entry(1, 21, "next")];

@@ -97,7 +97,8 @@ impl Member {
         // Skip physical syncs, because other tests may keep the real disk busy.
         let disk = Disk::recording(Arc::new(Recorder::new().without_physical_sync()));
         let snapshots = Snapshots::open(disk.clone(), dir.path()).unwrap();
-        let (path, covered) = (dir.path().join("log"), snapshots.0.covered());
+        let path = dir.path().join("log");
+        let covered = snapshots.0.covered();
         let fatal = |e| panic!("a sync failed: {e}");
         let log = LogStore::open(disk, &path, 64 << 10, covered, Arc::new(()), fatal);
         let log = log.unwrap();

@@ -346,7 +346,8 @@ mod tests {
         let mut state = state();
         let table = Table { tid: KEY.tid, ..Table::new("t", 1, 2) };
         state.tables.insert(KEY.tid, table);
-        let (old, next) = (TabletId(1), TabletId(2));
+        let old = TabletId(1);
+        let next = TabletId(2);
         state.tablets.get_mut(&old).unwrap().healthy = false;
         let timing = Timing::new(0, 200);
         let mut volatile = VolatileState::new(timing, Millis(0));

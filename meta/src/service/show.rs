@@ -300,7 +300,8 @@ mod tests {
         create(&mut state, "other", "a", &t);
         let volatile = VolatileState::new(TIMING, Millis(0));
         let send_request = |db: &str, name: &str, all_databases| {
-            let (db, name) = (db.into(), name.into());
+            let db = db.into();
+            let name = name.into();
             let request = pb::ShowTableRequest { db, name, all_databases, ..Default::default() };
             let rows = tables(&volatile, &state, &request, Millis(0)).0.into_iter();
             rows.map(|r| r.table.map(|t| format!("{}.{}", t.db, t.name)).unwrap())

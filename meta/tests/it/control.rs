@@ -47,7 +47,8 @@ impl Nameserver {
         let stop = CancellationToken::new();
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let running = {
-            let (config, stop) = (config.clone(), stop.clone());
+            let config = config.clone();
+            let stop = stop.clone();
             async move {
                 loop {
                     match run(config.clone(), stop.clone(), |_| {}).await {
@@ -102,7 +103,8 @@ impl Cluster {
     fn with_lease(lease_ms: u64, nameservers: usize, tablets: usize) -> Self {
         let mut nodes = Nodes::new(nameservers, RaftConfig::default());
         for config in &mut nodes.configs {
-            (config.lease_ms, config.heartbeat_ms) = (lease_ms, 100);
+            config.lease_ms = lease_ms;
+            config.heartbeat_ms = 100;
             // The fake tablets support only the first format level. Without a hold, a new cluster would raise its level
             // before they register.
             let held = Identity { hold: Hold::UNDATED, ..Identity::generate(config) };

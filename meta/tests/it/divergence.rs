@@ -16,7 +16,8 @@ fn remove_stored_database(nodes: &Nodes, n: usize, name: &str) {
     let dir = nodes.dir(n);
     let owner =
         IdentityStore::new(Disk::real(), dir.clone(), Identity::read(&dir).unwrap().unwrap());
-    let (segment, fatal) = (small_limits().segment_bytes, |e| panic!("{e}"));
+    let segment = small_limits().segment_bytes;
+    let fatal = |e| panic!("{e}");
     let opened = stored::open(Disk::real(), &dir, segment, owner, Arc::new(()), fatal);
     let (log, machine) = opened.unwrap();
     let (meta, image) = machine.capture().unwrap();

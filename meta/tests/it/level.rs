@@ -73,7 +73,8 @@ fn holds(nodes: &Nodes) -> Vec<bool> {
 fn hold_survives_a_lost_disk_and_reaches_a_member_that_was_down() {
     let mut nodes = Nodes::ready(3, small_limits());
     let leader = nodes.leader();
-    let (requester, offline) = ((leader + 1) % 3, (leader + 2) % 3);
+    let requester = (leader + 1) % 3;
+    let offline = (leader + 2) % 3;
     nodes.stop(offline);
     nodes.node(requester).run(nodes.node(requester).group.hold_level(true)).unwrap();
     assert!(
@@ -100,7 +101,8 @@ fn hold_survives_a_lost_disk_and_reaches_a_member_that_was_down() {
 fn release_reaches_a_member_that_was_down_and_clears_a_legacy_hold() {
     let mut nodes = Nodes::ready(3, small_limits());
     let leader = nodes.leader();
-    let (old, offline) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old = (leader + 1) % 3;
+    let offline = (leader + 2) % 3;
     // Store an undated hold, as the previous version did.
     nodes.stop(old);
     let identity = Identity::read(&nodes.dir(old)).unwrap().unwrap();

@@ -55,7 +55,8 @@ pub fn start(config: &Config) -> Result<Node, StartError> {
     let (group_sender, group) = channel();
     let (ready_sender, ready) = channel();
     let mut ended = {
-        let (config, stop) = (config.clone(), stop.clone());
+        let config = config.clone();
+        let stop = stop.clone();
         runtime.spawn(async move {
             let ready = move |_| ready_sender.send(()).unwrap_or_default(); // the test may not be waiting
             run_with(config, stop, ready, move |group, _| group_sender.send(group.clone()).unwrap())

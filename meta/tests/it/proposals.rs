@@ -69,7 +69,8 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
         // One client sends requests sequentially. A request that was applied twice would fail because its database
         // already exists.
         let client = {
-            let (stop, first) = (stop.clone(), seq + 1);
+            let stop = stop.clone();
+            let first = seq + 1;
             nodes.node(follower).handle().spawn(async move {
                 let mut seq = first;
                 while !stop.load(Ordering::Relaxed) {
@@ -123,7 +124,8 @@ fn retried_request_is_applied_once_across_a_leader_change() {
 fn proposals_fail_without_a_quorum_and_resume_with_one() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
-    let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let two = (leader + 2) % 3;
     nodes.kill(one);
     nodes.kill(two);
     let started = Instant::now();
@@ -168,7 +170,8 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
         let mut nodes = Nodes::ready(voters, RaftConfig::default());
         for round in 0..4 {
             let value = if round % 2 == 0 { "false" } else { "true" };
-            let (key, by) = ("auto_failover".to_owned(), String::new());
+            let key = "auto_failover".to_owned();
+            let by = String::new();
             let command = Command::SetConfig { key, value: value.into(), by };
             assert_eq!(nodes.node(0).propose(command).unwrap().reply, Reply::Done);
             let term = nodes.node(0).leadership().term;

@@ -64,7 +64,9 @@ impl Cluster {
 fn stale_majority_waits_for_the_third_member_if_a_tablet_knows_newer_entries() {
     let mut cluster = Cluster::start(3, 1);
     cluster.create("t0", 1, 1);
-    let (old, lagging, up_to_date) = (0, 1, 2);
+    let old = 0;
+    let lagging = 1;
+    let up_to_date = 2;
     let image = cluster.take_disk_snapshot(old);
     until("the nameserver is ready", || cluster.readiness(old).contains(" 200 "));
     cluster.stop(lagging);
@@ -156,7 +158,9 @@ fn restored_member_catches_up_from_a_running_leader() {
 #[test]
 fn diverged_member_reports_both_histories_and_either_can_be_kept() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
-    let (old, lagging, up_to_date) = (0, 1, 2);
+    let old = 0;
+    let lagging = 1;
+    let up_to_date = 2;
     nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
     nodes.node(0).propose(create_database("before")).unwrap();
     nodes.stop(old);
@@ -179,7 +183,8 @@ fn diverged_member_reports_both_histories_and_either_can_be_kept() {
         nodes.start(up_to_date);
         let error = nodes.running[up_to_date].take().unwrap().wait_for_failure();
         assert!(matches!(error, StartError::Diverged { .. }), "{error}");
-        let (text, dir) = (error.to_string(), nodes.dir(up_to_date));
+        let text = error.to_string();
+        let dir = nodes.dir(up_to_date);
         let command = format!("stela cluster recover {} --accept-loss", dir.display());
         assert!(text.contains(&command) && text.contains("0 tables, up to entry"), "{text}");
     }

@@ -22,7 +22,8 @@ fn overwrite(bytes: usize) -> Command {
 fn the_log_stays_bounded_under_continuous_writes() {
     let nodes = Nodes::ready(1, small_limits());
     let log = nodes.dir(0).join("log");
-    let (mut largest, mut written) = (0, 0);
+    let mut largest = 0;
+    let mut written = 0;
     // Write 4 MiB in 1,000 entries. Without purging, they would fill 16 segments of 256 KiB.
     for _ in 0..1000 {
         assert_eq!(nodes.node(0).propose(overwrite(4 << 10)).unwrap().reply, Reply::Done);

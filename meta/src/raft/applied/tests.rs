@@ -133,7 +133,8 @@ fn hung_writer_is_abandoned_and_copy_is_rebuilt() {
     };
     let copy = start(stored, dir.path(), Arc::new(all), true, Arc::new(())).unwrap();
     for index in 0..2 * QUEUE_CAPACITY as u64 {
-        let (membership, objects) = (StoredMembership::default(), Vec::new());
+        let membership = StoredMembership::default();
+        let objects = Vec::new();
         copy.enqueue(Delta { last: entry(index), membership, objects });
     }
     let started = Instant::now();

@@ -38,7 +38,8 @@ async fn write(level: u32) -> String {
     log.truncate(log_id(2, 1, 3)).await.unwrap();
     log.blocking_append([entry(3, 3, EntryPayload::Blank)]).await.unwrap();
     log.purge(log_id(2, 1, 1)).await.unwrap();
-    let (mut text, mut walk) = (String::new(), log.inner.log.walk(Position(0)));
+    let mut text = String::new();
+    let mut walk = log.inner.log.walk(Position(0));
     while let Some(record) = walk.next() {
         let name = format!("{:?}.{}.{}", record.kind, record.epoch, record.offset);
         text += &golden::line(&name, record.raw);
@@ -58,7 +59,8 @@ async fn the_log_of_a_release() {
         let file = format!("level-{level}/nameserver-log.txt");
         let kept = golden::text(&file, || written.clone());
         assert_eq!(written, kept, "{file}: records are written in another way");
-        let (mut replayed, mut restored) = (Tail::default(), Tail::default());
+        let mut replayed = Tail::default();
+        let mut restored = Tail::default();
         for line in kept.lines() {
             let (name, bytes) = line.split_once(' ').unwrap();
             let bytes = golden::unescape_bytes(bytes).unwrap();
@@ -68,7 +70,8 @@ async fn the_log_of_a_release() {
             }
         }
         let vote = Some(Vote::new_committed(2, 1));
-        let (purged, committed) = (Some(log_id(2, 1, 1)), Some(log_id(2, 1, 2)));
+        let purged = Some(log_id(2, 1, 1));
+        let committed = Some(log_id(2, 1, 2));
         assert_eq!(summarize(&restored), (vote, purged, committed, vec![]));
         let entries = vec![log_id(2, 1, 2), log_id(3, 1, 3)];
         assert_eq!(summarize(&replayed), (vote, purged, committed, entries));

@@ -72,7 +72,8 @@ impl Group {
         let mut random = StdRng::seed_from_u64(seed);
         let count = if random.random_bool(0.8) { 3 } else { 5 };
         let servers = (0..count).map(|_| Server { up: true, ..Server::default() }).collect();
-        let (leader, committed) = (None, Vec::new());
+        let leader = None;
+        let committed = Vec::new();
         Self { random, rule, step: 0, servers, leader, committed, tablet_position: (0, 0) }
     }
 
@@ -176,8 +177,9 @@ impl Group {
     fn start(&mut self, at: usize) {
         let server = &mut self.servers[at];
         if !server.up {
-            (server.up, server.started, server.known) =
-                (true, self.step, WitnessEvidence::default());
+            server.up = true;
+            server.started = self.step;
+            server.known = WitnessEvidence::default();
         }
     }
 
