@@ -1,5 +1,8 @@
 //! The entries of a partition's log, which have the same encoding in binlogs, in snapshots and on the wire.
 
+pub use crate::record::DELETE;
+use crate::record::Record;
+
 /// One put or delete.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Entry {
@@ -37,13 +40,10 @@ impl Entry {
     /// from.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        crate::record::Record::parse(&prost::Message::encode_to_vec(self))
-            .map_or(0, |record| record.fingerprint())
+        let bytes = prost::Message::encode_to_vec(self);
+        Record::parse(&bytes).map_or(0, |record| record.fingerprint())
     }
 }
-
-/// The method of a delete.
-pub const DELETE: u32 = 2;
 
 /// The key of an entry under one index.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -2,8 +2,10 @@
 //!
 //! [`entry::Entry`](crate::entry::Entry) is the complete message.
 
-use crate::entry::DELETE;
 use aws_lc_rs::digest::{Context, SHA256};
+
+/// The method of a delete.
+pub const DELETE: u32 = 2;
 
 /// A put or delete, as slices of its record.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
