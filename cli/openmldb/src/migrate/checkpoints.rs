@@ -29,7 +29,7 @@ pub(super) struct ImportCheckpoint {
     pub(super) read: u64,
     /// The number of those rows that the table rejected.
     pub(super) refused: u64,
-    /// The [checksum](super::compare::sum) of the accepted rows.
+    /// The [checksum](super::compare::row_checksum) of the accepted rows.
     pub(super) sum: u64,
     /// The fingerprint of the replica's last entry, by which `follow` checks that the leader has the same history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,8 +38,8 @@ pub(super) struct ImportCheckpoint {
 
 impl ImportCheckpoint {
     /// Identifies a replica by the term and log index of its last entry, its table id and its size.
-    pub(super) fn replica_id(table: &Table, copy: &ReplicaSummary) -> String {
-        format!("{} {} {} {}", copy.term, copy.last, table.tid, copy.bytes)
+    pub(super) fn replica_id(table: &Table, replica: &ReplicaSummary) -> String {
+        format!("{} {} {} {}", replica.term, replica.last, table.tid, replica.bytes)
     }
 }
 
@@ -61,6 +61,8 @@ pub(super) struct CheckpointStore {
 }
 
 impl CheckpointStore {
+    /// Opens the checkpoint table, creating it if necessary.
+    ///
     /// # Errors
     /// Fails if the checkpoint table cannot be created, or the cluster's format level is too low.
     pub(super) async fn open(client: &Client) -> Result<Self> {
@@ -92,9 +94,9 @@ impl CheckpointStore {
         &self,
         tid: u32,
         pid: u32,
-        mark: &ImportCheckpoint,
+        checkpoint: &ImportCheckpoint,
     ) -> Result<()> {
-        self.set(&format!("partition {tid} {pid}"), mark).await
+        self.set(&format!("partition {tid} {pid}"), checkpoint).await
     }
 
     /// Returns the names of a table's indexes that came from OpenMLDB, as opposed to those added in Stela.
@@ -131,21 +133,20 @@ impl CheckpointStore {
     /// Returns the timestamp and the newest value of a key.
     pub(super) async fn newest<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(u64, T)>> {
         let index = self.table.first_index();
-        let found =
-            self.client.get(&self.table, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
-        let read = |(time, value): (u64, bytes::Bytes)| {
+        let row = self.client.get(&self.table, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
+
+        let decode = |(time, value): (u64, bytes::Bytes)| {
             serde_json::from_slice(&value).map(|value| (time, value))
         };
-        found
-            .map(read)
+        row.map(decode)
             .transpose()
             .with_context(|| format!("table {CHECKPOINT_TABLE} has an invalid row"))
     }
 
     /// Writes a value that becomes the newest, even if the previous one came from a machine whose clock is ahead.
     pub(super) async fn replace(&self, key: &str, value: &impl Serialize) -> Result<()> {
-        let before = self.newest::<IgnoredAny>(key).await?.map_or(0, |(time, _)| time);
-        self.set_at(key, value, wall_ms().max(before + 1)).await
+        let previous_time = self.newest::<IgnoredAny>(key).await?.map_or(0, |(time, _)| time);
+        self.set_at(key, value, wall_ms().max(previous_time + 1)).await
     }
 
     /// Writes a value with the given timestamp. The value with the latest timestamp wins.
@@ -162,7 +163,8 @@ impl CheckpointStore {
 
     /// Returns the names of the tables whose migration has started but is not complete.
     pub(super) async fn incomplete_tables(&self) -> Result<BTreeSet<String>> {
-        let (mut tables, mut cursor) = (BTreeSet::new(), Some(bytes::Bytes::new()));
+        let mut tables = BTreeSet::new();
+        let mut cursor = Some(bytes::Bytes::new());
         while let Some(start) = cursor {
             let index = self.table.first_index();
             let page = self.client.traverse(&self.table, 0, index, 1000, start).await?;

@@ -22,14 +22,16 @@ pub(super) struct Tally {
 /// the same whether the row was stored before or after a column was added.
 pub(super) fn row_checksum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
     let schema = table.schema();
-    let first = schema.first_columns();
-    let shorter = (schema.columns.len() > first).then(|| {
+    let original_columns = schema.first_columns();
+
+    // Trailing nulls in added columns are dropped, which gives the encoding from before they were added.
+    let normalized = (schema.columns.len() > original_columns).then(|| {
         let mut values = table.decode(value).ok()?;
         let last = values.iter().rposition(|value| *value != Value::Null);
-        values.truncate(last.map_or(0, |last| last + 1).max(first));
+        values.truncate(last.map_or(0, |last| last + 1).max(original_columns));
         row::encode(&schema.columns[..values.len()], &values).ok()
     });
-    murmur64(shorter.flatten().as_deref().unwrap_or(value), murmur64(key, time))
+    murmur64(normalized.flatten().as_deref().unwrap_or(value), murmur64(key, time))
 }
 
 /// Returns the row count of a table without fetching its rows, or `None` if the cluster's format level is too low for
@@ -39,8 +41,9 @@ pub(super) async fn count_rows(table: &TableHandle) -> Result<Option<u64>> {
     struct Counted {
         count: u64,
     }
+
     match table.aggregate_all::<Counted>().count().await {
-        Ok(answer) => Ok(Some(answer.iter().map(|all| all.count).sum())),
+        Ok(groups) => Ok(Some(groups.iter().map(|group| group.count).sum())),
         Err(refusal) if refusal.code == Code::LevelTooLow => Ok(None),
         Err(refusal) => Err(refusal.into()),
     }
@@ -49,7 +52,8 @@ pub(super) async fn count_rows(table: &TableHandle) -> Result<Option<u64>> {
 /// Reads all stored rows of a table and returns their count and checksum.
 pub(super) async fn tally_stored(client: &Client, table: &TableHandle) -> Result<Tally> {
     let partitions = stream::iter(0..table.schema().partition_num).map(|pid| async move {
-        let (mut tally, mut cursor) = (Tally::default(), Bytes::new());
+        let mut tally = Tally::default();
+        let mut cursor = Bytes::new();
         loop {
             let page = client.traverse(table, pid, table.first_index(), PAGE_ROWS, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
@@ -57,14 +61,16 @@ pub(super) async fn tally_stored(client: &Client, table: &TableHandle) -> Result
                 tally.rows += 1;
                 tally.sum = tally.sum.wrapping_add(row_checksum(table, key, *time, value));
             }
+
             match page.next {
                 Some(next) => cursor = next,
                 None => return Ok::<_, anyhow::Error>(tally),
             }
         }
     });
-    let add = async |all: Tally, one: Tally| {
-        Ok(Tally { rows: all.rows + one.rows, sum: all.sum.wrapping_add(one.sum) })
+
+    let add = async |total: Tally, tally: Tally| {
+        Ok(Tally { rows: total.rows + tally.rows, sum: total.sum.wrapping_add(tally.sum) })
     };
     partitions.buffer_unordered(MAX_CONCURRENT_PARTITIONS).try_fold(Tally::default(), add).await
 }

@@ -19,11 +19,14 @@ pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result
         ..schema::Table::new(name, table.partitions, replicas)
     };
     let live = || table.indexes.iter().filter(|index| !index.dropped);
+
+    // A table without a schema keeps the default index, and takes over only the TTL.
     if table.columns.is_empty() {
         defined.indexes[0].ttl =
             live().next().map(|index| convert_ttl(&index.ttl)).unwrap_or_default();
         return defined.check().map(|()| defined).map_err(Error::msg);
     }
+
     let column = |column: &survey::Column| {
         let kind = convert_type(&column.kind).with_context(|| {
             format!("column {} has a type that is not supported: {:?}", column.name, column.kind)
@@ -31,6 +34,7 @@ pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result
         anyhow::Ok(Column { name: column.name.clone(), kind, not_null: column.not_null })
     };
     defined.columns = table.columns.iter().map(column).collect::<Result<_>>()?;
+
     let index = |index: &survey::Index| Index {
         columns: index.columns.clone(),
         ts: index.time.clone(),
@@ -38,6 +42,7 @@ pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result
         ..Index::new(&index.name, &[])
     };
     defined.indexes = live().map(index).collect();
+
     defined.check().map(|()| defined).map_err(Error::msg)
 }
 

@@ -31,7 +31,7 @@ pub(super) fn convert_values(
     row: &Row,
     fallback: FallbackEncoding,
 ) -> Result<Vec<row::Value>, InvalidRow> {
-    let named = row.values.iter().zip(&table.columns);
+    let fields = row.values.iter().zip(&table.columns);
     let value = |(value, column): (&Value, &crate::survey::Column)| {
         Ok(match value {
             Value::Null => row::Value::Null,
@@ -54,7 +54,8 @@ pub(super) fn convert_values(
             },
         })
     };
-    named.map(value).collect()
+
+    fields.map(value).collect()
 }
 
 /// Rejects a row that has no time in the first index. The cluster would reject it too, but only after storing other
@@ -62,9 +63,10 @@ pub(super) fn convert_values(
 ///
 /// # Errors
 /// Returns an error that names the time column.
-pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), InvalidRow> {
-    let first = to.live_indexes().next().filter(|(_, index)| to.time(index, values).is_none());
-    match first.and_then(|(_, index)| index.ts.as_ref()) {
+pub(super) fn check_times(table: &schema::Table, values: &[row::Value]) -> Result<(), InvalidRow> {
+    let index_without_time =
+        table.live_indexes().next().filter(|(_, index)| table.time(index, values).is_none());
+    match index_without_time.and_then(|(_, index)| index.ts.as_ref()) {
         Some(column) => Err(InvalidRow::MissingTime { column: column.clone() }),
         None => Ok(()),
     }
@@ -99,6 +101,7 @@ fn field(value: &Value, fallback: FallbackEncoding) -> serde_json::Value {
         Some(number) => number.into(),
         None => value.to_string().into(),
     };
+
     match value {
         Value::Null => serde_json::Value::Null,
         Value::Bool(value) => (*value).into(),
@@ -115,7 +118,8 @@ fn field(value: &Value, fallback: FallbackEncoding) -> serde_json::Value {
 }
 
 fn date(days: i32) -> Option<NaiveDate> {
-    let (epoch, distance) = (NaiveDate::default(), Days::new(days.unsigned_abs().into()));
+    let epoch = NaiveDate::default();
+    let distance = Days::new(days.unsigned_abs().into());
     if days < 0 { epoch.checked_sub_days(distance) } else { epoch.checked_add_days(distance) }
 }
 

@@ -46,7 +46,7 @@ pub struct Args {
     #[command(flatten)]
     pub(super) source: Source,
     #[command(flatten)]
-    pub(super) at: ClusterSelector,
+    pub(super) cluster: ClusterSelector,
     /// A new name for the table, as TABLE or DB/TABLE, if only one is imported
     #[arg(long = "as", value_name = "NAME")]
     pub(super) new_name: Option<String>,
@@ -63,24 +63,28 @@ pub struct Args {
 
 pub(super) fn run(args: Args) -> Result<ExitCode> {
     let (tables, may_lack_table) = args.source.tables()?;
-    tables.iter().for_each(super::warn_about_log_tails);
+    for table in &tables {
+        super::warn_about_log_tails(table);
+    }
     ensure!(
         args.new_name.is_none() || tables.len() == 1,
         "--as names one table, and there are {}: choose it with --table",
         tables.len()
     );
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(Box::pin(import(args, tables, may_lack_table)))
 }
 
 async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<ExitCode> {
-    let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
-    let marks = CheckpointStore::open(&client).await?;
-    let (mut failed, mut is_partial) = (
-        false,
-        may_lack_table
-            || tables.iter().any(|table| super::is_torn(table) || super::is_ambiguous(table)),
-    );
+    let client =
+        Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.cluster.options() }).await?;
+    let checkpoints = CheckpointStore::open(&client).await?;
+
+    // A failed table does not keep the others from being imported.
+    let mut failed = false;
+    let mut is_partial = may_lack_table
+        || tables.iter().any(|table| super::is_torn(table) || super::is_ambiguous(table));
     for table in tables {
         let source_name = name(&table);
         if let Some(reason) = &table.unsupported {
@@ -91,19 +95,19 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
             is_partial = true;
             continue;
         }
-        let (args, client, marks) = (&args, &client, &marks);
-        let one = TableImport {
-            args,
-            client,
-            marks,
+
+        let import = TableImport {
+            args: &args,
+            client: &client,
+            checkpoints: &checkpoints,
             table: Arc::new(table),
             final_state: MigrationState::Complete,
         };
-        let done = match one.define().await {
-            Ok(defined) => one.import(&defined).await,
+        let result = match import.define().await {
+            Ok(defined) => import.import(&defined).await,
             Err(error) => Err(error),
         };
-        match done {
+        match result {
             Ok(is_complete) => is_partial |= !is_complete,
             Err(error) => {
                 let is_cluster_error =
@@ -118,7 +122,8 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
             }
         }
     }
-    match marks.drop_if_complete().await {
+
+    match checkpoints.drop_if_complete().await {
         Err(error) if !failed => return Err(error),
         _ => {} // the cause was already reported
     }
@@ -133,7 +138,7 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
 pub(super) struct TableImport<'a> {
     pub(super) args: &'a Args,
     pub(super) client: &'a Client,
-    pub(super) marks: &'a CheckpointStore,
+    pub(super) checkpoints: &'a CheckpointStore,
     pub(super) table: Arc<Table>,
     /// The state that the table gets once all rows are stored.
     pub(super) final_state: MigrationState,
@@ -144,14 +149,15 @@ impl TableImport<'_> {
     pub(super) async fn define(&self) -> Result<schema::Table> {
         let tablets = self.client.tablets().await?.iter().filter(|tablet| tablet.online).count();
         let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
-        let wanted = self.args.replicas.unwrap_or(self.table.replicas.max(1));
-        if self.args.replicas.is_none() && wanted > tablets {
+        let desired = self.args.replicas.unwrap_or(self.table.replicas.max(1));
+        if self.args.replicas.is_none() && desired > tablets {
             stela_terminal::eprint_status(&format!(
-                "{}: it had {wanted} replicas, and gets {tablets}, since there are no more tablets",
+                "{}: it had {desired} replicas, and gets {tablets}, since there are no more tablets",
                 name(&self.table)
             ));
         }
-        let replicas = self.args.replicas.unwrap_or(wanted.min(tablets));
+        let replicas = self.args.replicas.unwrap_or(desired.min(tablets));
+
         let (db, new_name) = match self.args.new_name.as_deref() {
             Some(text) => TableName::new(text, Scope::Preferred(&self.table.db)).literal(),
             None => (self.table.db.as_str(), self.table.name.as_str()),
@@ -164,51 +170,45 @@ impl TableImport<'_> {
 
     /// Imports the table. Returns `true` if no rows were lost.
     pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
-        let (known, to) = (evident_problems(&self.table), defined.full_name());
-        if let Some(first) = known.first().filter(|_| !self.args.skip_corrupt) {
-            let more = match known.len() {
+        let evident = evident_problems(&self.table);
+        let table_name = defined.full_name();
+        if let Some(first) = evident.first().filter(|_| !self.args.skip_corrupt) {
+            let more = match evident.len() {
                 1 => String::new(),
-                all => format!(" ({} more: see stela openmldb inspect)", all - 1),
+                count => format!(" ({} more: see stela openmldb inspect)", count - 1),
             };
             bail!("{first}{more}; --skip-corrupt imports the other rows");
         }
+
         if self.state(defined).await? == Some(MigrationState::Complete) {
-            let tid = self.client.table(&defined.db, &defined.name).await?.tid();
-            for copy in self.table.parts.iter().filter_map(best_replica) {
-                let mark = self.marks.import_checkpoint(tid, copy.pid).await?.unwrap_or_default();
-                ensure!(
-                    mark.copy == ImportCheckpoint::replica_id(&self.table, copy),
-                    "table {to} was imported from other files: drop it, or give another name with --as"
-                );
-            }
-            stela_terminal::print_stdout(&format!("{to}: it is complete already\n"));
-            return Ok(known.is_empty());
+            self.check_same_files(defined).await?;
+            stela_terminal::print_stdout(&format!("{table_name}: it is complete already\n"));
+            return Ok(evident.is_empty());
         }
+
         let handle = self.create(defined, MigrationState::Begun).await?;
         let started = Instant::now();
-        let (read, refused, mut found) = self.import_partitions(&handle).await?;
+        let TableOutcome { accepted, refused, mut problems } =
+            self.import_partitions(&handle).await?;
+
+        // The rows are compared before the TTLs are applied, since some may expire immediately.
         let stored = compare::tally_stored(self.client, &handle).await?;
         ensure!(
-            stored == read,
-            "{} rows were read and {} are stored, or they differ: drop table {to}, and import it again",
-            read.rows,
+            stored == accepted,
+            "{} rows were read and {} are stored, or they differ: drop table {table_name}, and import it again",
+            accepted.rows,
             stored.rows
         );
         if !self.args.keep_expired {
             self.set_ttls(defined).await?;
         }
-        self.marks.set_state(&to, self.final_state).await?;
-        found.retain(|problem| !known.contains(problem));
-        let lost: Vec<&String> = known.iter().chain(&found).collect();
-        lost.iter()
-            .take(MAX_REPORTED_PROBLEMS)
-            .for_each(|problem| stela_terminal::eprint_status(&format!("{to}: {problem}")));
-        if lost.len() > MAX_REPORTED_PROBLEMS {
-            stela_terminal::eprint_status(&format!(
-                "{to}: {} more",
-                lost.len() - MAX_REPORTED_PROBLEMS
-            ));
-        }
+        self.checkpoints.set_state(&table_name, self.final_state).await?;
+
+        // Reading has reported the evident problems a second time.
+        problems.retain(|problem| !evident.contains(problem));
+        let lost: Vec<&String> = evident.iter().chain(&problems).collect();
+        report_problems(&table_name, &lost);
+
         let state = match (lost.is_empty(), refused) {
             (true, 0) if super::is_ambiguous(&self.table) => {
                 "from one of several diverged copies".to_owned()
@@ -219,7 +219,7 @@ impl TableImport<'_> {
             (_, refused) => format!("and {refused} were not taken"),
         };
         stela_terminal::print_stdout(&format!(
-            "{to}: {} rows in {}, {state}: counted and compared, after {:.0?}\n",
+            "{table_name}: {} rows in {}, {state}: counted and compared, after {:.0?}\n",
             stored.rows,
             pluralize(defined.partition_num, "partition", "partitions"),
             started.elapsed()
@@ -227,29 +227,48 @@ impl TableImport<'_> {
         Ok(lost.is_empty() && refused == 0)
     }
 
+    /// Fails unless an already complete table was imported from the same files.
+    async fn check_same_files(&self, defined: &schema::Table) -> Result<()> {
+        let tid = self.client.table(&defined.db, &defined.name).await?.tid();
+        for replica in self.table.parts.iter().filter_map(best_replica) {
+            let checkpoint =
+                self.checkpoints.import_checkpoint(tid, replica.pid).await?.unwrap_or_default();
+            ensure!(
+                checkpoint.copy == ImportCheckpoint::replica_id(&self.table, replica),
+                "table {} was imported from other files: drop it, or give another name with --as",
+                defined.full_name()
+            );
+        }
+        Ok(())
+    }
+
     /// Returns the migration state of the table, or `None` if it does not exist or was not created by a migration.
     pub(super) async fn state(&self, defined: &schema::Table) -> Result<Option<MigrationState>> {
         match self.client.table(&defined.db, &defined.name).await {
-            Ok(_) => self.marks.state(&defined.full_name()).await,
+            Ok(_) => self.checkpoints.state(&defined.full_name()).await,
             Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => Ok(None),
             Err(e) => Err(e.into()),
         }
     }
 
-    /// Creates the table without TTLs, or returns the existing one if an earlier run left it in `as_state`.
+    /// Creates the table without TTLs, or returns the existing one if an earlier attempt left it in `as_state`.
     pub(super) async fn create(
         &self,
         defined: &schema::Table,
         as_state: MigrationState,
     ) -> Result<Arc<TableHandle>> {
-        let (db, to) = (&defined.db, defined.full_name());
-        let state = self.marks.state(&to).await?;
+        let db = &defined.db;
+        let table_name = defined.full_name();
+        let state = self.checkpoints.state(&table_name).await?;
         match self.client.table(db, &defined.name).await {
             Ok(handle) if state == Some(as_state) => return Ok(handle),
-            Ok(_) => bail!("table {to} exists already: drop it, or give another name with --as"),
+            Ok(_) => {
+                bail!("table {table_name} exists already: drop it, or give another name with --as")
+            }
             Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => {}
             Err(e) => return Err(e.into()),
         }
+
         if !db.is_empty() {
             match self.client.create_db(db).await {
                 Err(e) if e.code != Code::DatabaseExists => {
@@ -258,38 +277,43 @@ impl TableImport<'_> {
                 _ => {}
             }
         }
+
         let mut without_ttl = defined.clone();
         for index in &mut without_ttl.indexes {
             index.ttl = Ttl { abs: 0, lat: 0, ..index.ttl };
         }
-        self.marks.set_state(&to, as_state).await?;
+
+        // The state is stored first, so that a resumed import recognizes the table as its own.
+        self.checkpoints.set_state(&table_name, as_state).await?;
         self.client.admin().create(&without_ttl).await?;
         super::warn_about_defaults(&self.table);
+
         let handle = self.client.table(db, &defined.name).await?;
-        self.marks.set_indexes(handle.tid(), defined).await?;
+        self.checkpoints.set_indexes(handle.tid(), defined).await?;
         Ok(handle)
     }
 
-    /// Imports all partitions. Returns the tally of the accepted rows, the number of rejected rows, and the problems.
-    async fn import_partitions(&self, to: &Arc<TableHandle>) -> Result<(Tally, u64, Vec<String>)> {
-        let copies: Vec<_> = self.table.parts.iter().filter_map(best_replica).collect();
-        let feeds: Vec<PartitionImport> = copies
+    /// Imports all partitions, and prints the progress meanwhile.
+    async fn import_partitions(&self, handle: &Arc<TableHandle>) -> Result<TableOutcome> {
+        let replicas: Vec<_> = self.table.parts.iter().filter_map(best_replica).collect();
+        let imports: Vec<PartitionImport> = replicas
             .iter()
-            .map(|copy| PartitionImport {
+            .map(|replica| PartitionImport {
                 client: self.client.clone(),
-                target: to.clone(),
-                marks: self.marks.clone(),
+                target: handle.clone(),
+                checkpoints: self.checkpoints.clone(),
                 table: self.table.clone(),
-                replica: (*copy).clone(),
-                encoding: self.args.source.wanted.encoding,
+                replica: (*replica).clone(),
+                encoding: self.args.source.selection.encoding,
                 skip_corrupt: self.args.skip_corrupt,
                 reached: Arc::new(AtomicU64::new(0)),
             })
             .collect();
-        let all = stream::iter(&feeds)
+
+        let running = stream::iter(&imports)
             .map(PartitionImport::run)
             .buffer_unordered(MAX_CONCURRENT_PARTITIONS);
-        let mut outcomes = std::pin::pin!(all.try_collect::<Vec<PartitionOutcome>>());
+        let mut outcomes = std::pin::pin!(running.try_collect::<Vec<PartitionOutcome>>());
         let mut progress_timer = tokio::time::interval_at(
             (Instant::now() + PROGRESS_INTERVAL).into(),
             PROGRESS_INTERVAL,
@@ -298,17 +322,20 @@ impl TableImport<'_> {
         let outcomes = loop {
             tokio::select! {
                 outcomes = &mut outcomes => break outcomes?,
-                _ = progress_timer.tick() => stela_terminal::eprint_status(&format_progress(&feeds, started.elapsed())),
+                _ = progress_timer.tick() => {
+                    stela_terminal::eprint_status(&format_progress(&imports, started.elapsed()));
+                }
             }
         };
-        let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());
-        for PartitionOutcome { mark, problems } in outcomes {
-            read.rows += mark.read - mark.refused;
-            read.sum = read.sum.wrapping_add(mark.sum);
-            refused += mark.refused;
-            lost.extend(problems);
+
+        let mut total = TableOutcome::default();
+        for PartitionOutcome { checkpoint, problems } in outcomes {
+            total.accepted.rows += checkpoint.read - checkpoint.refused;
+            total.accepted.sum = total.accepted.sum.wrapping_add(checkpoint.sum);
+            total.refused += checkpoint.refused;
+            total.problems.extend(problems);
         }
-        Ok((read, refused, lost))
+        Ok(total)
     }
 
     pub(super) async fn set_ttls(&self, defined: &schema::Table) -> Result<()> {
@@ -317,6 +344,7 @@ impl TableImport<'_> {
             name: defined.name.clone(),
             ..Default::default()
         };
+
         let limited =
             defined.indexes.iter().filter(|index| index.ttl.abs != 0 || index.ttl.lat != 0);
         for index in limited {
@@ -328,20 +356,43 @@ impl TableImport<'_> {
     }
 }
 
-/// Formats the progress, weighted by file size, with an estimate of the remaining time.
-fn format_progress(feeds: &[PartitionImport], elapsed: Duration) -> String {
-    let (mut done, mut all) = (0.0, 0.0);
-    for feed in feeds {
-        let size = feed.replica.bytes as f64;
-        done +=
-            size * feed.reached.load(Ordering::Relaxed) as f64 / feed.replica.last.max(1) as f64;
-        all += size;
+/// The result of importing all partitions of a table.
+#[derive(Default)]
+struct TableOutcome {
+    accepted: Tally,
+    /// The number of rows that the table rejected.
+    refused: u64,
+    problems: Vec<String>,
+}
+
+/// Prints the first problems of a table, and the number of the others.
+fn report_problems(table_name: &str, problems: &[&String]) {
+    for problem in problems.iter().take(MAX_REPORTED_PROBLEMS) {
+        stela_terminal::eprint_status(&format!("{table_name}: {problem}"));
     }
-    let fraction = (done / f64::max(all, 1.0)).clamp(0.0, 1.0);
-    let table = feeds.first().map(|feed| feed.target.schema().full_name()).unwrap_or_default();
+    if problems.len() > MAX_REPORTED_PROBLEMS {
+        let omitted = problems.len() - MAX_REPORTED_PROBLEMS;
+        stela_terminal::eprint_status(&format!("{table_name}: {omitted} more"));
+    }
+}
+
+/// Formats the progress, weighted by file size, with an estimate of the remaining time.
+fn format_progress(imports: &[PartitionImport], elapsed: Duration) -> String {
+    let mut stored_bytes = 0.0;
+    let mut total_bytes = 0.0;
+    for import in imports {
+        let size = import.replica.bytes as f64;
+        stored_bytes += size * import.reached.load(Ordering::Relaxed) as f64
+            / import.replica.last.max(1) as f64;
+        total_bytes += size;
+    }
+
+    let fraction = (stored_bytes / f64::max(total_bytes, 1.0)).clamp(0.0, 1.0);
+    let table =
+        imports.first().map(|import| import.target.schema().full_name()).unwrap_or_default();
     if fraction < 0.01 {
         return format!("{table}: starting");
     }
-    let rest = elapsed.mul_f64((1.0 - fraction) / fraction);
-    format!("{table}: {:.0} % is stored, about {:.0?} are left", fraction * 100.0, rest)
+    let remaining = elapsed.mul_f64((1.0 - fraction) / fraction);
+    format!("{table}: {:.0} % is stored, about {:.0?} are left", fraction * 100.0, remaining)
 }

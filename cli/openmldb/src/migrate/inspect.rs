@@ -42,46 +42,51 @@ pub(super) fn run(args: &Args) -> Result<ExitCode> {
 
 fn inspect(args: &Args) -> Result<ExitCode> {
     let (tables, may_lack_table) = args.source.tables()?;
-    tables.iter().for_each(super::warn_about_log_tails);
-    tables.iter().for_each(super::warn_about_defaults);
+    for table in &tables {
+        super::warn_about_log_tails(table);
+    }
+    for table in &tables {
+        super::warn_about_defaults(table);
+    }
+
     if args.rows {
         ensure!(tables.len() == 1, "--rows prints one table: name it with --table");
-        return print_rows(&tables[0], args.source.wanted.encoding);
+        return print_rows(&tables[0], args.source.selection.encoding);
     }
+
     let mut listing = print::Table::new(&["table", "rows", "partitions", "copies", "state"]);
     let mut notes = Vec::new();
     for table in &tables {
-        let (count, mut found) = (scan_table(table, args.source.wanted.encoding), Vec::new());
-        let (rows, state) = match (&table.unsupported, count) {
-            (Some(reason), _) => {
-                found.push(format!("{reason}: {}", sql_export_hint(table)));
+        let (count, mut problems) = scan_table(table, args.source.selection.encoding);
+        let (rows, state) = match &table.unsupported {
+            Some(reason) => {
+                problems = vec![format!("{reason}: {}", sql_export_hint(table))];
                 (None, "not supported")
             }
-            (None, (rows, problems)) if problems.is_empty() && is_ambiguous(table) => {
-                (Some(rows), "DIVERGED")
-            }
-            (None, (rows, problems)) if problems.is_empty() => {
-                (Some(rows), if is_torn(table) { "TORN END" } else { "complete" })
-            }
-            (None, (rows, problems)) => {
-                found = problems;
-                (Some(rows), "INCOMPLETE")
-            }
+            None if !problems.is_empty() => (Some(count), "INCOMPLETE"),
+            None if is_ambiguous(table) => (Some(count), "DIVERGED"),
+            None if is_torn(table) => (Some(count), "TORN END"),
+            None => (Some(count), "complete"),
         };
-        notes.extend(found.iter().map(|text| format!("{}: {text}", name(table))));
+        notes.extend(problems.iter().map(|text| format!("{}: {text}", name(table))));
+
         let present = table.parts.iter().filter(|part| best_replica(part).is_some()).count();
-        let copies: usize = table.parts.iter().map(|part| part.replicas.len()).sum();
+        let replicas: usize = table.parts.iter().map(|part| part.replicas.len()).sum();
         listing.push(vec![
             Cell::text(name(table)),
             Cell::optional_number(rows),
             Cell::text(format!("{present} of {}", table.partitions)),
-            Cell::number(copies as u64),
+            Cell::number(replicas as u64),
             Cell::text(state),
         ]);
     }
+
     let answer = Answer { parts: vec![AnswerPart::Plain(listing)], ..Answer::default() };
     write(&mut std::io::stdout(), &answer, Style::untruncated(args.output == "json"))?;
-    notes.iter().for_each(|note| stela_terminal::eprint_status(note));
+    for note in &notes {
+        stela_terminal::eprint_status(note);
+    }
+
     let is_complete = notes.is_empty()
         && !may_lack_table
         && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
@@ -90,28 +95,31 @@ fn inspect(args: &Args) -> Result<ExitCode> {
 
 /// Reads all rows of a table, and returns their number and the problems found.
 fn scan_table(table: &Table, fallback: FallbackEncoding) -> (u64, Vec<String>) {
-    let mut found = evident_problems(table);
-    let (mut count, mut refused, mut first_error) = (0, 0, None);
-    for copy in table.parts.iter().filter_map(best_replica) {
-        for row in rows(table, copy).into_iter().flatten() {
+    let mut problems = evident_problems(table);
+    let mut count = 0;
+    let mut undecodable = 0;
+    let mut first_error = None;
+
+    for replica in table.parts.iter().filter_map(best_replica) {
+        for row in rows(table, replica).into_iter().flatten() {
             match row.map_err(|problem| problem.to_string()) {
                 Ok(row) => {
                     count += 1;
-                    if let Some(first) = encoding_error(table, &row, fallback) {
-                        refused += 1;
-                        first_error.get_or_insert(first);
+                    if let Some(error) = encoding_error(table, &row, fallback) {
+                        undecodable += 1;
+                        first_error.get_or_insert(error);
                     }
                 }
-                Err(problem) if found.contains(&problem) => {}
-                Err(problem) => found.push(problem),
+                Err(problem) if problems.contains(&problem) => {}
+                Err(problem) => problems.push(problem),
             }
         }
     }
-    found.extend(
-        first_error
-            .map(|first| format!("rows with strings that cannot be read: {refused}; {first}")),
-    );
-    (count, found)
+
+    if let Some(error) = first_error {
+        problems.push(format!("rows with strings that cannot be read: {undecodable}; {error}"));
+    }
+    (count, problems)
 }
 
 /// Returns the reason why an import would reject the row's strings, if any.
@@ -126,35 +134,41 @@ fn encoding_error(table: &Table, row: &Row, fallback: FallbackEncoding) -> Optio
 
 /// Prints the rows of all partitions, merged by insertion time.
 fn print_rows(table: &Table, fallback: FallbackEncoding) -> Result<ExitCode> {
-    let mut found = evident_problems(table);
-    let copies = table.parts.iter().filter_map(best_replica);
-    let mut parts = copies.map(|copy| rows(table, copy)).collect::<Result<Vec<Rows>, _>>()?;
+    let mut problems = evident_problems(table);
+    let replicas = table.parts.iter().filter_map(best_replica);
+    let mut parts =
+        replicas.map(|replica| rows(table, replica)).collect::<Result<Vec<Rows>, _>>()?;
     let count = parts.len();
-    let mut next = |at: usize| -> Option<Row> {
+    let mut next = |i: usize| -> Option<Row> {
         loop {
-            match parts[at].next()?.map_err(|problem| problem.to_string()) {
+            match parts[i].next()?.map_err(|problem| problem.to_string()) {
                 Ok(row) => return Some(row),
-                Err(problem) if found.contains(&problem) => {}
-                Err(problem) => found.push(problem),
+                Err(problem) if problems.contains(&problem) => {}
+                Err(problem) => problems.push(problem),
             }
         }
     };
-    let mut first: Vec<Option<Row>> = (0..count).map(&mut next).collect();
-    let entry =
-        |at: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.inserted_at, at)));
+
+    // The heap orders the partitions by the insertion time of their next row.
+    let mut heads: Vec<Option<Row>> = (0..count).map(&mut next).collect();
+    let entry = |i: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.inserted_at, i)));
     let mut heap: BinaryHeap<_> =
-        first.iter().enumerate().filter_map(|(at, row)| entry(at, row)).collect();
+        heads.iter().enumerate().filter_map(|(i, row)| entry(i, row)).collect();
+
     let mut out = BufWriter::new(std::io::stdout());
-    while let Some(Reverse((_, at))) = heap.pop() {
-        if let Some(row) = first[at].take() {
+    while let Some(Reverse((_, i))) = heap.pop() {
+        if let Some(row) = heads[i].take() {
             writeln!(out, "{}", fields::row_to_json(table, &row, fallback))?;
         }
-        first[at] = next(at);
-        heap.extend(entry(at, &first[at]));
+        heads[i] = next(i);
+        heap.extend(entry(i, &heads[i]));
     }
+
     out.flush()?;
-    found.iter().for_each(|problem| stela_terminal::eprint_status(problem));
-    Ok(if found.is_empty() && !is_torn(table) && !is_ambiguous(table) {
+    for problem in &problems {
+        stela_terminal::eprint_status(problem);
+    }
+    Ok(if problems.is_empty() && !is_torn(table) && !is_ambiguous(table) {
         ExitCode::SUCCESS
     } else {
         EXIT_PARTIAL.into()

@@ -15,9 +15,9 @@ const LEVEL_UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn check_format_level(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
-        let answers = client.admin().show_level().await;
-        let known = answers.iter().find_map(|(_, answer)| answer.as_ref().ok());
-        let waits = match known {
+        let replies = client.admin().show_level().await;
+        let first_reply = replies.iter().find_map(|(_, reply)| reply.as_ref().ok());
+        let obstacle = match first_reply {
             Some(reply) if reply.level >= REQUIRED_LEVEL => return Ok(()),
             Some(reply) if reply.waits.is_empty() && started.elapsed() < LEVEL_UPGRADE_TIMEOUT => {
                 sleep(Duration::from_millis(100)).await;
@@ -25,16 +25,17 @@ pub(super) async fn check_format_level(client: &Client) -> Result<()> {
             }
             Some(reply) => reply.waits.clone(),
             // Servers of the first release do not support this request.
-            None if answers
+            None if replies
                 .iter()
-                .any(|(_, a)| a.as_ref().is_err_and(|e| e.code == Code::Malformed)) =>
+                .any(|(_, reply)| reply.as_ref().is_err_and(|e| e.code == Code::Malformed)) =>
             {
                 "a nameserver is too old".into()
             }
             // The user may lack permission to ask. If the level is too low, a later request fails.
             None => return Ok(()),
         };
-        let reason = if waits.is_empty() { String::new() } else { format!(": {waits}") };
+
+        let reason = if obstacle.is_empty() { String::new() } else { format!(": {obstacle}") };
         bail!(
             "the cluster has format level 1, and an import from OpenMLDB needs level {REQUIRED_LEVEL}: upgrade all servers first{reason}"
         );

@@ -30,7 +30,7 @@ mod strings;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::survey::{FoundPartition, IrregularTail, Survey, Table, survey};
+use crate::survey::{FoundPartition, IrregularTail, Skipped, Survey, Table, survey};
 use anyhow::{Result, bail, ensure};
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 
@@ -61,7 +61,7 @@ struct Source {
     #[arg(value_name = "DIR", required = true)]
     dir: Vec<PathBuf>,
     #[command(flatten)]
-    wanted: TableSelection,
+    selection: TableSelection,
 }
 
 /// Selects the tables and the encoding of their strings.
@@ -86,7 +86,7 @@ impl TableSelection {
 
     /// Whether the table is selected.
     fn includes(&self, db: &str, name: &str) -> bool {
-        self.db.as_ref().is_none_or(|wanted| wanted == db)
+        self.db.as_ref().is_none_or(|selected| selected == db)
             && self.table.as_deref().is_none_or(|text| {
                 TableName::new(text, Scope::Preferred(db)).candidates().contains(&(db, name))
             })
@@ -119,31 +119,39 @@ impl Source {
     /// user rows are skipped and reported.
     fn tables(&self) -> Result<(Vec<Table>, bool)> {
         let Survey { mut tables, skipped, undescribed } = survey(&self.dir)?;
-        let mut reasons: Vec<(&str, usize, PathBuf)> = Vec::new();
-        for one in &skipped {
-            match reasons.iter_mut().find(|(reason, ..)| *reason == one.reason) {
-                Some((_, count, _)) => *count += 1,
-                None => reasons.push((&one.reason, 1, one.path.clone())),
-            }
-        }
-        for (reason, count, path) in reasons {
-            let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-            stela_terminal::eprint_status(&format!("left out: {}{more}: {reason}", path.display()));
-        }
+        report_skipped(&skipped);
         ensure!(
             !tables.is_empty(),
             "there are no tables in these directories: name those of --db_root_path"
         );
-        self.wanted.retain(&mut tables, |table| (&table.db, &table.name))?;
+
+        self.selection.retain(&mut tables, |table| (&table.db, &table.name))?;
         if tables.is_empty() {
-            let known: Vec<String> = survey(&self.dir)?.tables.iter().map(name).collect();
-            bail!("there is no such table in these directories: they have {}", known.join(", "));
+            let names: Vec<String> = survey(&self.dir)?.tables.iter().map(name).collect();
+            bail!("there is no such table in these directories: they have {}", names.join(", "));
         }
-        tables
-            .iter_mut()
-            .flat_map(|table| &mut table.parts)
-            .for_each(FoundPartition::prefer_intact_replica);
-        Ok((tables, !undescribed.is_empty() && self.wanted.table.is_none()))
+
+        // This may read entire logs, so it is done only for the selected tables.
+        for partition in tables.iter_mut().flat_map(|table| &mut table.parts) {
+            partition.prefer_intact_replica();
+        }
+        Ok((tables, !undescribed.is_empty() && self.selection.table.is_none()))
+    }
+}
+
+/// Prints one line for each reason for which paths were skipped.
+fn report_skipped(skipped: &[Skipped]) {
+    let mut groups: Vec<(&Skipped, usize)> = Vec::new();
+    for entry in skipped {
+        match groups.iter_mut().find(|(first, _)| first.reason == entry.reason) {
+            Some((_, count)) => *count += 1,
+            None => groups.push((entry, 1)),
+        }
+    }
+
+    for (Skipped { path, reason }, count) in groups {
+        let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        stela_terminal::eprint_status(&format!("left out: {}{more}: {reason}", path.display()));
     }
 }
 
@@ -153,14 +161,17 @@ fn warn_about_log_tails(table: &Table) {
     for other in table.parts.iter().flat_map(|part| &part.skipped_replicas) {
         stela_terminal::eprint_status(&format!("{}: {}", name(table), other.text));
     }
-    for copy in table.parts.iter().filter_map(best_replica) {
-        let Some(IrregularTail { text: what, .. }) = &copy.irregular_tail else { continue };
+
+    for replica in table.parts.iter().filter_map(best_replica) {
+        let Some(IrregularTail { text: description, .. }) = &replica.irregular_tail else {
+            continue;
+        };
         stela_terminal::eprint_status(&format!(
-            "{}: partition {}: {what}. That is usual if the tablet ran, was killed or got no entries; \
+            "{}: partition {}: {description}. That is usual if the tablet ran, was killed or got no entries; \
              otherwise the copy lacks the entries after {}: copy it again",
             name(table),
-            copy.pid,
-            copy.last
+            replica.pid,
+            replica.last
         ));
     }
 }
@@ -192,17 +203,17 @@ fn is_ambiguous(table: &Table) -> bool {
 
 /// Returns the problems of a table that are evident without reading its rows.
 fn evident_problems(table: &Table) -> Vec<String> {
-    let mut found = table.differences.clone();
+    let mut problems = table.differences.clone();
     for part in &table.parts {
         match best_replica(part) {
-            Some(copy) => found.extend(copy.problems.iter().map(ToString::to_string)),
-            None => found.push(format!(
+            Some(replica) => problems.extend(replica.problems.iter().map(ToString::to_string)),
+            None => problems.push(format!(
                 "partition {}: it is in none of these directories: all its rows are lost",
                 part.pid
             )),
         }
     }
-    found
+    problems
 }
 
 fn best_replica(part: &FoundPartition) -> Option<&crate::survey::ReplicaSummary> {

@@ -46,37 +46,37 @@ impl FollowedPartition {
     /// Loads the progress from the last checkpoint. `tid` is the table's id in OpenMLDB.
     pub(super) async fn resume(
         &self,
-        marks: &CheckpointStore,
-        to: &TableHandle,
+        checkpoints: &CheckpointStore,
+        table: &TableHandle,
         tid: u32,
     ) -> Result<()> {
-        let found = marks.newest::<PartitionProgress>(&progress_key(to, self.pid)).await?;
-        let (time, mut progress) = match found {
-            Some(found) => found,
-            None => match marks.import_checkpoint(to.tid(), self.pid).await? {
-                Some(mark) => {
-                    let after = PartitionProgress::after_import(&mark);
-                    (
-                        0,
-                        after.ok_or_else(|| {
-                            anyhow!("the checkpoint of its import cannot be read")
-                        })?,
-                    )
+        let stored =
+            checkpoints.newest::<PartitionProgress>(&progress_key(table, self.pid)).await?;
+        let (time, mut progress) = match stored {
+            Some(stored) => stored,
+            None => match checkpoints.import_checkpoint(table.tid(), self.pid).await? {
+                Some(checkpoint) => {
+                    let progress = PartitionProgress::after_import(&checkpoint)
+                        .ok_or_else(|| anyhow!("the checkpoint of its import cannot be read"))?;
+                    (0, progress)
                 }
                 None => {
                     (0, PartitionProgress { empty_at: Some(0), ..PartitionProgress::default() })
                 }
             },
         };
+
         if progress.tid != 0 && progress.tid != tid {
             bail!("it was dropped in OpenMLDB and created again: drop it in Stela, too");
         }
         progress.tid = tid;
+
         // If a snapshot's last entry is unknown, divergence is detected from the elections since it was fetched.
-        let fetched_in = marks.fetched_in(tid, self.pid).await?;
+        let fetched_in = checkpoints.fetched_in(tid, self.pid).await?;
         {
-            let mut seen = self.status.lock();
-            (seen.progress, seen.fetched_in) = (progress.clone(), fetched_in);
+            let mut status = self.status.lock();
+            status.progress = progress.clone();
+            status.fetched_in = fetched_in;
         }
         *self.checkpoint.lock().await = (time, progress);
         Ok(())
@@ -85,7 +85,7 @@ impl FollowedPartition {
     /// Stores entries that follow the last stored one. On an error, the leader must resend them.
     pub(super) async fn store(
         &self,
-        to: WriteContext<'_>,
+        context: WriteContext<'_>,
         source: &SourceTable,
         mut entries: Vec<Entry>,
     ) -> Result<()> {
@@ -94,7 +94,9 @@ impl FollowedPartition {
             bail!("its rows are being compared")
         };
         let mut checkpoint = self.checkpoint.lock().await;
-        self.status.lock().admit_entries()?;
+        self.status.lock().validate_entries()?;
+
+        // An interrupted batch is formed again with the same end, so that it gets the same request id.
         if let Some(batch) = checkpoint.1.batch {
             let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
                 // Re-register the receiver, which makes the leader send as many entries as it can in one request.
@@ -105,49 +107,69 @@ impl FollowedPartition {
                 self.status.lock().replaced = Some(batch.last);
                 bail!("entry {} is not the one that was received before", batch.last);
             }
+
             let later = entries.split_off(end + 1);
-            self.apply_entries(to, source, &mut checkpoint, entries).await?;
+            self.apply_entries(context, source, &mut checkpoint, entries).await?;
             entries = later;
         }
-        self.apply_entries(to, source, &mut checkpoint, entries).await
+
+        self.apply_entries(context, source, &mut checkpoint, entries).await
     }
 
     async fn apply_entries(
         &self,
-        to: WriteContext<'_>,
+        context: WriteContext<'_>,
         source: &SourceTable,
         checkpoint: &mut (u64, PartitionProgress),
         entries: Vec<Entry>,
     ) -> Result<()> {
         // `done` is the progress already stored, and `next` the progress once the pending rows are stored.
         let mut done = PartitionProgress { batch: None, ..checkpoint.1.clone() };
-        let (mut next, mut rows) = (done.clone(), Vec::new());
+        let mut next = done.clone();
+        let mut rows = Vec::new();
+
         for entry in entries {
-            let (index, term) = (entry.log_index, entry.term);
-            let at = BatchEnd { last: index, term, fingerprint: Some(entry.fingerprint()) };
+            let index = entry.log_index;
+            let end =
+                BatchEnd { last: index, term: entry.term, fingerprint: Some(entry.fingerprint()) };
             match source.changes.decode_entry(&entry) {
                 Ok(Change::Nothing) => {}
                 Ok(Change::Put(row)) => {
                     next.put = next.put.max(row.inserted_at);
-                    match partition_import::convert_row(&source.table, to.table, &row, to.encoding)
-                    {
-                        Ok(converted) => rows.push((at, converted)),
-                        Err(error) => self.skip_entry(to, &mut next, index, &error.to_string()),
+                    match partition_import::convert_row(
+                        &source.table,
+                        context.table,
+                        &row,
+                        context.encoding,
+                    ) {
+                        Ok(converted) => rows.push((end, converted)),
+                        Err(error) => {
+                            self.skip_entry(context, &mut next, index, &error.to_string())
+                        }
                     }
                 }
                 Ok(Change::Delete(range)) => {
-                    self.store_batch(to, checkpoint, (&done, &mut next), std::mem::take(&mut rows))
+                    self.store_batch(
+                        context,
+                        checkpoint,
+                        (&done, &mut next),
+                        std::mem::take(&mut rows),
+                    )
+                    .await?;
+                    self.apply_delete((context, source), checkpoint, &mut next, index, &range)
                         .await?;
-                    self.apply_delete((to, source), checkpoint, &mut next, index, &range).await?;
                 }
                 Err(RowError::Version(version)) => {
-                    self.store_batch(to, checkpoint, (&done, &mut next), rows).await?;
-                    self.write_checkpoint(to, checkpoint, &next).await?;
+                    self.store_batch(context, checkpoint, (&done, &mut next), rows).await?;
+                    self.write_checkpoint(context, checkpoint, &next).await?;
                     bail!("entry {index} has version {version} of the columns, which is new");
                 }
-                Err(error) => self.skip_entry(to, &mut next, index, &error.to_string()),
+                Err(error) => self.skip_entry(context, &mut next, index, &error.to_string()),
             }
-            (next.last, next.term, next.fingerprint) = (index, term, at.fingerprint);
+
+            next.last = index;
+            next.term = end.term;
+            next.fingerprint = end.fingerprint;
             if rows.is_empty() {
                 if next.rows == 0 {
                     next.empty_at = Some(index);
@@ -155,8 +177,9 @@ impl FollowedPartition {
                 done = next.clone();
             }
         }
-        self.store_batch(to, checkpoint, (&done, &mut next), rows).await?;
-        self.write_checkpoint(to, checkpoint, &next).await
+
+        self.store_batch(context, checkpoint, (&done, &mut next), rows).await?;
+        self.write_checkpoint(context, checkpoint, &next).await
     }
 
     /// Blocks new entries while the guard is held. The leader retains them and resends them.
@@ -167,30 +190,36 @@ impl FollowedPartition {
     /// Stores rows as one batch and adds them to `next`, which the caller checkpoints afterwards.
     async fn store_batch(
         &self,
-        to: WriteContext<'_>,
+        context: WriteContext<'_>,
         checkpoint: &mut (u64, PartitionProgress),
         (done, next): (&PartitionProgress, &mut PartitionProgress),
         rows: Vec<(BatchEnd, ConvertedRow)>,
     ) -> Result<()> {
         let Some((end, _)) = rows.last() else { return Ok(()) };
+
+        // The end of the batch is checkpointed before its rows are sent, unless an earlier attempt has done so.
         let end = match checkpoint.1.batch {
             Some(pending) if pending.last > done.last => pending,
             _ => {
                 let pending = PartitionProgress { batch: Some(*end), ..done.clone() };
-                self.write_checkpoint(to, checkpoint, &pending).await?;
+                self.write_checkpoint(context, checkpoint, &pending).await?;
                 *end
             }
         };
-        let id = format!("openmldb {} {} up to {}", to.table.tid(), self.pid, end.last);
-        let (entries, rows): (Vec<_>, Vec<_>) =
-            rows.into_iter().map(|(at, given)| ((at.last, given.sum), given.row)).unzip();
-        let rejected = put_once(to.client, to.table, rows, &id).await?;
+
+        let id = format!("openmldb {} {} up to {}", context.table.tid(), self.pid, end.last);
+        let (entries, rows): (Vec<_>, Vec<_>) = rows
+            .into_iter()
+            .map(|(end, converted)| ((end.last, converted.sum), converted.row))
+            .unzip();
+        let rejected = put_once(context.client, context.table, rows, &id).await?;
+
         next.rows += (entries.len() - rejected.len()) as u64;
-        next.sum = entries.iter().fold(next.sum, |all, (_, sum)| all.wrapping_add(*sum));
-        for (at, reason) in rejected {
-            let (entry, sum) = entries[at];
+        next.sum = entries.iter().fold(next.sum, |total, (_, sum)| total.wrapping_add(*sum));
+        for (i, reason) in rejected {
+            let (entry, sum) = entries[i];
             next.sum = next.sum.wrapping_sub(sum);
-            self.skip_entry(to, next, entry, &reason.to_string());
+            self.skip_entry(context, next, entry, &reason.to_string());
         }
         Ok(())
     }
@@ -198,42 +227,46 @@ impl FollowedPartition {
     /// Applies a delete. All rows before the entry must already be stored.
     async fn apply_delete(
         &self,
-        (to, source): (WriteContext<'_>, &SourceTable),
+        (context, source): (WriteContext<'_>, &SourceTable),
         checkpoint: &mut (u64, PartitionProgress),
         next: &mut PartitionProgress,
         entry: u64,
         range: &DeleteRange,
     ) -> Result<()> {
-        let keys = match delete::matching_keys(to.table.schema(), range, to.encoding) {
+        let keys = match delete::matching_keys(context.table.schema(), range, context.encoding) {
             Ok(_) if range.key.is_none() => {
-                if source.has_partition_key || to.encoding.is_some() {
+                if source.has_partition_key || context.encoding.is_some() {
                     let reason = "it deletes rows of all keys, and their partitions are not known: delete them in Stela, too";
-                    self.skip_entry(to, next, entry, reason);
+                    self.skip_entry(context, next, entry, reason);
                     return Ok(());
                 }
-                delete::keys_of_partition(to.client, to.table, range, self.pid).await?
+                delete::keys_of_partition(context.client, context.table, range, self.pid).await?
             }
             Ok(keys) => keys,
             Err(reason) => {
-                self.skip_entry(to, next, entry, &reason.to_string());
+                self.skip_entry(context, next, entry, &reason.to_string());
                 return Ok(());
             }
         };
+
+        // An interrupted delete may have removed rows already, so its checkpointed tally is reused.
         let pending = next.deleting.take().filter(|deleting| deleting.entry == entry);
         let deleting = match pending {
             Some(deleting) => deleting,
             None => {
                 let Tally { rows, sum } =
-                    delete::tally_rows(to.client, to.table, &keys, range).await?;
+                    delete::tally_rows(context.client, context.table, &keys, range).await?;
                 if rows == 0 {
                     return Ok(());
                 }
                 PendingDelete { entry, rows, sum }
             }
         };
+
         next.deleting = Some(deleting);
-        self.write_checkpoint(to, checkpoint, next).await?;
-        delete::delete_rows(to.client, to.table, &keys, range).await?;
+        self.write_checkpoint(context, checkpoint, next).await?;
+        delete::delete_rows(context.client, context.table, &keys, range).await?;
+
         next.deleting = None;
         next.rows = next.rows.saturating_sub(deleting.rows);
         next.sum = next.sum.wrapping_sub(deleting.sum);
@@ -242,13 +275,13 @@ impl FollowedPartition {
 
     fn skip_entry(
         &self,
-        to: WriteContext<'_>,
+        context: WriteContext<'_>,
         next: &mut PartitionProgress,
         entry: u64,
         reason: &str,
     ) {
         next.refused += 1;
-        let table = to.table.schema().full_name();
+        let table = context.table.schema().full_name();
         stela_terminal::eprint_status(&format!(
             "{table}: partition {}: entry {entry} is left out: {reason}",
             self.pid
@@ -257,13 +290,13 @@ impl FollowedPartition {
 
     async fn write_checkpoint(
         &self,
-        to: WriteContext<'_>,
+        context: WriteContext<'_>,
         checkpoint: &mut (u64, PartitionProgress),
         next: &PartitionProgress,
     ) -> Result<()> {
         // The clock may have been set back.
         let time = wall_ms().max(checkpoint.0 + 1);
-        to.marks.set_at(&progress_key(to.table, self.pid), next, time).await?;
+        context.checkpoints.set_at(&progress_key(context.table, self.pid), next, time).await?;
         *checkpoint = (time, next.clone());
         self.status.lock().progress = next.clone();
         Ok(())
@@ -274,12 +307,12 @@ impl FollowedPartition {
 #[derive(Clone, Copy)]
 pub(super) struct WriteContext<'a> {
     pub(super) client: &'a Client,
-    pub(super) marks: &'a CheckpointStore,
+    pub(super) checkpoints: &'a CheckpointStore,
     pub(super) table: &'a TableHandle,
     pub(super) encoding: FallbackEncoding,
 }
 
 /// Returns the key of a partition's progress in the checkpoint table.
-fn progress_key(to: &TableHandle, pid: u32) -> String {
-    format!("follow {} {pid}", to.tid())
+fn progress_key(table: &TableHandle, pid: u32) -> String {
+    format!("follow {} {pid}", table.tid())
 }

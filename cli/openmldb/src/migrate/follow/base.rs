@@ -35,6 +35,7 @@ pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
     if source.dir.is_empty() {
         return Ok(());
     }
+
     // A table that is missing from these directories is detected later, when it is followed.
     let (tables, _) = source.tables()?;
     follow.retain_source_logs().await?;
@@ -42,25 +43,26 @@ pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
         if table.unsupported.is_some() || follow.skipped_tables.contains(&table.tid) {
             continue;
         }
-        let (table_name, tid, partitions) = (name(&table), table.tid, table.partitions);
-        let (args, client, marks) = (follow.args, follow.client, follow.marks);
-        let one = TableImport {
-            args,
-            client,
-            marks,
+
+        let table_name = name(&table);
+        let tid = table.tid;
+        let partitions = table.partitions;
+        let import = TableImport {
+            args: follow.args,
+            client: follow.client,
+            checkpoints: follow.checkpoints,
             table: Arc::new(table),
             final_state: MigrationState::Follows,
         };
         let imported = async {
-            let defined = one.define().await?;
-            if !matches!(
-                one.state(&defined).await?,
-                Some(MigrationState::Follows | MigrationState::Complete)
-            ) {
-                one.import(&defined).await?;
+            let defined = import.define().await?;
+            let state = import.state(&defined).await?;
+            if !matches!(state, Some(MigrationState::Follows | MigrationState::Complete)) {
+                import.import(&defined).await?;
             }
             anyhow::Ok(())
         };
+
         match Box::pin(imported).await {
             Ok(()) => {}
             Err(error)
@@ -73,6 +75,8 @@ pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
                 continue;
             }
         }
+
+        // The fetched snapshots are no longer needed.
         if let Some(dir) = &follow.fetch {
             for pid in 0..partitions {
                 fs::remove_dir_all(dir.join(format!("{tid}_{pid}")))?;
@@ -86,27 +90,29 @@ pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
 /// before an interruption are kept, because their import may have started.
 async fn fetch(follow: &mut FollowSession<'_>, dir: &Path) -> Result<bool> {
     let infos = follow.tables().await?;
-    let mut found = false;
+    let mut has_snapshots = false;
     for info in &infos {
-        let one = follow.table_import(info);
+        let import = follow.table_import(info);
         if !follow.will_follow(info).await? {
             continue;
         }
-        let state = one.state(&one.define().await?).await?;
+        let state = import.state(&import.define().await?).await?;
         if matches!(state, Some(MigrationState::Follows | MigrationState::Complete)) {
             continue;
         }
-        let fetched = info.partitions.iter().map(async |partition| {
+
+        let fetches = info.partitions.iter().map(async |partition| {
             fetch_partition(follow, info, partition, dir).await.with_context(|| {
-                format!("{}: partition {} cannot be fetched", name(&one.table), partition.pid)
+                format!("{}: partition {} cannot be fetched", name(&import.table), partition.pid)
             })
         });
-        stream::iter(fetched).buffer_unordered(MAX_CONCURRENT_FETCHES).try_collect::<()>().await?;
-        found = true;
+        stream::iter(fetches).buffer_unordered(MAX_CONCURRENT_FETCHES).try_collect::<()>().await?;
+        has_snapshots = true;
     }
-    Ok(found)
+    Ok(has_snapshots)
 }
 
+/// Fetches the snapshot of a partition, with retries. Its directory gets its final name only once it is complete.
 async fn fetch_partition(
     follow: &FollowSession<'_>,
     info: &TableInfo,
@@ -118,39 +124,23 @@ async fn fetch_partition(
     if fs::exists(&final_dir) {
         return Ok(());
     }
+
     let temp_dir = dir.join(format!("{}_{pid}.part", info.tid));
     stela_terminal::eprint_status(&format!(
         "{}: fetching the snapshot of partition {pid}",
         name(&info.table())
     ));
-    let (mut partition, mut attempts) = (partition.clone(), 0);
+
+    let mut partition = partition.clone();
+    let mut attempts = 0;
     loop {
         if fs::exists(&temp_dir) {
             fs::remove_dir_all(&temp_dir)?;
         }
         let term = partition.terms.iter().map(|term| term.term).max().unwrap_or(0);
-        follow.marks.set_fetched_in(info.tid, pid, term).await?;
-        let fetched = match partition.leader().map(|leader| follow.from.tablet(leader)) {
-            Some(leader) => {
-                let fetch = follow.store.fetch.snapshot(
-                    PartitionId::new(info.tid, pid),
-                    &leader,
-                    follow.listen,
-                    &temp_dir,
-                );
-                let mut fetch = std::pin::pin!(fetch);
-                loop {
-                    if let Ok(fetched) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {
-                        break fetched;
-                    }
-                    stela_terminal::eprint_status(&format!(
-                        "{}: waiting for the snapshot of partition {pid}: its leader is loading it, or is still sending",
-                        name(&info.table())
-                    ));
-                }
-            }
-            None => Err(Error::NotLeader),
-        };
+        follow.checkpoints.set_fetched_in(info.tid, pid, term).await?;
+        let fetched = fetch_from_leader(follow, info, &partition, &temp_dir).await;
+
         attempts += 1;
         match fetched {
             Ok(()) => return Ok(fs::Disk::real().rename(&temp_dir, &final_dir)?),
@@ -160,13 +150,38 @@ async fn fetch_partition(
             // The leader may have restarted, or have been replaced.
             Err(_) => tokio::time::sleep(FETCH_RETRY_DELAY).await,
         }
-        let tables = follow
-            .tables()
-            .await
-            .unwrap_or_default()
+
+        let tables = follow.tables().await.unwrap_or_default();
+        let mut partitions = tables
             .into_iter()
-            .filter(|table| table.tid == info.tid);
-        partition =
-            tables.flat_map(|table| table.partitions).find(|it| it.pid == pid).unwrap_or(partition);
+            .filter(|table| table.tid == info.tid)
+            .flat_map(|table| table.partitions);
+        if let Some(current) = partitions.find(|partition| partition.pid == pid) {
+            partition = current;
+        }
+    }
+}
+
+/// Makes one attempt to fetch a snapshot into `dir`, and reports periodically that it is still waiting.
+async fn fetch_from_leader(
+    follow: &FollowSession<'_>,
+    info: &TableInfo,
+    partition: &PartitionInfo,
+    dir: &Path,
+) -> Result<(), Error> {
+    let pid = partition.pid;
+    let leader = follow.from.tablet(partition.leader().ok_or(Error::NotLeader)?);
+    let fetch =
+        follow.store.fetch.snapshot(PartitionId::new(info.tid, pid), &leader, follow.listen, dir);
+
+    let mut fetch = std::pin::pin!(fetch);
+    loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {
+            return result;
+        }
+        stela_terminal::eprint_status(&format!(
+            "{}: waiting for the snapshot of partition {pid}: its leader is loading it, or is still sending",
+            name(&info.table())
+        ));
     }
 }

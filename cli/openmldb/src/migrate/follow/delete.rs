@@ -35,23 +35,26 @@ pub(super) fn matching_keys(
     if range.newest == Some(0) {
         bail!("it deletes rows with the time 0: delete them in Stela, too");
     }
+
     let Some(key) = &range.key else { return Ok(vec![]) };
-    let Some(index) = schema.first_index().map(|at| &schema.indexes[at]) else { return Ok(vec![]) };
+    let Some(index) = schema.first_index().map(|i| &schema.indexes[i]) else { return Ok(vec![]) };
     if index.columns.is_empty() {
         return Ok(vec![key.clone()]);
     }
+
     let kinds =
         index.columns.iter().filter_map(|name| Some(schema.columns[schema.column(name)?].kind));
     let kinds: Vec<ColumnType> = kinds.collect();
-    let mut found = Vec::new();
-    split_key(&kinds, key, fallback, &mut Vec::new(), &mut found);
-    if found.is_empty() && strings::decode_text(key, fallback).is_none() {
+    let mut splits = Vec::new();
+    split_key(&kinds, key, fallback, &mut Vec::new(), &mut splits);
+    if splits.is_empty() && strings::decode_text(key, fallback).is_none() {
         bail!("its key is {}", strings::decode_error_text(fallback));
     }
-    if found.len() > MAX_KEY_SPLITS {
+    if splits.len() > MAX_KEY_SPLITS {
         bail!("its key can be split into columns in too many ways");
     }
-    Ok(found.iter().map(|texts| schema.key_of(index, texts).0).collect())
+
+    Ok(splits.iter().map(|texts| schema.key_of(index, texts).0).collect())
 }
 
 /// Collects every way to split `key` into columns of the given types.
@@ -60,25 +63,29 @@ fn split_key(
     key: &[u8],
     fallback: FallbackEncoding,
     prefix: &mut Vec<Option<String>>,
-    found: &mut Vec<Vec<Option<String>>>,
+    splits: &mut Vec<Vec<Option<String>>>,
 ) {
     let Some((kind, rest)) = kinds.split_first() else { return };
-    if found.len() > MAX_KEY_SPLITS {
+    if splits.len() > MAX_KEY_SPLITS {
         return;
     }
+
+    // The last column takes the rest of the key.
     if rest.is_empty() {
         if let Some(value) =
             strings::decode_text(key, fallback).and_then(|text| parse_key_column(*kind, &text))
         {
-            found.push(prefix.iter().cloned().chain([value]).collect());
+            splits.push(prefix.iter().cloned().chain([value]).collect());
         }
         return;
     }
-    for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
-        let text = strings::decode_text(&key[..at], fallback);
+
+    // Each `|` may be the end of this column or a part of its value.
+    for (i, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
+        let text = strings::decode_text(&key[..i], fallback);
         let Some(value) = text.and_then(|text| parse_key_column(*kind, &text)) else { continue };
         prefix.push(value);
-        split_key(rest, &key[at + 1..], fallback, prefix, found);
+        split_key(rest, &key[i + 1..], fallback, prefix, splits);
         prefix.pop();
     }
 }
@@ -89,6 +96,7 @@ fn parse_key_column(kind: ColumnType, text: &str) -> Option<Option<String>> {
     if text == NULL_MARKER {
         return Some(None);
     }
+
     let text = match kind {
         ColumnType::Varchar if text == EMPTY_MARKER => String::new(),
         ColumnType::Varchar => text.to_owned(),
@@ -118,24 +126,26 @@ pub(super) async fn keys_of_partition(
     range: &DeleteRange,
     pid: u32,
 ) -> Result<Vec<Bytes>> {
-    let (mut keys, partitions) = (BTreeSet::new(), table.schema().partition_num);
+    let partitions = table.schema().partition_num;
+    let mut keys = BTreeSet::new();
     for part in 0..partitions {
         let mut cursor = Bytes::new();
         loop {
             let page = client.traverse(table, part, table.first_index(), PAGE_ROWS, cursor).await?;
             for (key, time, value) in page.rows {
-                if range.newest.is_none_or(|newest| time <= newest)
-                    && range.oldest.is_none_or(|oldest| time > oldest)
-                    && !keys.contains(&key)
-                    && partition_of(
-                        &openmldb_key(table.schema(), &table.decode(&value)?),
-                        partitions,
-                    )
-                    .0 == pid
-                {
+                let is_in_range = range.newest.is_none_or(|newest| time <= newest)
+                    && range.oldest.is_none_or(|oldest| time > oldest);
+                if !is_in_range || keys.contains(&key) {
+                    continue;
+                }
+
+                // OpenMLDB encodes keys differently, so a row may be in another partition there.
+                let source_key = openmldb_key(table.schema(), &table.decode(&value)?);
+                if partition_of(&source_key, partitions).0 == pid {
                     keys.insert(key);
                 }
             }
+
             match page.next {
                 Some(next) => cursor = next,
                 None => break,
@@ -147,9 +157,10 @@ pub(super) async fn keys_of_partition(
 
 /// Returns the key that OpenMLDB uses for a row in the first index.
 fn openmldb_key(schema: &Table, row: &[Value]) -> Vec<u8> {
-    let index = schema.first_index().map(|at| &schema.indexes[at]);
+    let index = schema.first_index().map(|i| &schema.indexes[i]);
     let columns = index.into_iter().flat_map(|index| &index.columns);
     let values = columns.filter_map(|name| row.get(schema.column(name)?));
+
     let text = |value: &Value| match value {
         Value::Null => NULL_MARKER.to_owned(),
         Value::Varchar(text) if text.is_empty() => EMPTY_MARKER.to_owned(),
@@ -172,7 +183,8 @@ pub(super) async fn tally_rows(
 ) -> Result<Tally> {
     let mut tally = Tally::default();
     for key in keys {
-        let (newest, oldest) = (range.newest.unwrap_or(0), range.oldest.unwrap_or(0));
+        let newest = range.newest.unwrap_or(0);
+        let oldest = range.oldest.unwrap_or(0);
         let mut times = Times { st: newest, et: oldest, limit: PAGE_ROWS, ..Times::default() };
         loop {
             let page =
@@ -181,11 +193,13 @@ pub(super) async fn tally_rows(
                 tally.rows += 1;
                 tally.sum = tally.sum.wrapping_add(row_checksum(table, key, *time, value));
             }
+
+            // The next page starts at the last time, and skips the rows of that time that are already counted.
             let Some((last, _)) = page.rows.last().filter(|_| !page.finished) else { break };
             ensure!(*last > 0, "there are too many rows with the time 0");
-            let same = page.rows.iter().rev().take_while(|(time, _)| time == last).count();
-            let before = if times.st == *last { times.skip } else { 0 };
-            times = Times { st: *last, skip: before + u32::try_from(same)?, ..times };
+            let same_time = page.rows.iter().rev().take_while(|(time, _)| time == last).count();
+            let skipped = if times.st == *last { times.skip } else { 0 };
+            times = Times { st: *last, skip: skipped + u32::try_from(same_time)?, ..times };
         }
     }
     Ok(tally)
@@ -198,9 +212,9 @@ pub(super) async fn delete_rows(
     keys: &[Bytes],
     range: &DeleteRange,
 ) -> Result<()> {
-    let which = Deletion { newest: range.newest, oldest: range.oldest, only_there: false };
+    let deletion = Deletion { newest: range.newest, oldest: range.oldest, only_there: false };
     for key in keys {
-        client.delete(table, table.first_index(), key, which).await?;
+        client.delete(table, table.first_index(), key, deletion).await?;
     }
     Ok(())
 }

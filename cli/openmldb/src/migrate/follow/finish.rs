@@ -20,28 +20,32 @@ impl FollowSession<'_> {
     pub(super) async fn finish(&mut self) -> Result<bool> {
         let mut compared = Vec::new();
         for (tid, target) in self.store.followed_tables() {
-            let Some(to) = target.handle.get() else { continue };
+            let Some(handle) = target.handle.get() else { continue };
             let before = last_stored_indexes(&target);
             let counted = match target.is_verified.load(Ordering::Relaxed) {
-                true => compare::count_rows(to).await?,
+                true => compare::count_rows(handle).await?,
                 false => None,
             };
             let stored = match counted {
                 Some(rows) => Tally { rows, ..expected_tally(&target) },
-                None => compare::tally_stored(self.client, to).await?,
+                None => compare::tally_stored(self.client, handle).await?,
             };
             compared.push((tid, target, stored, before));
         }
+
+        // The tallies are final only if another round finds that nothing has changed.
         let all_stored = self.poll_round().await?;
         // A table may have appeared meanwhile.
-        let is_compared =
-            |(tid, _): &(u32, Arc<FollowedTable>)| compared.iter().any(|(known, ..)| known == tid);
+        let is_compared = |(tid, _): &(u32, Arc<FollowedTable>)| {
+            compared.iter().any(|(compared_tid, ..)| compared_tid == tid)
+        };
         if !all_stored
             || !self.store.followed_tables().iter().all(is_compared)
             || compared.iter().any(|(_, target, _, before)| last_stored_indexes(target) != *before)
         {
             return Ok(false);
         }
+
         for (tid, target, stored, _) in compared {
             if self.store.target(tid).is_some() {
                 self.complete(tid, &target, stored).await?;
@@ -50,6 +54,7 @@ impl FollowSession<'_> {
         Ok(true)
     }
 
+    /// Applies the TTLs and marks a table complete, or abandons it if its rows differ.
     async fn complete(
         &mut self,
         tid: u32,
@@ -59,25 +64,34 @@ impl FollowSession<'_> {
         if !self.check_matches_received(tid, target, stored).await {
             return Ok(());
         }
+
         let refused: u64 =
             target.parts.iter().map(|part| part.status.lock().progress.refused).sum();
-        let to = target.name();
+        let table_name = target.name();
         let table = target.source.lock().table.clone();
-        let (args, client, marks) = (self.args, self.client, self.marks);
-        let one = TableImport { args, client, marks, table, final_state: MigrationState::Complete };
+        let import = TableImport {
+            args: self.args,
+            client: self.client,
+            checkpoints: self.checkpoints,
+            table,
+            final_state: MigrationState::Complete,
+        };
+
         // The indexes and TTLs may have changed since following started.
-        one.set_ttls(&one.define().await?).await?;
+        import.set_ttls(&import.define().await?).await?;
         if let Some(handle) = target.handle.get()
             && let Err(error) = counts::compare_with_source(target, handle).await
         {
-            self.abandon_table(tid, &to, &format!("{error:#}")).await;
+            self.abandon_table(tid, &table_name, &format!("{error:#}")).await;
             return Ok(());
         }
+
         let may_be_truncated = match target.handle.get() {
             Some(handle) => counts::may_be_truncated(target, handle).await?,
             None => false,
         };
-        marks.set_state(&to, MigrationState::Complete).await?;
+        self.checkpoints.set_state(&table_name, MigrationState::Complete).await?;
+
         let state = match refused {
             0 if may_be_truncated => {
                 self.status = self.status.max(super::super::EXIT_PARTIAL);
@@ -91,7 +105,7 @@ impl FollowSession<'_> {
             }
         };
         stela_terminal::print_stdout(&format!(
-            "{to}: {} rows, {state}: counted and compared\n",
+            "{table_name}: {} rows, {state}: counted and compared\n",
             stored.rows
         ));
         Ok(())

@@ -60,24 +60,27 @@ pub(super) struct CommandReply {
 
 /// The exclusive right to follow. It is renewed in the background.
 pub(super) struct Lease {
-    marks: CheckpointStore,
+    checkpoints: CheckpointStore,
     follower: LeaseHolder,
     pub(super) command: watch::Receiver<FollowCommand>,
     heartbeat_task: JoinHandle<()>,
 }
 
 /// Returns the most recent holder, unless it exited cleanly.
-pub(super) async fn current_holder(marks: &CheckpointStore) -> Result<Option<LeaseHolder>> {
-    let last = marks.newest::<LeaseHolder>(HOLDER_KEY).await?;
+pub(super) async fn current_holder(checkpoints: &CheckpointStore) -> Result<Option<LeaseHolder>> {
+    let last = checkpoints.newest::<LeaseHolder>(HOLDER_KEY).await?;
     Ok(last.map(|(_, last)| last).filter(|last| last.ended.is_none()))
 }
 
 /// Whether the holder is still running. Waits for a heartbeat for up to the lease timeout.
-pub(super) async fn is_alive(marks: &CheckpointStore, follower: &LeaseHolder) -> Result<bool> {
+pub(super) async fn is_alive(
+    checkpoints: &CheckpointStore,
+    follower: &LeaseHolder,
+) -> Result<bool> {
     let started = Instant::now();
     while started.elapsed() < LEASE_TIMEOUT {
         sleep(REQUEST_POLL_INTERVAL).await;
-        if current_holder(marks).await?.as_ref() != Some(follower) {
+        if current_holder(checkpoints).await?.as_ref() != Some(follower) {
             return Ok(true);
         }
     }
@@ -86,44 +89,51 @@ pub(super) async fn is_alive(marks: &CheckpointStore, follower: &LeaseHolder) ->
 
 /// Sends a command to the holder and waits for its completion. Returns `None` if the holder is no longer running.
 pub(super) async fn send_command(
-    marks: &CheckpointStore,
+    checkpoints: &CheckpointStore,
     follower: &LeaseHolder,
     wish: FollowCommand,
 ) -> Result<Option<CommandReply>> {
-    marks.replace(REQUEST_KEY, &Request { follower: follower.id, wish }).await?;
+    checkpoints.replace(REQUEST_KEY, &Request { follower: follower.id, wish }).await?;
     let ended = |status| {
         (wish == FollowCommand::Finish).then(|| CommandReply { status, ..CommandReply::default() })
     };
-    let (mut last, mut last_heartbeat) = (follower.clone(), Instant::now());
+
+    // The wait has no limit for as long as the holder's heartbeats continue.
+    let mut previous = follower.clone();
+    let mut last_heartbeat = Instant::now();
     while last_heartbeat.elapsed() < LEASE_TIMEOUT {
         sleep(REQUEST_POLL_INTERVAL).await;
-        let now = match marks.newest::<LeaseHolder>(HOLDER_KEY).await {
-            Ok(Some((_, now))) => now,
+        let holder = match checkpoints.newest::<LeaseHolder>(HOLDER_KEY).await {
+            Ok(Some((_, holder))) => holder,
             // The checkpoint table is dropped when everything is complete.
             Ok(None) => return Ok(ended(0)),
-            Err(_) if marks.is_dropped().await => return Ok(ended(0)),
+            Err(_) if checkpoints.is_dropped().await => return Ok(ended(0)),
             Err(error) => return Err(error),
         };
-        if now.id != follower.id {
+
+        if holder.id != follower.id {
             bail!("another stela openmldb follow has begun: run this command again");
         }
-        if let Some(status) = now.ended {
+        if let Some(status) = holder.ended {
             return Ok(ended(status));
         }
+
         if let FollowCommand::Compare(number) = wish {
-            let compared = marks.newest::<(u64, CommandReply)>(COMPARE_REPLY_KEY).await?;
-            if let Some((_, (_, answer))) =
+            let compared = checkpoints.newest::<(u64, CommandReply)>(COMPARE_REPLY_KEY).await?;
+            if let Some((_, (_, reply))) =
                 compared.filter(|(_, (replied_to, _))| *replied_to == number)
             {
-                return Ok(Some(answer));
+                return Ok(Some(reply));
             }
-            let request = marks.newest::<Request>(REQUEST_KEY).await?;
+            let request = checkpoints.newest::<Request>(REQUEST_KEY).await?;
             if request.is_some_and(|(_, request)| request.wish != wish) {
                 bail!("another command has sent a different request to the running follow");
             }
         }
-        if now != last {
-            (last, last_heartbeat) = (now, Instant::now());
+
+        if holder != previous {
+            previous = holder;
+            last_heartbeat = Instant::now();
         }
     }
     Ok(None)
@@ -131,24 +141,28 @@ pub(super) async fn send_command(
 
 impl Lease {
     /// Takes the lease. The caller must have checked that no other process holds it.
-    pub(super) async fn acquire(marks: &CheckpointStore, listen: String) -> Result<Self> {
+    pub(super) async fn acquire(checkpoints: &CheckpointStore, listen: String) -> Result<Self> {
         let follower = LeaseHolder { id: rand::random(), beat: 0, listen, ended: None };
-        marks.replace(HOLDER_KEY, &follower).await?;
-        let (sender, wish) = watch::channel(FollowCommand::GoOn);
-        let (own, now) = (marks.clone(), follower.clone());
-        let beats = tokio::spawn(async move {
+        checkpoints.replace(HOLDER_KEY, &follower).await?;
+
+        // The task ends only if another process takes over the lease.
+        let (sender, command) = watch::channel(FollowCommand::GoOn);
+        let store = checkpoints.clone();
+        let holder = follower.clone();
+        let heartbeat_task = tokio::spawn(async move {
             tokio::select! {
-                () = forward_commands(&own, now.id, &sender) => {}
-                () = send_heartbeats(&own, now.clone()) => {}
+                () = forward_commands(&store, holder.id, &sender) => {}
+                () = send_heartbeats(&store, holder.clone()) => {}
             }
             sender.send_replace(FollowCommand::GiveWay);
         });
-        Ok(Self { marks: marks.clone(), follower, command: wish, heartbeat_task: beats })
+
+        Ok(Self { checkpoints: checkpoints.clone(), follower, command, heartbeat_task })
     }
 
     /// Publishes the reply to the compare request with this number.
-    pub(super) async fn reply_to_compare(&self, number: u64, answer: CommandReply) -> Result<()> {
-        self.marks.replace(COMPARE_REPLY_KEY, &(number, answer)).await
+    pub(super) async fn reply_to_compare(&self, number: u64, reply: CommandReply) -> Result<()> {
+        self.checkpoints.replace(COMPARE_REPLY_KEY, &(number, reply)).await
     }
 
     /// Releases the lease and records the exit `status`.
@@ -159,35 +173,36 @@ impl Lease {
         }
         let _ = self.heartbeat_task.await;
         let ended = LeaseHolder { ended: Some(status), ..self.follower };
-        self.marks.replace(HOLDER_KEY, &ended).await
+        self.checkpoints.replace(HOLDER_KEY, &ended).await
     }
 }
 
 /// Renews the lease until another process takes it over.
-async fn send_heartbeats(marks: &CheckpointStore, mut now: LeaseHolder) {
+async fn send_heartbeats(checkpoints: &CheckpointStore, mut holder: LeaseHolder) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
         // If the cluster is unreachable, no other process can take the lease either.
-        let Ok(Some((time, last))) = marks.newest::<LeaseHolder>(HOLDER_KEY).await else {
+        let Ok(Some((time, stored))) = checkpoints.newest::<LeaseHolder>(HOLDER_KEY).await else {
             continue;
         };
-        if last.id != now.id {
+        if stored.id != holder.id {
             return;
         }
-        now.beat += 1;
-        let _ = marks.set_at(HOLDER_KEY, &now, time + 1).await;
+
+        holder.beat += 1;
+        let _ = checkpoints.set_at(HOLDER_KEY, &holder, time + 1).await;
     }
 }
 
 /// Forwards the commands that other processes send to this holder. A finish command is final.
 async fn forward_commands(
-    marks: &CheckpointStore,
+    checkpoints: &CheckpointStore,
     follower: u64,
     sender: &watch::Sender<FollowCommand>,
 ) {
     loop {
         sleep(REQUEST_POLL_INTERVAL).await;
-        if let Ok(Some((_, request))) = marks.newest::<Request>(REQUEST_KEY).await
+        if let Ok(Some((_, request))) = checkpoints.newest::<Request>(REQUEST_KEY).await
             && request.follower == follower
             && ![request.wish, FollowCommand::Finish].contains(&sender.borrow())
         {
@@ -217,7 +232,7 @@ mod released {
             FollowCommand::Finish,
             FollowCommand::GiveWay,
         ]
-        .map(|it| ("", it));
+        .map(|command| ("", command));
         let variants = variants!(FollowCommand = Wish { 3: GoOn Compare Finish GiveWay; });
         compare("Wish", |level| variants.named_samples(level, wishes.to_vec()));
         // These two types do not implement `PartialEq`, so their JSON values are compared.

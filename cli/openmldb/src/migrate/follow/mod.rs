@@ -1,15 +1,16 @@
 //! `stela openmldb follow`: imports tables from a running OpenMLDB and replicates every later change.
 //!
 //! ```text
-//! nameserver --tables, leaders, terms--> round --AddReplica--> leaders --entries--> target --> part --> client, checkpoints
+//! nameserver --tables, leaders--> round --AddReplica--> leaders --entries--> target --> applier --> client
 //! ```
 //!
-//! * `round` polls every few seconds for the tables and their leaders. `target` holds the state of each table. `part`
-//!   stores the entries of a partition, and `delete` applies their deletes.
-//! * `status` checks that a leader has the stored history, and `counts` that it has the stored rows. `senders` controls
-//!   who may connect.
-//! * `lease` ensures that only one process follows. `verify` compares the rows. `finish` completes a migration.
-//!   `release` deregisters the receiver from OpenMLDB.
+//! * [`base`] imports the data from which following starts.
+//! * [`round`] polls every few seconds for the tables and their leaders. [`target`] holds the state of each table.
+//!   [`applier`] stores the entries of a partition and checkpoints its [`progress`], and [`delete`] applies deletes.
+//! * [`status`] checks that a leader has the stored history, and [`counts`] that it has the stored rows. [`senders`]
+//!   controls who may connect.
+//! * [`lease`] ensures that only one process follows. [`verify`] compares the rows. [`finish`] completes a migration.
+//!   [`mod@release`] deregisters the receiver from OpenMLDB.
 //!
 //! Invariant: however the command exits, it removes its receiver from the leaders. Only if it is killed do they retain
 //! their logs for it, and it resumes when restarted.
@@ -45,7 +46,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::lease::{FollowCommand, Lease};
+use self::lease::{FollowCommand, Lease, LeaseHolder};
 pub(super) use self::release::{ReleaseArgs, run as release};
 use self::round::FollowSession;
 use self::target::FollowSink;
@@ -88,9 +89,9 @@ pub struct Args {
     #[command(flatten)]
     origin: origin::Origin,
     #[command(flatten)]
-    wanted: TableSelection,
+    selection: TableSelection,
     #[command(flatten)]
-    at: ClusterSelector,
+    cluster: ClusterSelector,
     /// The address at which OpenMLDB's tablets reach this command (default: the address that their nameserver sees, and
     /// a free port)
     #[arg(long, value_name = "HOST:PORT")]
@@ -130,57 +131,99 @@ async fn follow(args: Args) -> Result<ExitCode> {
     {
         senders::check_addresses(&tables)?;
     }
-    let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
-    let marks = CheckpointStore::open(&client).await?;
-    let other = lease::current_holder(&marks).await?;
-    if let Some(other) = &other {
-        if args.finish || args.compare {
-            let request = if args.finish {
-                FollowCommand::Finish
-            } else {
-                FollowCommand::Compare(rand::random())
-            };
-            if let Some(answer) = lease::send_command(&marks, other, request).await? {
-                stela_terminal::print_stdout(&answer.text);
-                return Ok(answer.status.into());
-            }
-        } else if lease::is_alive(&marks, other).await? {
-            bail!("another stela openmldb follow runs, and listens at {}", other.listen);
-        }
+
+    let client =
+        Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.cluster.options() }).await?;
+    let checkpoints = CheckpointStore::open(&client).await?;
+    let holder = lease::current_holder(&checkpoints).await?;
+    if let Some(holder) = &holder
+        && let Some(status) = defer_to_holder(&args, &checkpoints, holder).await?
+    {
+        return Ok(status.into());
     }
     if args.compare {
-        marks.drop_if_complete().await?;
+        checkpoints.drop_if_complete().await?;
         bail!("no stela openmldb follow is running: start one without --compare");
     }
     let mut signals = Signals::listen()?;
 
-    let previous_address = other.map(|other| other.listen);
+    // A killed process has left its receiver registered. Its address is reused, or else released.
+    let previous_address = holder.map(|holder| holder.listen);
     let (listener, listen) = listen(&args, &from, previous_address.as_deref()).await?;
     if let Some(previous_address) =
         previous_address.filter(|previous_address| *previous_address != listen)
     {
         release::release(&from, &previous_address, None).await;
     }
-    let lease = Lease::acquire(&marks, listen.clone()).await?;
+    let lease = Lease::acquire(&checkpoints, listen.clone()).await?;
+
+    let outcome =
+        run_session(args, &client, &checkpoints, &from, (listener, &listen), &lease, &mut signals)
+            .await;
+
+    // The receiver and the lease are released even after an error, which takes precedence over their own.
+    let is_released = release::release(&from, &listen, None).await;
+    let outcome = outcome
+        .map(|status| if status == 0 && !is_released { super::EXIT_PARTIAL } else { status });
+    let lease_released = lease.release_with_status(*outcome.as_ref().unwrap_or(&1)).await;
+    let status = outcome?;
+    lease_released?;
+    checkpoints.drop_if_complete().await?;
+    Ok(status.into())
+}
+
+/// Passes `--finish` or `--compare` to the holder of the lease, and returns its exit status. Returns `None` if the
+/// holder is no longer running. Without either flag, a running holder is an error.
+async fn defer_to_holder(
+    args: &Args,
+    checkpoints: &CheckpointStore,
+    holder: &LeaseHolder,
+) -> Result<Option<u8>> {
+    if !args.finish && !args.compare {
+        if lease::is_alive(checkpoints, holder).await? {
+            bail!("another stela openmldb follow runs, and listens at {}", holder.listen);
+        }
+        return Ok(None);
+    }
+
+    let command =
+        if args.finish { FollowCommand::Finish } else { FollowCommand::Compare(rand::random()) };
+    let Some(reply) = lease::send_command(checkpoints, holder, command).await? else {
+        return Ok(None);
+    };
+    stela_terminal::print_stdout(&reply.text);
+    Ok(Some(reply.status))
+}
+
+/// Runs the receiver and the polling loop until the loop ends or a signal arrives. Returns the exit status.
+async fn run_session(
+    args: Args,
+    client: &Client,
+    checkpoints: &CheckpointStore,
+    from: &Nameservers,
+    (listener, listen): (TcpListener, &str),
+    lease: &Lease,
+    signals: &mut Signals,
+) -> Result<u8> {
     let (stop, stopped) = oneshot::channel::<()>();
-    let (targets, wake) = (RwLock::new(BTreeMap::new()), Notify::new());
-    let encoding = args.wanted.encoding;
     let store = Arc::new(FollowSink {
         client: client.clone(),
-        marks: marks.clone(),
-        encoding,
+        checkpoints: checkpoints.clone(),
+        encoding: args.selection.encoding,
         fetch: Arc::default(),
-        targets,
-        wake,
+        targets: RwLock::new(BTreeMap::new()),
+        wake: Notify::new(),
         senders: senders::SenderAllowlist::new(args.allow),
     });
     let server = tokio::spawn(receiver::serve(listener, store.clone(), async {
         let _ = stopped.await;
     }));
     stela_terminal::eprint_status(&format!("receives the logs of OpenMLDB at {listen}"));
+
+    // The import applies no TTLs, because they are set only when the migration finishes.
     let import = import::Args {
-        source: Source { dir: args.dir, wanted: args.wanted },
-        at: args.at,
+        source: Source { dir: args.dir, selection: args.selection },
+        cluster: args.cluster,
         new_name: None,
         replicas: args.replicas,
         skip_corrupt: false,
@@ -188,10 +231,10 @@ async fn follow(args: Args) -> Result<ExitCode> {
     };
     let mut follow = FollowSession {
         args: &import,
-        client: &client,
-        marks: &marks,
-        from: &from,
-        listen: &listen,
+        client,
+        checkpoints,
+        from,
+        listen,
         fetch: args.fetch,
         store: &store,
         seek_timeout: Duration::from_secs(args.seek_timeout),
@@ -202,27 +245,22 @@ async fn follow(args: Args) -> Result<ExitCode> {
         status: 0,
     };
     let outcome = tokio::select! {
-        outcome = Box::pin(follow_loop(&mut follow, &lease, args.finish)) => outcome,
+        outcome = Box::pin(follow_loop(&mut follow, lease, args.finish)) => outcome,
         caught = signals.next() => {
             stela_terminal::eprint_status(&format!("{}: run the same command to resume", caught.name()));
             Ok(caught.status())
         }
     };
+
+    // An interrupted fetch may have left snapshots paused on the leaders.
     let _ = stop.send(());
     let _ = server.await;
-    for silent in store.fetch.resume_all().await {
+    for failure in store.fetch.resume_all().await {
         stela_terminal::eprint_error(&format!(
-            "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
+            "OpenMLDB may make no snapshots of partition {failure}: use recoversnapshot of its ns_client"
         ));
     }
-    let is_released = release::release(&from, &listen, None).await;
-    let outcome = outcome
-        .map(|status| if status == 0 && !is_released { super::EXIT_PARTIAL } else { status });
-    let lease_released = lease.release_with_status(*outcome.as_ref().unwrap_or(&1)).await;
-    let status = outcome?;
-    lease_released?;
-    marks.drop_if_complete().await?;
-    Ok(status.into())
+    outcome
 }
 
 /// Binds the port to which OpenMLDB sends, reusing the `previous` address if possible. Returns the listener and the
@@ -237,6 +275,7 @@ async fn listen(
     {
         return Ok((listener, previous.to_owned()));
     }
+
     let address = match &args.listen {
         Some(address) => address.clone(),
         None => {
@@ -246,6 +285,7 @@ async fn listen(
     };
     let listener = TcpListener::bind(&address).await.with_context(|| address.clone())?;
     let bound = listener.local_addr()?;
+
     let advertised = match &args.advertise {
         Some(advertised) => advertised.clone(),
         None if bound.ip().is_unspecified() => {
@@ -266,9 +306,11 @@ async fn listen(
 async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool) -> Result<u8> {
     base::import(follow).await?;
     // This includes the tables that were just imported, which OpenMLDB may have dropped in the meantime.
-    follow.incomplete_tables = follow.marks.incomplete_tables().await?;
-    let (mut last_progress, mut requests, mut answered) =
-        (Instant::now(), lease.command.clone(), None);
+    follow.incomplete_tables = follow.checkpoints.incomplete_tables().await?;
+
+    let mut last_progress = Instant::now();
+    let mut requests = lease.command.clone();
+    let mut answered = None;
     loop {
         // Read the request before polling, so that the poll sees everything written before the request.
         let request = *requests.borrow_and_update();
@@ -279,12 +321,13 @@ async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool
         if follow.status != 0 && follow.store.followed_tables().is_empty() {
             return Ok(follow.status); // no table is left to follow
         }
+
         let finishes = finish || request == FollowCommand::Finish;
         match request {
             _ if finishes && !all_stored => {}
             _ if finishes
                 && !follow.has_found_tables
-                && follow.args.source.wanted.is_restricted() =>
+                && follow.args.source.selection.is_restricted() =>
             {
                 bail!("OpenMLDB has no table that matches --db and --table: check their spelling");
             }
@@ -303,10 +346,12 @@ async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool
             | FollowCommand::Finish
             | FollowCommand::GiveWay => follow.verify_new().await,
         }
+
         if last_progress.elapsed() > PROGRESS_INTERVAL {
             follow.print_progress();
             last_progress = Instant::now();
         }
+
         let pause = async {
             sleep(MIN_POLL_DELAY).await;
             let _ = timeout(POLL_INTERVAL, follow.store.wake.notified()).await;

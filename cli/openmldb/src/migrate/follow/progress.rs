@@ -15,7 +15,7 @@ pub(super) struct PartitionProgress {
     pub(super) term: u64,
     /// The insertion time of the newest row, by the clock of the OpenMLDB client.
     pub(super) put: u64,
-    /// The expected number of rows. `sum` is their [checksum](super::super::compare::sum).
+    /// The expected number of rows. `sum` is their [checksum](super::super::compare::row_checksum).
     pub(super) rows: u64,
     pub(super) sum: u64,
     /// The number of changes that the table rejected.
@@ -52,19 +52,21 @@ pub(super) struct PendingDelete {
 
 impl PartitionProgress {
     /// Returns the progress after an import of a replica's files, from which following continues.
-    pub(super) fn after_import(mark: &ImportCheckpoint) -> Option<Self> {
-        let mut numbers = mark.copy.split(' ').map(str::parse);
-        let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+    pub(super) fn after_import(checkpoint: &ImportCheckpoint) -> Option<Self> {
+        let mut numbers = checkpoint.copy.split(' ').map(str::parse);
+        let term = numbers.next()?.ok()?;
+        let last = numbers.next()?.ok()?;
         let tid = u32::try_from(numbers.next()?.ok()?).ok()?;
-        let rows = mark.read - mark.refused;
+
+        let rows = checkpoint.read - checkpoint.refused;
         Some(Self {
             tid,
             last,
             term,
             rows,
-            sum: mark.sum,
-            refused: mark.refused,
-            fingerprint: mark.fingerprint,
+            sum: checkpoint.sum,
+            refused: checkpoint.refused,
+            fingerprint: checkpoint.fingerprint,
             empty_at: Some(last.saturating_sub(u64::from(rows > 0))),
             ..Self::default()
         })
@@ -103,14 +105,14 @@ mod tests {
 
     #[test]
     fn following_starts_after_the_import() {
-        let mark = ImportCheckpoint {
+        let checkpoint = ImportCheckpoint {
             copy: "4 120 12 9000".into(),
             read: 100,
             refused: 2,
             sum: 7,
             fingerprint: None,
         };
-        let after = PartitionProgress::after_import(&mark).unwrap();
+        let after = PartitionProgress::after_import(&checkpoint).unwrap();
         assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
         assert_eq!(after.tid, 12, "a table that was created again since the copy is noticed");
     }

@@ -28,27 +28,25 @@ pub struct ReleaseArgs {
 
 pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let from = args.origin.nameservers()?;
+    let nameservers = args.origin.nameservers()?;
     let is_released = runtime.block_on(async {
-        let tables = from.tables().await;
+        let tables = nameservers.tables().await;
         let tables =
             tables.map_err(|reason| anyhow!("no nameserver of OpenMLDB answers: {reason}"))?;
-        resume_paused_snapshots(&from, &tables, &args.listen).await;
-        anyhow::Ok(release(&from, &args.listen, None).await)
+        resume_paused_snapshots(&nameservers, &tables, &args.listen).await;
+        anyhow::Ok(release(&nameservers, &args.listen, None).await)
     })?;
     Ok(if is_released { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Resumes snapshots on leaders that may have paused them to send one to the receiver.
-async fn resume_paused_snapshots(from: &Nameservers, tables: &[TableInfo], listen: &str) {
+async fn resume_paused_snapshots(nameservers: &Nameservers, tables: &[TableInfo], listen: &str) {
     for table in tables {
         for partition in &table.partitions {
-            let (Some(leader), id) =
-                (partition.leader(), PartitionId::new(table.tid, partition.pid))
-            else {
-                continue;
-            };
-            let tablet = from.tablet(leader);
+            let Some(leader) = partition.leader() else { continue };
+            let id = PartitionId::new(table.tid, partition.pid);
+
+            let tablet = nameservers.tablet(leader);
             let logs = tablet.log_states(&[id]).await.unwrap_or_default();
             let followers = logs.iter().flatten().flat_map(|log| &log.followers);
             if followers.into_iter().any(|follower| follower.endpoint == listen)
@@ -62,35 +60,34 @@ async fn resume_paused_snapshots(from: &Nameservers, tables: &[TableInfo], liste
 
 /// Removes the receiver from all tables, or from table `only`. Returns whether all leaders confirmed it, and warns
 /// about those that did not.
-pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>) -> bool {
-    let tables = match from.tables().await {
+pub(super) async fn release(nameservers: &Nameservers, listen: &str, only: Option<u32>) -> bool {
+    let tables = match nameservers.tables().await {
         Ok(tables) => tables,
         Err(reason) => {
             warn_not_released(listen, &format!("no nameserver answers: {reason}"));
             return false;
         }
     };
-    let (mut failed_tablets, mut unreleased) = (BTreeMap::<&str, String>::new(), BTreeSet::new());
+
+    // A tablet that has failed once is not called again.
+    let mut failed_tablets = BTreeMap::<&str, String>::new();
+    let mut unreleased = BTreeSet::new();
     for table in tables.iter().filter(|table| only.is_none_or(|tid| tid == table.tid)) {
         for partition in &table.partitions {
             // A replaced leader may not know that yet, so the request goes to all replicas.
             for replica in &partition.replicas {
-                let (endpoint, leads) =
-                    (&*replica.endpoint, partition.leader() == Some(&replica.endpoint));
-                let known = failed_tablets.get(endpoint).cloned();
-                let failure = match known {
-                    Some(reason) => Some(reason),
-                    None => match from
-                        .tablet(endpoint)
-                        .del_replica(table.tid, partition.pid, listen)
-                        .await
-                    {
-                        Ok(()) | Err(Error::NoTable | Error::NotLeader) => None,
-                        Err(error) => Some(error.to_string()),
-                    },
+                let endpoint = replica.endpoint.as_str();
+                let reason = if let Some(reason) = failed_tablets.get(endpoint) {
+                    reason.clone()
+                } else {
+                    let tablet = nameservers.tablet(endpoint);
+                    match tablet.del_replica(table.tid, partition.pid, listen).await {
+                        Ok(()) | Err(Error::NoTable | Error::NotLeader) => continue,
+                        Err(error) => error.to_string(),
+                    }
                 };
-                let Some(reason) = failure else { continue };
-                if leads && unreleased.insert(endpoint) {
+
+                if partition.leader() == Some(endpoint) && unreleased.insert(endpoint) {
                     warn_not_released(listen, &format!("{endpoint}: {reason}"));
                 }
                 failed_tablets.insert(endpoint, reason);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::PartitionId;
 use crate::push::call::Error;
-use crate::push::messages::LOADING;
+use crate::push::messages::{Followers, LOADING, Manifest, Status};
 use crate::push::nameserver::{Nameservers, NoLeaderError};
 use crate::push::tables::TableInfo;
 use anyhow::{Result, anyhow, bail};
@@ -34,7 +34,7 @@ const MAX_CONCURRENT_TABLETS: usize = 16;
 pub(super) struct FollowSession<'a> {
     pub(super) args: &'a import::Args,
     pub(super) client: &'a Client,
-    pub(super) marks: &'a CheckpointStore,
+    pub(super) checkpoints: &'a CheckpointStore,
     pub(super) from: &'a Nameservers,
     /// The address at which the leaders reach the receiver.
     pub(super) listen: &'a str,
@@ -66,12 +66,41 @@ impl FollowSession<'_> {
             }
         };
         senders::check_addresses(&infos)?;
-        for info in &infos {
+
+        // The set of followed tables is brought in line with the nameserver's list.
+        self.sync_tables(&infos).await;
+        self.report_dropped_before_start(&infos).await;
+        if infos.is_empty() {
+            self.retain_selected(&mut self.from.tables().await.unwrap_or_default())?;
+            self.report_once("there are no such tables in OpenMLDB yet".into());
+        }
+        self.has_found_tables |= !infos.is_empty();
+        self.forget_dropped(&infos);
+
+        // The leaders' reports show whether each table can still be followed.
+        self.poll_leaders(&infos).await;
+        for (tid, target) in self.store.followed_tables() {
+            if !self.skipped_tables.contains(&tid)
+                && let Err(error) = self.check_table(&target).await
+            {
+                self.abandon_table(tid, &target.name(), &format!("{error:#}")).await;
+            }
+        }
+
+        Ok(infos
+            .iter()
+            .all(|info| self.skipped_tables.contains(&info.tid) || self.is_stored(info.tid)))
+    }
+
+    /// Starts following new tables, and applies schema changes to the others.
+    async fn sync_tables(&mut self, infos: &[TableInfo]) {
+        for info in infos {
             if self.skipped_tables.contains(&info.tid) {
                 continue;
             }
+
             let result = match self.store.target(info.tid) {
-                Some(target) => target.sync_definition(self.marks, info).await,
+                Some(target) => target.sync_definition(self.checkpoints, info).await,
                 None => self.start_following(info).await,
             };
             match result {
@@ -85,47 +114,44 @@ impl FollowSession<'_> {
                 }
             }
         }
+    }
+
+    /// Reports the partly migrated tables that OpenMLDB dropped before the first round.
+    async fn report_dropped_before_start(&mut self, infos: &[TableInfo]) {
         for table in std::mem::take(&mut self.incomplete_tables) {
             let (db, table_name) = table.split_once('/').unwrap_or(("", &table));
-            if self.args.source.wanted.includes(db, table_name)
+            if self.args.source.selection.includes(db, table_name)
                 && infos.iter().all(|info| name(&info.table()) != table)
                 && self.client.table(db, table_name).await.is_ok()
             {
                 self.report_dropped(&table);
             }
         }
-        if infos.is_empty() {
-            self.retain_selected(&mut self.from.tables().await.unwrap_or_default())?;
-            self.report_once("there are no such tables in OpenMLDB yet".into());
-        }
-        self.has_found_tables |= !infos.is_empty();
+    }
+
+    /// Stops following the tables that OpenMLDB no longer lists.
+    fn forget_dropped(&mut self, infos: &[TableInfo]) {
         for (tid, target) in self.store.followed_tables() {
             if !infos.iter().any(|info| info.tid == tid) {
                 self.report_dropped(&target.name());
                 self.store.targets.write().remove(&tid);
             }
         }
-        self.poll_leaders(&infos).await;
-        for (tid, target) in self.store.followed_tables() {
-            if !self.skipped_tables.contains(&tid)
-                && let Err(error) = self.check_table(&target).await
-            {
-                self.abandon_table(tid, &target.name(), &format!("{error:#}")).await;
-            }
-        }
-        let stored = |info: &TableInfo| {
-            self.skipped_tables.contains(&info.tid)
-                || self.store.target(info.tid).is_some_and(|target| {
-                    target.handle.get().is_some()
-                        && target.parts.iter().all(|part| part.status.lock().is_up_to_date())
-                })
-        };
-        Ok(infos.iter().all(stored))
+    }
+
+    /// Whether a table exists in Stela and has the last entry of each of its leaders.
+    fn is_stored(&self, tid: u32) -> bool {
+        self.store.target(tid).is_some_and(|target| {
+            target.handle.get().is_some()
+                && target.parts.iter().all(|part| part.status.lock().is_up_to_date())
+        })
     }
 
     fn report_dropped(&mut self, table: &str) {
         self.report_once(format!("{table}: it was dropped in OpenMLDB, and stays here"));
-        self.status = if self.status == 0 { EXIT_PARTIAL } else { self.status };
+        if self.status == 0 {
+            self.status = EXIT_PARTIAL;
+        }
     }
 
     /// Returns the selected tables of OpenMLDB, and allows their tablets to connect.
@@ -143,29 +169,32 @@ impl FollowSession<'_> {
     /// be followed.
     pub(super) async fn retain_source_logs(&self) -> Result<()> {
         for info in &self.tables().await.unwrap_or_default() {
-            if self.will_follow(info).await? {
-                for partition in &info.partitions {
-                    if let Some(leader) = partition.leader() {
-                        // A failure is retried when the table is followed.
-                        let _ = self
-                            .from
-                            .tablet(leader)
-                            .add_replica(info.tid, partition.pid, self.listen)
-                            .await;
-                    }
-                }
+            if !self.will_follow(info).await? {
+                continue;
+            }
+
+            for partition in &info.partitions {
+                let Some(leader) = partition.leader() else { continue };
+                // A failure is retried when the table is followed.
+                let _ = self
+                    .from
+                    .tablet(leader)
+                    .add_replica(info.tid, partition.pid, self.listen)
+                    .await;
             }
         }
         Ok(())
     }
 
-    /// Whether no known obstacle prevents following a table. [`start_following`](Self::start_following) reports the obstacles.
+    /// Whether no known obstacle prevents following a table. [`start_following`](Self::start_following) reports the
+    /// obstacles.
     pub(super) async fn will_follow(&self, info: &TableInfo) -> Result<bool> {
         let table = info.table();
         let is_wanted = table.unsupported.is_none() && !self.skipped_tables.contains(&info.tid);
         let Some(defined) = define(&table, &table.name, 1).ok().filter(|_| is_wanted) else {
             return Ok(false);
         };
+
         Ok(match self.table_import(info).state(&defined).await? {
             Some(state) => state != MigrationState::Complete,
             None => self.client.table(&defined.db, &defined.name).await.is_err(),
@@ -174,7 +203,7 @@ impl FollowSession<'_> {
 
     fn retain_selected(&self, infos: &mut Vec<TableInfo>) -> Result<()> {
         infos.retain(TableInfo::is_user_table);
-        self.args.source.wanted.retain(infos, |info| (&info.db, &info.name))
+        self.args.source.selection.retain(infos, |info| (&info.db, &info.name))
     }
 
     pub(super) fn report_once(&mut self, text: String) {
@@ -195,8 +224,13 @@ impl FollowSession<'_> {
 
     pub(super) fn table_import(&self, info: &TableInfo) -> TableImport<'_> {
         let table = Arc::new(info.table());
-        let (args, client, marks) = (self.args, self.client, self.marks);
-        TableImport { args, client, marks, table, final_state: MigrationState::Follows }
+        TableImport {
+            args: self.args,
+            client: self.client,
+            checkpoints: self.checkpoints,
+            table,
+            final_state: MigrationState::Follows,
+        }
     }
 
     /// Starts or resumes following a table.
@@ -205,8 +239,9 @@ impl FollowSession<'_> {
         if let Some(reason) = &table.unsupported {
             bail!("it is left out: {reason}: {}", super::super::sql_export_hint(&table));
         }
+
         let defined = self.table_import(info).define().await?;
-        let to = match self.table_import(info).state(&defined).await? {
+        let handle = match self.table_import(info).state(&defined).await? {
             Some(MigrationState::Complete) => {
                 stela_terminal::eprint_status(&format!(
                     "{}: it was already migrated",
@@ -226,35 +261,39 @@ impl FollowSession<'_> {
             }
             None => None,
         };
+
         let parts: Vec<FollowedPartition> =
-            info.partitions.iter().map(|p| FollowedPartition::new(p.pid)).collect();
-        if let Some(to) = &to {
+            info.partitions.iter().map(|partition| FollowedPartition::new(partition.pid)).collect();
+        if let Some(handle) = &handle {
             for part in &parts {
-                part.resume(self.marks, to, info.tid).await?;
+                part.resume(self.checkpoints, handle, info.tid).await?;
             }
         }
+
         let target = FollowedTable {
             defined,
             source: Mutex::new(SourceTable::new(info)),
-            handle: to.map_or_else(OnceLock::new, OnceLock::from),
+            handle: handle.map_or_else(OnceLock::new, OnceLock::from),
             parts,
             is_verified: false.into(),
             surplus_since: Mutex::default(),
         };
-        target.sync_definition(self.marks, info).await?;
+        target.sync_definition(self.checkpoints, info).await?;
         self.store.targets.write().insert(info.tid, Arc::new(target));
         Ok(())
     }
 
     /// Polls all leaders for the state of their logs, and registers the receiver where it is missing.
     async fn poll_leaders(&self, infos: &[TableInfo]) {
+        // A leader that does not respond must not be judged by its previous report.
         for (_, target) in self.store.followed_tables() {
             for part in &target.parts {
-                let mut seen = part.status.lock();
-                seen.previous_leader_offset = seen.leader_offset();
-                seen.report = None;
+                let mut status = part.status.lock();
+                status.previous_leader_offset = status.leader_offset();
+                status.report = None;
             }
         }
+
         let mut by_leader: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
         for info in infos.iter().filter(|info| !self.skipped_tables.contains(&info.tid)) {
             for partition in &info.partitions {
@@ -266,20 +305,26 @@ impl FollowSession<'_> {
                 }
             }
         }
+
         let polls =
             by_leader.iter().map(|(leader, partitions)| self.poll_leader(leader, partitions));
         stream::iter(polls).buffer_unordered(MAX_CONCURRENT_TABLETS).for_each(async |()| ()).await;
     }
 
+    /// Polls one tablet for the partitions that it leads.
     async fn poll_leader(&self, leader: &str, partitions: &[PartitionId]) {
         let tablet = self.from.tablet(leader);
+
+        // The stored positions are read before the leader's, so that entries arriving in between do not make its log
+        // look too short.
         let with_part = |PartitionId { tid, pid }: PartitionId| {
             let target = self.store.target(tid)?;
-            let at = target.parts.iter().position(|part| part.pid == pid)?;
-            let reach = target.parts[at].status.lock().progress.max_possibly_stored();
-            Some((target, at, reach))
+            let i = target.parts.iter().position(|part| part.pid == pid)?;
+            let reach = target.parts[i].status.lock().progress.max_possibly_stored();
+            Some((target, i, reach))
         };
         let parts: Vec<_> = partitions.iter().copied().map(with_part).collect();
+
         // Read the offset last. If the tablet restarts in between, the offset is 0, which is treated as unknown below.
         let Ok(snapshots) = tablet.manifests(partitions).await else { return };
         let Ok(statuses) = tablet.statuses().await else { return };
@@ -288,35 +333,25 @@ impl FollowSession<'_> {
             .map(|status| (PartitionId::new(status.tid, status.pid), status))
             .collect();
         let logs = tablet.log_states(partitions).await.unwrap_or_default();
+
         for (((&PartitionId { tid, pid }, log), snapshot), part) in
             partitions.iter().zip(logs).zip(snapshots).zip(parts)
         {
+            let Some((target, i, reach)) = part else { continue };
             // A later round will find the new leader.
-            let (Some((target, at, reach)), Ok(log)) = (part, log) else { continue };
-            let (part, status) = (&target.parts[at], statuses.get(&PartitionId { tid, pid }));
-            let current = status.filter(|status| status.offset == log.offset);
-            let report = LeaderReport {
-                offset: log.offset,
-                is_loading: status.map(|status| {
-                    status.state.is_none_or(|state| state == 0 || state == LOADING)
-                        || log.offset < status.offset
-                }),
-                rows: current
-                    .and_then(|status| status.indexes.first())
-                    .map(|index| index.rows.iter().sum()),
-                acknowledged: log
-                    .followers
-                    .iter()
-                    .find(|follower| follower.endpoint == self.listen)
-                    .map(|follower| follower.offset),
-                snapshot,
-            };
+            let Ok(log) = log else { continue };
+
+            let part = &target.parts[i];
+            let report =
+                self.leader_report(&log, statuses.get(&PartitionId { tid, pid }), snapshot);
             let is_added = report.acknowledged.is_some();
             let reregister = {
-                let mut seen = part.status.lock();
-                seen.record_report(report, reach, Instant::now());
-                std::mem::take(&mut seen.needs_reregistration)
+                let mut status = part.status.lock();
+                status.record_report(report, reach, Instant::now());
+                std::mem::take(&mut status.needs_reregistration)
             };
+
+            // A leader asks for the receiver's position only when it adds the receiver.
             if reregister && is_added {
                 let _ = tablet.del_replica(tid, pid, self.listen).await;
             }
@@ -329,25 +364,49 @@ impl FollowSession<'_> {
         }
     }
 
+    /// Combines a leader's responses about one partition.
+    fn leader_report(
+        &self,
+        log: &Followers,
+        status: Option<&Status>,
+        snapshot: Option<Manifest>,
+    ) -> LeaderReport {
+        let is_loading = status.map(|status| {
+            status.state.is_none_or(|state| state == 0 || state == LOADING)
+                || log.offset < status.offset
+        });
+
+        // The row count is usable only if the log did not move between the two calls.
+        let current = status.filter(|status| status.offset == log.offset);
+        let first_index = current.and_then(|status| status.indexes.first());
+        let rows = first_index.map(|index| index.rows.iter().sum());
+
+        let receiver = log.followers.iter().find(|follower| follower.endpoint == self.listen);
+        let acknowledged = receiver.map(|follower| follower.offset);
+        LeaderReport { offset: log.offset, is_loading, rows, acknowledged, snapshot }
+    }
+
     /// Fails if a table can no longer be followed. Creates it in Stela once all of its logs are arriving.
     async fn check_table(&mut self, target: &FollowedTable) -> Result<()> {
-        let (mut missing_logs, now) = (Vec::new(), Instant::now());
+        let now = Instant::now();
+        let mut missing_logs = Vec::new();
         for part in &target.parts {
-            let seen = part.status.lock();
-            if seen.dropped {
+            let status = part.status.lock();
+            if status.dropped {
                 bail!("the table was dropped in Stela: run the same command to start over");
             }
-            if let Some(reason) = seen.divergence(now) {
+            if let Some(reason) = status.divergence(now) {
                 bail!("partition {}: {reason}: drop the table in Stela, and begin again", part.pid);
             }
-            if seen.is_log_missing(self.seek_timeout, now) {
+            if status.is_log_missing(self.seek_timeout, now) {
                 missing_logs.push(format!(
                     "{} (from entry {} on)",
                     part.pid,
-                    seen.progress.last + 1
+                    status.progress.last + 1
                 ));
             }
         }
+
         self.check_truncation(target, now)?;
         if !missing_logs.is_empty() {
             let remedy = match target.handle.get() {
@@ -362,30 +421,37 @@ impl FollowSession<'_> {
                 missing_logs.join(", ")
             );
         }
+
         let is_arriving = |part: &FollowedPartition| {
-            let seen = part.status.lock();
-            seen.has_received || seen.leader_offset() == Some(0)
+            let status = part.status.lock();
+            status.has_received || status.leader_offset() == Some(0)
         };
         if target.handle.get().is_none() && target.parts.iter().all(is_arriving) {
-            let source = target.source.lock().clone();
-            let (args, client, marks) = (self.args, self.client, self.marks);
-            let one = TableImport {
-                args,
-                client,
-                marks,
-                table: source.table.clone(),
-                final_state: MigrationState::Follows,
-            };
-            let to = one.create(&target.defined, MigrationState::Follows).await?;
-            for part in &target.parts {
-                part.resume(self.marks, &to, source.table.tid).await?;
-            }
-            target.handle.set(to).map_err(|_| anyhow!("the table was created twice"))?;
-            stela_terminal::eprint_status(&format!(
-                "{}: followed from its first entry on",
-                target.name()
-            ));
+            self.create_table(target).await?;
         }
+        Ok(())
+    }
+
+    /// Creates a table that is followed from its first entry, which lets the sink store its entries.
+    async fn create_table(&self, target: &FollowedTable) -> Result<()> {
+        let source = target.source.lock().clone();
+        let import = TableImport {
+            args: self.args,
+            client: self.client,
+            checkpoints: self.checkpoints,
+            table: source.table.clone(),
+            final_state: MigrationState::Follows,
+        };
+        let handle = import.create(&target.defined, MigrationState::Follows).await?;
+
+        for part in &target.parts {
+            part.resume(self.checkpoints, &handle, source.table.tid).await?;
+        }
+        target.handle.set(handle).map_err(|_| anyhow!("the table was created twice"))?;
+        stela_terminal::eprint_status(&format!(
+            "{}: followed from its first entry on",
+            target.name()
+        ));
         Ok(())
     }
 
@@ -395,22 +461,28 @@ impl FollowSession<'_> {
             if self.skipped_tables.contains(&tid) {
                 continue;
             }
-            let (mut behind, mut put, mut waiting_for) = (0, u64::MAX, None);
+
+            // The lag in time is that of the partition whose newest row is the oldest, among those that lag.
+            let mut behind = 0;
+            let mut oldest_put = u64::MAX;
+            let mut waiting_for = None;
             for part in &target.parts {
-                let seen = part.status.lock();
+                let status = part.status.lock();
                 waiting_for = waiting_for.or_else(|| {
-                    Some(format!("partition {}: {}", part.pid, seen.wait_reason(Instant::now())?))
+                    Some(format!("partition {}: {}", part.pid, status.wait_reason(Instant::now())?))
                 });
-                let missing = seen.leader_offset().unwrap_or(0).saturating_sub(seen.progress.last);
+                let missing =
+                    status.leader_offset().unwrap_or(0).saturating_sub(status.progress.last);
                 if missing > 0 {
-                    put = put.min(seen.progress.put);
+                    oldest_put = oldest_put.min(status.progress.put);
                 }
                 behind += missing;
             }
-            let seconds = match put {
+
+            let seconds = match oldest_put {
                 u64::MAX => "0 s".into(),
                 0 => "all of its time".into(),
-                put => format!("{} s", wall_ms().saturating_sub(put) / 1000),
+                oldest_put => format!("{} s", wall_ms().saturating_sub(oldest_put) / 1000),
             };
             let waiting_for =
                 waiting_for.map(|waiting_for| format!(": {waiting_for}")).unwrap_or_default();

@@ -43,9 +43,10 @@ impl SenderAllowlist {
     pub(super) async fn update(&self, tables: &[TableInfo]) {
         let mut tablets = BTreeSet::new();
         for endpoint in endpoints(tables) {
-            let found = tokio::net::lookup_host(endpoint).await.into_iter().flatten();
-            tablets.extend(found.map(|address| address.ip().to_canonical()));
+            let addresses = tokio::net::lookup_host(endpoint).await.into_iter().flatten();
+            tablets.extend(addresses.map(|address| address.ip().to_canonical()));
         }
+
         // A tablet on any loopback address connects from the default loopback address.
         if tablets.iter().any(IpAddr::is_loopback) {
             tablets.extend([IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]);
@@ -58,6 +59,7 @@ impl SenderAllowlist {
         if self.allowed.contains(&from) || tablets.contains(&from) {
             return true;
         }
+
         let mut reported = self.reported.lock();
         if !tablets.is_empty() && reported.len() < MAX_REPORTED && reported.insert(from) {
             stela_terminal::eprint_status(&format!(

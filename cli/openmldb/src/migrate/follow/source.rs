@@ -17,8 +17,8 @@ pub(super) struct SourceTable {
 impl SourceTable {
     pub(super) fn new(info: &TableInfo) -> Arc<Self> {
         let table = info.table();
-        let (changes, own_partitions) =
-            (ChangeDecoder::new(&table), !info.partition_key.is_empty());
-        Arc::new(Self { table: Arc::new(table), changes, has_partition_key: own_partitions })
+        let changes = ChangeDecoder::new(&table);
+        let has_partition_key = !info.partition_key.is_empty();
+        Arc::new(Self { table: Arc::new(table), changes, has_partition_key })
     }
 }

@@ -79,8 +79,8 @@ impl PartitionStatus {
     /// Returns the leader's report, unless the leader is still loading.
     fn serving(&self) -> Option<&LeaderReport> {
         self.report.as_ref().filter(|report| {
-            let had_entries =
-                self.progress.last > 0 || report.snapshot.as_ref().is_some_and(|it| it.offset > 0);
+            let had_entries = self.progress.last > 0
+                || report.snapshot.as_ref().is_some_and(|snapshot| snapshot.offset > 0);
             !report.is_loading.unwrap_or(report.offset == 0 && had_entries)
         })
     }
@@ -108,10 +108,12 @@ impl PartitionStatus {
         self.needs_reregistration |= self.needs_verification()
             && report.acknowledged >= Some(self.progress.last)
             || self.verifies_by_batch() && report.acknowledged > Some(self.progress.last);
+
         let is_unclear = report.offset == 0 && report.is_loading.is_none();
         self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
         self.may_be_loading =
             self.unclear_since.is_some_and(|since| now - since <= EMPTY_LOG_TIMEOUT);
+
         self.report = Some(report);
         let end = self.leader_offset();
         self.short_log_since =
@@ -122,7 +124,8 @@ impl PartitionStatus {
 
     /// Handles a leader adding the receiver. Returns the log index after which the leader must send.
     pub(super) fn attach(&mut self) -> u64 {
-        (self.is_verified, self.last_rejection) = (false, None);
+        self.is_verified = false;
+        self.last_rejection = None;
         self.progress.last.saturating_sub(self.needs_verification().into())
     }
 
@@ -143,12 +146,15 @@ impl PartitionStatus {
             self.replaced = Some(entry.log_index);
             bail!("entry {} is not the one that was received before", entry.log_index);
         }
-        (self.is_verified, self.silent_since, self.last_rejection) = (true, None, None);
+
+        self.is_verified = true;
+        self.silent_since = None;
+        self.last_rejection = None;
         Ok(())
     }
 
     /// Checks that new entries continue the stored ones.
-    pub(super) fn admit_entries(&mut self) -> Result<()> {
+    pub(super) fn validate_entries(&mut self) -> Result<()> {
         if let Some(entry) = self.replaced_entry() {
             bail!("the present leader does not have entry {entry}");
         }
@@ -162,9 +168,12 @@ impl PartitionStatus {
 
     /// Returns a stored entry that the current leader does not have, if one is known.
     fn replaced_entry(&self) -> Option<u64> {
+        // Without a fingerprint, the only evidence is a later term that starts within the stored log.
         let fetched_in = self.fetched_in.filter(|_| self.progress.fingerprint.is_none());
-        let elections =
-            self.terms.iter().filter(|term| fetched_in.is_some_and(|known| term.term > known));
+        let elections = self
+            .terms
+            .iter()
+            .filter(|term| fetched_in.is_some_and(|fetch_term| term.term > fetch_term));
         self.replaced.or(elections
             .map(|term| term.first)
             .find(|first| (1..=self.progress.last).contains(first)))
@@ -191,15 +200,14 @@ impl PartitionStatus {
     /// Describes why the stored entries are not a prefix of the leader's log, if they are not.
     pub(super) fn divergence(&self, now: Instant) -> Option<String> {
         let reach = self.progress.max_possibly_stored();
-        if let Some(end) = self
-            .leader_offset()
-            .filter(|_| self.short_log_since.is_some_and(|since| now - since > SHORT_LOG_TIMEOUT))
-        {
+        let stays_short = self.short_log_since.is_some_and(|since| now - since > SHORT_LOG_TIMEOUT);
+        if stays_short && let Some(end) = self.leader_offset() {
             return Some(format!(
                 "the entries {} to {reach} were stored, but the present leader of OpenMLDB does not have them",
                 end + 1
             ));
         }
+
         let entry = self.replaced_entry()?;
         Some(format!(
             "entries up to {reach} were stored, but the present leader of OpenMLDB does not have them all: its entry {entry} is another one"
@@ -209,7 +217,8 @@ impl PartitionStatus {
     /// Returns the log index at which the leader had no rows, although earlier rows are stored. This results from
     /// `TRUNCATE`, or from the expiry of all rows.
     pub(super) fn emptied_at(&self) -> Option<u64> {
-        let snapshot = self.report.as_ref()?.snapshot.as_ref().filter(|it| it.count == Some(0))?;
+        let snapshot =
+            self.report.as_ref()?.snapshot.as_ref().filter(|snapshot| snapshot.count == Some(0))?;
         let PartitionProgress { last, rows, empty_at, .. } = self.progress;
         (rows > 0 && snapshot.offset <= last && empty_at? < snapshot.offset)
             .then_some(snapshot.offset)
@@ -286,9 +295,10 @@ mod tests {
     #[test]
     fn a_log_of_the_same_length_counts_only_with_the_same_last_entry() {
         for (value, is_same) in [("stored", true), ("rewritten", false)] {
-            let (mut seen, now) = (attached(), Instant::now());
+            let mut seen = attached();
+            let now = Instant::now();
             seen.record_report(report(80, 0), 80, now);
-            assert!(!seen.is_up_to_date() && seen.admit_entries().is_err());
+            assert!(!seen.is_up_to_date() && seen.validate_entries().is_err());
             assert_eq!(seen.verify(&entry(value)).is_ok(), is_same);
             assert_eq!((seen.is_up_to_date(), seen.divergence(now).is_none()), (is_same, is_same));
         }
@@ -296,7 +306,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_batch_is_resent_without_the_entry_before_it() {
-        let (mut seen, now) = (attached(), Instant::now());
+        let mut seen = attached();
+        let now = Instant::now();
         seen.progress.batch = Some(BatchEnd { last: 112, term: 1, fingerprint: Some(7) });
         // A request holds 32 entries, so it must start at 81 to include 112.
         assert_eq!(seen.attach(), 80);
@@ -305,12 +316,13 @@ mod tests {
         // A killed process may have acknowledged the batch without checkpointing it.
         seen.record_report(LeaderReport { acknowledged: Some(112), ..report(112, 0) }, 112, now);
         assert!(seen.needs_reregistration);
-        assert!(seen.admit_entries().is_ok());
+        assert!(seen.validate_entries().is_ok());
     }
 
     #[test]
     fn a_loading_leader_is_waited_for_and_a_shorter_log_is_an_error() {
-        let (mut seen, now) = (attached(), Instant::now());
+        let mut seen = attached();
+        let now = Instant::now();
         for is_loading in [Some(true), None] {
             seen.record_report(LeaderReport { is_loading, ..report(0, 0) }, 80, now);
             assert_eq!((seen.leader_offset(), seen.divergence(now + MINUTE)), (None, None));
@@ -323,7 +335,8 @@ mod tests {
     #[test]
     fn only_entries_before_the_snapshot_can_be_missing() {
         for (snapshot, is_missing) in [(60, false), (90, true)] {
-            let (mut seen, now) = (attached(), Instant::now());
+            let mut seen = attached();
+            let now = Instant::now();
             seen.record_report(report(100, snapshot), 80, now);
             assert!(!seen.is_log_missing(MINUTE, now + MINUTE / 2));
             assert_eq!(seen.is_log_missing(MINUTE, now + 100 * MINUTE), is_missing);
@@ -335,7 +348,8 @@ mod tests {
         let errors: [AppendError<&str>; 2] =
             [AppendError::QueueFull, AppendError::Gap { found: 91, previous: 80 }];
         for error in errors {
-            let (mut seen, now) = (attached(), Instant::now());
+            let mut seen = attached();
+            let now = Instant::now();
             seen.record_rejection(&error);
             seen.record_report(report(100, 90), 80, now);
             assert!(seen.is_log_missing(MINUTE, now + 2 * MINUTE), "{error}");
@@ -344,7 +358,8 @@ mod tests {
 
     #[test]
     fn a_leader_whose_next_entries_are_rejected_is_not_silent() {
-        let (mut seen, now) = (attached(), Instant::now());
+        let mut seen = attached();
+        let now = Instant::now();
         seen.record_report(report(100, 90), 80, now);
         seen.record_rejection(&AppendError::Sink("its rows are being compared"));
         seen.record_report(report(100, 90), 80, now + 2 * MINUTE);
@@ -363,7 +378,8 @@ mod tests {
 
     #[test]
     fn offset_0_without_a_state_counts_as_an_empty_log_only_after_a_while() {
-        let (mut seen, now) = (PartitionStatus::default(), Instant::now());
+        let mut seen = PartitionStatus::default();
+        let now = Instant::now();
         for (at, is_up_to_date) in [(now, false), (now + MINUTE, true)] {
             seen.record_report(LeaderReport { is_loading: None, ..report(0, 0) }, 0, at);
             assert_eq!(seen.is_up_to_date(), is_up_to_date);

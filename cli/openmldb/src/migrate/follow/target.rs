@@ -46,7 +46,7 @@ impl FollowedTable {
     /// Applies the nameserver's current definition of the table, including added columns and added or dropped indexes.
     pub(super) async fn sync_definition(
         &self,
-        marks: &CheckpointStore,
+        checkpoints: &CheckpointStore,
         info: &TableInfo,
     ) -> Result<()> {
         for partition in &info.partitions {
@@ -54,25 +54,30 @@ impl FollowedTable {
                 part.status.lock().terms.clone_from(&partition.terms);
             }
         }
-        let Some(to) = self.handle.get() else { return Ok(()) };
-        let (table, known) = (info.table(), self.source.lock().table.clone());
+
+        let Some(handle) = self.handle.get() else { return Ok(()) };
+        let table = info.table();
+        let previous = self.source.lock().table.clone();
+
+        // An index that only Stela has was either dropped in OpenMLDB or added here. The checkpoint shows which.
         let is_extra =
             |index: &schema::Index| table.indexes.iter().all(|other| other.name != index.name);
-        let imported = if to.schema().live_indexes().any(|(_, index)| is_extra(index)) {
-            marks.indexes(to.tid()).await?
+        let imported = if handle.schema().live_indexes().any(|(_, index)| is_extra(index)) {
+            checkpoints.indexes(handle.tid()).await?
         } else {
             Vec::new()
         };
-        if table.columns != known.columns
-            || table.versions != known.versions
-            || table.indexes != known.indexes
-            || lacks_columns_or_indexes(to.schema(), &table)
-            || outdated_indexes(to.schema(), &table, &imported).next().is_some()
+
+        if table.columns != previous.columns
+            || table.versions != previous.versions
+            || table.indexes != previous.indexes
+            || lacks_columns_or_indexes(handle.schema(), &table)
+            || outdated_indexes(handle.schema(), &table, &imported).next().is_some()
         {
-            let wanted = definition::define(&table, &self.defined.name, 1)?;
-            self.drop_indexes(to, &table, &imported).await?;
-            marks.set_indexes(to.tid(), &wanted).await?;
-            self.extend_schema(to, &wanted).await?;
+            let definition = definition::define(&table, &self.defined.name, 1)?;
+            self.drop_indexes(handle, &table, &imported).await?;
+            checkpoints.set_indexes(handle.tid(), &definition).await?;
+            self.extend_schema(handle, &definition).await?;
             *self.source.lock() = SourceTable::new(info);
         }
         Ok(())
@@ -81,13 +86,13 @@ impl FollowedTable {
     /// Drops the indexes that OpenMLDB has dropped, because they would never get a TTL.
     async fn drop_indexes(
         &self,
-        to: &TableHandle,
+        handle: &TableHandle,
         source: &Table,
         imported: &[String],
     ) -> Result<()> {
-        to.refresh().await?;
-        for name in outdated_indexes(to.schema(), source, imported) {
-            match to.drop_index(name).await {
+        handle.refresh().await?;
+        for name in outdated_indexes(handle.schema(), source, imported) {
+            match handle.drop_index(name).await {
                 Err(refusal) if refusal.code == Code::IndexIsNeeded => {
                     bail!(
                         "OpenMLDB has dropped the first index, {name}: drop the table in Stela, and begin again"
@@ -104,23 +109,27 @@ impl FollowedTable {
     }
 
     /// Adds the missing columns and indexes. Some may already have been added before an interruption.
-    async fn extend_schema(&self, to: &TableHandle, wanted: &schema::Table) -> Result<()> {
-        to.refresh().await?;
-        for column in &wanted.columns {
+    async fn extend_schema(&self, handle: &TableHandle, definition: &schema::Table) -> Result<()> {
+        handle.refresh().await?;
+        for column in &definition.columns {
             let name = &column.name;
-            if to.schema().column(name).is_none() {
-                to.add_column(name, column.kind).await.with_context(|| format!("column {name}"))?;
+            if handle.schema().column(name).is_none() {
+                handle
+                    .add_column(name, column.kind)
+                    .await
+                    .with_context(|| format!("column {name}"))?;
                 stela_terminal::eprint_status(&format!(
                     "{}: column {name} is added, as in OpenMLDB",
                     self.name()
                 ));
             }
         }
-        for index in &wanted.indexes {
+
+        for index in &definition.indexes {
             let name = &index.name;
-            if !to.schema().live_indexes().any(|(_, known)| known.name == *name) {
+            if !handle.schema().live_indexes().any(|(_, existing)| existing.name == *name) {
                 let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
-                let added = to.add_index(name, &columns, index.ts.as_deref()).await;
+                let added = handle.add_index(name, &columns, index.ts.as_deref()).await;
                 added.with_context(|| format!("index {name}"))?;
                 stela_terminal::eprint_status(&format!(
                     "{}: index {name} is added, as in OpenMLDB",
@@ -167,7 +176,7 @@ fn outdated_indexes<'a>(
 /// Stores the received entries of all followed tables, which are keyed by their OpenMLDB ids.
 pub(super) struct FollowSink {
     pub(super) client: Client,
-    pub(super) marks: CheckpointStore,
+    pub(super) checkpoints: CheckpointStore,
     pub(super) encoding: FallbackEncoding,
     /// The snapshot transfers in progress.
     pub(super) fetch: Arc<SnapshotFetcher>,
@@ -194,7 +203,12 @@ impl FollowSink {
     }
 
     fn write_context<'a>(&'a self, table: &'a TableHandle) -> WriteContext<'a> {
-        WriteContext { client: &self.client, marks: &self.marks, table, encoding: self.encoding }
+        WriteContext {
+            client: &self.client,
+            checkpoints: &self.checkpoints,
+            table,
+            encoding: self.encoding,
+        }
     }
 
     pub(super) fn followed_tables(&self) -> Vec<(u32, Arc<FollowedTable>)> {
@@ -206,7 +220,7 @@ impl Sink for FollowSink {
     type Error = anyhow::Error;
 
     async fn last_stored(&self, tid: u32, pid: u32) -> Option<u64> {
-        self.with_status(tid, pid, |seen| seen.progress.last)
+        self.with_status(tid, pid, |status| status.progress.last)
     }
 
     fn accepts(&self, from: IpAddr) -> bool {
@@ -218,7 +232,7 @@ impl Sink for FollowSink {
     }
 
     fn verify(&self, tid: u32, pid: u32, entry: &Entry) -> Result<()> {
-        let verified = self.with_status(tid, pid, |seen| seen.verify(entry)).unwrap_or(Ok(()));
+        let verified = self.with_status(tid, pid, |status| status.verify(entry)).unwrap_or(Ok(()));
         self.wake.notify_one();
         verified
     }
@@ -227,20 +241,25 @@ impl Sink for FollowSink {
         let target = self.target(tid).context("the table is not followed")?;
         let part = target.parts.iter().find(|part| part.pid == pid).context("no such partition")?;
         {
-            let mut seen = part.status.lock();
-            (seen.has_received, seen.silent_since) = (true, None);
+            let mut status = part.status.lock();
+            status.has_received = true;
+            status.silent_since = None;
         }
+
         let Some(table) = target.handle.get() else {
             self.wake.notify_one();
             bail!("the table is not created yet");
         };
+
         let source = target.source.lock().clone();
         part.status.lock().storing = true;
         let stored = Box::pin(part.store(self.write_context(table), &source, entries)).await;
         {
-            let mut seen = part.status.lock();
-            (seen.storing, seen.last_rejection) = (false, None);
+            let mut status = part.status.lock();
+            status.storing = false;
+            status.last_rejection = None;
         }
+
         stored.inspect_err(|error| {
             part.status.lock().dropped = cluster_error_code(error) == Some(Code::TableNotFound);
             self.wake.notify_one();
@@ -252,7 +271,7 @@ impl Sink for FollowSink {
     }
 
     fn on_rejected(&self, tid: u32, pid: u32, error: &AppendError<Self::Error>) {
-        self.with_status(tid, pid, |seen| seen.record_rejection(error));
+        self.with_status(tid, pid, |status| status.record_rejection(error));
     }
 }
 
@@ -267,7 +286,8 @@ mod tests {
         let column =
             |name: &str| Column { name: name.into(), kind: DataType::Text, not_null: false };
         let index = |(name, column, dropped): (&str, &str, bool)| {
-            let (name, columns) = (name.into(), vec![column.into()]);
+            let name = name.into();
+            let columns = vec![column.into()];
             Index { name, columns, time: None, ttl: Ttl::default(), dropped }
         };
         let with = |indexes: &[_]| {
@@ -288,7 +308,8 @@ mod tests {
         let later =
             with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);
         assert_eq!(outdated_indexes(&here, &later, &[]).collect::<Vec<_>>(), ["j", "k"]);
-        let (unlisted, imported) = (with(&[("i", "a", false)]), ["i", "j"].map(String::from));
+        let unlisted = with(&[("i", "a", false)]);
+        let imported = ["i", "j"].map(String::from);
         assert_eq!(outdated_indexes(&here, &unlisted, &imported).collect::<Vec<_>>(), ["j"]);
     }
 }

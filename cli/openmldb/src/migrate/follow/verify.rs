@@ -14,13 +14,15 @@ use super::target::FollowedTable;
 impl FollowSession<'_> {
     /// Compares each table that has caught up for the first time, so that `--finish` only has to count.
     pub(super) async fn verify_new(&mut self) {
+        // The leader's offset keeps moving, so it is enough to have reached that of the previous round.
         let keeps_up = |part: &FollowedPartition| {
-            let seen = part.status.lock();
-            seen.leader_offset().is_some_and(|end| {
-                seen.previous_leader_offset.unwrap_or(end) <= seen.progress.last
-                    && seen.divergence(std::time::Instant::now()).is_none()
+            let status = part.status.lock();
+            status.leader_offset().is_some_and(|end| {
+                status.previous_leader_offset.unwrap_or(end) <= status.progress.last
+                    && status.divergence(std::time::Instant::now()).is_none()
             })
         };
+
         for (tid, target) in self.store.followed_tables() {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
                 match self.verify(tid, &target).await {
@@ -34,37 +36,45 @@ impl FollowSession<'_> {
 
     /// Compares all tables up to their stored entries.
     pub(super) async fn verify_all(&mut self) -> CommandReply {
-        let mut answer = CommandReply { text: String::new(), status: self.status };
-        if answer.status != 0 {
-            answer.text += "something was left out: see the output of the running follow\n";
+        let mut reply = CommandReply { text: String::new(), status: self.status };
+        if reply.status != 0 {
+            reply.text += "something was left out: see the output of the running follow\n";
         }
+
         for (tid, target) in self.store.followed_tables() {
-            answer.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
-                answer.status = 1;
+            reply.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
+                reply.status = 1;
                 format!("{}: {error:#}\n", target.name())
             });
         }
-        answer
+        reply
     }
 
     /// Compares one table and returns a result line. A table that differs is no longer followed.
     async fn verify(&mut self, tid: u32, target: &FollowedTable) -> Result<String> {
-        let _held = join_all(target.parts.iter().map(FollowedPartition::pause_writes)).await;
+        // The progress describes the stored rows only while no batch or delete is unfinished.
+        let _paused = join_all(target.parts.iter().map(FollowedPartition::pause_writes)).await;
         let is_settled = |part: &FollowedPartition| {
             let progress = &part.status.lock().progress;
             progress.batch.is_none() && progress.deleting.is_none()
         };
-        let to = target.handle.get().filter(|_| target.parts.iter().all(is_settled));
-        let Some(to) = to else { bail!("it cannot be compared yet: entries are being stored") };
-        let stored = compare::tally_stored(self.client, to).await?;
+        let handle = target.handle.get().filter(|_| target.parts.iter().all(is_settled));
+        let Some(handle) = handle else {
+            bail!("it cannot be compared yet: entries are being stored")
+        };
+
+        let stored = compare::tally_stored(self.client, handle).await?;
         let is_equal = self.check_matches_received(tid, target, stored).await;
         ensure!(is_equal, "its rows differ: drop the table in Stela, and begin again");
+
+        // Without a TTL, OpenMLDB's count is an upper bound on the stored rows.
         if let Some(rows) = target
             .source_rows()
             .filter(|rows| *rows < stored.rows && target.first_ttl().is_forever())
         {
             bail!("OpenMLDB has {rows} rows, and {} are stored", stored.rows);
         }
+
         target.is_verified.store(true, Ordering::Relaxed);
         Ok(format!("{}: {} rows so far: counted and compared\n", target.name(), stored.rows))
     }
@@ -90,8 +100,8 @@ impl FollowSession<'_> {
 
 /// Returns the count and checksum of the rows that should be stored.
 pub(super) fn expected_tally(target: &FollowedTable) -> Tally {
-    target.parts.iter().fold(Tally::default(), |all, part| {
+    target.parts.iter().fold(Tally::default(), |total, part| {
         let progress = &part.status.lock().progress;
-        Tally { rows: all.rows + progress.rows, sum: all.sum.wrapping_add(progress.sum) }
+        Tally { rows: total.rows + progress.rows, sum: total.sum.wrapping_add(progress.sum) }
     })
 }
