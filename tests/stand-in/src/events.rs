@@ -15,8 +15,11 @@ impl Tablet {
             let lost = lost.min(partition.log.len() - partition.snapshot);
             partition.log.truncate(partition.log.len() - lost);
             partition.replicas.clear();
-            (partition.term, partition.garbage) = (partition.meta_term, 0);
-            (partition.is_loading, partition.paused) = (true, false);
+
+            partition.term = partition.meta_term;
+            partition.garbage = 0;
+            partition.is_loading = true;
+            partition.paused = false;
             lost
         })
     }
@@ -36,7 +39,9 @@ impl Tablet {
     pub fn build_index(&self, tid: u32, pid: u32, index: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
             for mut entry in partition.rows() {
-                entry.dimensions.iter_mut().for_each(|dimension| dimension.index = index);
+                for dimension in &mut entry.dimensions {
+                    dimension.index = index;
+                }
                 entry.log_index = partition.log.len() as u64 + 1;
                 partition.log.push(entry);
             }
@@ -47,7 +52,8 @@ impl Tablet {
     /// Removes all rows by writing an empty snapshot. No log entry records the truncation.
     pub fn truncate(&self, tid: u32, pid: u32) {
         self.shared.partition(PartitionId { tid, pid }, |partition| {
-            (partition.truncated, partition.snapshot) = (partition.log.len(), partition.log.len());
+            partition.truncated = partition.log.len();
+            partition.snapshot = partition.log.len();
             partition.garbage = 0;
         });
     }

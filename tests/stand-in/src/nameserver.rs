@@ -71,6 +71,7 @@ impl Service for Tables {
             if method != SHOW_TABLE {
                 return Err(Failure::no_method(&method));
             }
+
             let reply = match tables {
                 Some(tables) => ShowTableResponse { tables, code: 0, msg: "ok".into() },
                 None => {

@@ -62,10 +62,13 @@ impl Partition {
         entry.term = self.term;
         entry.log_index = self.log.len() as u64 + 1;
         let index = entry.log_index;
+
         let is_deletion = entry.method == Some(DELETE) && self.counts_garbage;
         let before = if is_deletion { self.rows().len() } else { 0 };
         self.log.push(entry);
-        self.garbage += if is_deletion { (before - self.rows().len()) as u64 } else { 0 };
+        if is_deletion {
+            self.garbage += (before - self.rows().len()) as u64;
+        }
         index
     }
 
@@ -80,6 +83,7 @@ impl Partition {
         let from = usize::try_from(acked)
             .ok()
             .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;
+
         let entries = self.log.get(from..)?;
         let entries = entries[..entries.len().min(MAX_BATCH_ENTRIES)].to_vec();
         let request = AppendEntries { pre_log_index: acked, entries, tid, pid, term: self.term };

@@ -27,9 +27,12 @@ pub(crate) async fn push(
     let mut sender = Sender { shared: shared.clone(), address, channel: None };
     let mut acked = sender.send_until_accepted(&probe).await.log_offset.unwrap_or(0);
     sleep(shared.options.seek_delay).await;
+
     loop {
         *acknowledged.lock() = Some(acked);
         shared.changed.send_replace(());
+
+        // The signal is reset before the log is read, so that no new entry is missed.
         let request = loop {
             changed.borrow_and_update();
             if let Some(request) = shared.entries_after(partition_id, acked) {
@@ -39,6 +42,7 @@ pub(crate) async fn push(
                 return;
             }
         };
+
         sender.send_until_accepted(&request).await;
         acked += request.entries.len() as u64;
     }

@@ -31,6 +31,7 @@ impl Shared {
         if ![GET_MANIFEST, PAUSE_SNAPSHOT, RECOVER_SNAPSHOT, SEND_SNAPSHOT].contains(&method) {
             return None;
         }
+
         let decoded = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
         Some(decoded.map(|Partition { tid, pid }| {
             let mut partitions = self.partitions.lock();
@@ -41,6 +42,7 @@ impl Shared {
                 return StatusResponse { code: code::NOT_LEADER, msg: "table is follower".into() }
                     .encode_to_vec();
             };
+
             let code = match method {
                 GET_MANIFEST => {
                     let name = if partition.snapshot > 0 { SNAPSHOT_FILE_NAME } else { "" };
@@ -58,9 +60,13 @@ impl Shared {
                 SEND_SNAPSHOT if !partition.paused => code::NOT_PAUSED,
                 SEND_SNAPSHOT if partition.sending => code::SENDING,
                 SEND_SNAPSHOT => {
-                    if let Ok(to) = SendSnapshot::decode(request.clone()) {
+                    if let Ok(transfer) = SendSnapshot::decode(request.clone()) {
                         partition.sending = true;
-                        tokio::spawn(send_snapshot(self.clone(), to, partition.snapshot_files()));
+                        tokio::spawn(send_snapshot(
+                            self.clone(),
+                            transfer,
+                            partition.snapshot_files(),
+                        ));
                     }
                     code::OK
                 }
@@ -74,13 +80,19 @@ impl Shared {
     }
 }
 
-async fn send_snapshot(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, Vec<u8>)>) {
+async fn send_snapshot(
+    shared: Arc<Shared>,
+    transfer: SendSnapshot,
+    files: Vec<(&'static str, Vec<u8>)>,
+) {
     for (name, bytes) in files {
-        if !send_file_with_retries(&shared, &to, name, &bytes).await {
+        if !send_file_with_retries(&shared, &transfer, name, &bytes).await {
             break;
         }
     }
-    if let Some(partition) = shared.partitions.lock().get_mut(&PartitionId::new(to.tid, to.pid)) {
+    if let Some(partition) =
+        shared.partitions.lock().get_mut(&PartitionId::new(transfer.tid, transfer.pid))
+    {
         partition.sending = false;
     }
 }
@@ -88,12 +100,12 @@ async fn send_snapshot(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'stat
 /// Sends a file, with up to three attempts. Returns whether the receiver has it.
 async fn send_file_with_retries(
     shared: &Shared,
-    to: &SendSnapshot,
+    transfer: &SendSnapshot,
     name: &str,
     bytes: &[u8],
 ) -> bool {
     for _ in 0..3 {
-        if send_file(to, name, bytes).await.is_ok() {
+        if send_file(transfer, name, bytes).await.is_ok() {
             return true;
         }
         sleep(shared.options.retry_delay).await;
@@ -101,18 +113,34 @@ async fn send_file_with_retries(
     false
 }
 
-async fn send_file(to: &SendSnapshot, name: &str, bytes: &[u8]) -> Result<(), Error> {
-    let mut channel = Channel::open(&to.endpoint, TABLET_AUTHENTICATION).await?;
-    let (tid, pid) = (to.remote_tid, to.pid);
+async fn send_file(transfer: &SendSnapshot, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    let mut channel = Channel::open(&transfer.endpoint, TABLET_AUTHENTICATION).await?;
+    let tid = transfer.remote_tid;
+    let pid = transfer.pid;
+
+    // An empty block starts the file.
     let blocks = std::iter::once(&[][..]).chain(bytes.chunks(BLOCK_BYTES));
     for (block, block_id) in blocks.zip(0..) {
         let block_size = u32::try_from(block.len()).unwrap_or(u32::MAX);
-        let (file_name, dir_name) = (name.to_owned(), String::new());
-        let data = SendData { tid, pid, file_name, block_id, block_size, dir_name };
+        let data = SendData {
+            tid,
+            pid,
+            file_name: name.to_owned(),
+            block_id,
+            block_size,
+            dir_name: String::new(),
+        };
         into_result(channel.call_service(SERVICE, SEND_DATA, &data, block).await?)?;
     }
-    let (file, size, dir_name) = (name.to_owned(), bytes.len() as u64, String::new());
-    into_result(channel.call(CHECK_FILE, &CheckFile { tid, pid, file, size, dir_name }).await?)
+
+    let check = CheckFile {
+        tid,
+        pid,
+        file: name.to_owned(),
+        size: bytes.len() as u64,
+        dir_name: String::new(),
+    };
+    into_result(channel.call(CHECK_FILE, &check).await?)
 }
 
 fn into_result(StatusResponse { code, msg: text }: StatusResponse) -> Result<(), Error> {

@@ -77,8 +77,11 @@ impl Tablet {
     pub async fn start(options: Options) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
-        let (partitions, changed) = (Mutex::default(), watch::Sender::new(()));
-        let shared = Arc::new(Shared { options, partitions, changed });
+        let shared = Arc::new(Shared {
+            options,
+            partitions: Mutex::default(),
+            changed: watch::Sender::new(()),
+        });
         let server = tokio::spawn(server::serve(listener, shared.clone(), pending()));
         Ok(Self { address, shared, server })
     }
@@ -180,9 +183,12 @@ impl Tablet {
                 let last_index = partition.log.len() as u64;
                 let mut replicas = partition.replicas.iter();
                 partition.replicas.is_empty()
-                    || replicas.any(|r| r.acked_index.lock().is_none_or(|acked| acked < last_index))
+                    || replicas.any(|replica| {
+                        replica.acked_index.lock().is_none_or(|acked| acked < last_index)
+                    })
             })
         };
+
         while is_lagging() {
             // This cannot fail, because the tablet owns the sender.
             let _ = changed.changed().await;
@@ -191,7 +197,9 @@ impl Tablet {
 
     /// Forgets all replicas that were added, as after a restart.
     pub fn restart(&self) {
-        self.shared.partitions.lock().values_mut().for_each(|partition| partition.replicas.clear());
+        for partition in self.shared.partitions.lock().values_mut() {
+            partition.replicas.clear();
+        }
     }
 
     /// Makes another tablet the leader of a partition, in the next term. The new leader lacks the last `lost` entries.
@@ -201,26 +209,27 @@ impl Tablet {
             assert!(partition.is_leader, "{} does not lead {tid}/{pid}", self.address);
             partition.is_leader = false;
             partition.replicas.clear();
-            let (log, term) = (partition.log.clone(), partition.term + 1);
-            let (trimmed, meta) = (partition.trimmed, partition.meta.clone());
-            let Partition { snapshot, truncated: emptied, counts_garbage, .. } = *partition;
+
             Partition {
-                term,
+                term: partition.term + 1,
                 is_leader: true,
-                log,
-                trimmed,
-                snapshot,
-                truncated: emptied,
-                counts_garbage,
-                meta,
+                log: partition.log.clone(),
+                trimmed: partition.trimmed,
+                snapshot: partition.snapshot,
+                truncated: partition.truncated,
+                counts_garbage: partition.counts_garbage,
+                meta: partition.meta.clone(),
                 ..Partition::default()
             }
         });
+
+        // No position may lie beyond the end of the shortened log.
         partition.log.truncate(partition.log.len().saturating_sub(lost));
         let end = partition.log.len();
         for count in [&mut partition.trimmed, &mut partition.snapshot, &mut partition.truncated] {
             *count = end.min(*count);
         }
+
         to.shared.partitions.lock().insert(PartitionId { tid, pid }, partition);
         end as u64
     }
@@ -269,6 +278,7 @@ impl Shared {
             Some(partition) if partition.replicas.is_empty() => code::NO_FOLLOWER,
             Some(_) => code::OK,
         };
+
         let follower = |replica: &Replica| Follower {
             endpoint: replica.address.clone(),
             offset: replica.acked_index.lock().unwrap_or(0),
@@ -278,7 +288,10 @@ impl Shared {
             code,
             msg: String::new(),
             offset: led_partition.map_or(0, Partition::offset),
-            followers: led_partition.iter().flat_map(|p| p.replicas.iter().map(follower)).collect(),
+            followers: led_partition
+                .iter()
+                .flat_map(|partition| partition.replicas.iter().map(follower))
+                .collect(),
         }
     }
 
@@ -296,6 +309,7 @@ impl Shared {
         if !partition.is_leader {
             return (code::NOT_LEADER, "table is follower");
         }
+
         let existing = partition.replicas.iter().position(|replica| replica.address == address);
         match (adds, existing) {
             (true, Some(_)) => return (code::ALREADY_ADDED, "replica endpoint already exists"),
@@ -321,7 +335,7 @@ impl Shared {
 }
 
 impl Service for Shared {
-    fn admits(&self, credentials: Option<&[u8]>) -> bool {
+    fn authenticates(&self, credentials: Option<&[u8]>) -> bool {
         let Some((user, password)) = &self.options.login else { return true };
         credentials.is_some_and(|credentials| credentials == authentication(user, password))
     }

@@ -128,20 +128,19 @@ impl Tablet {
         &self,
         partitions: &[PartitionId],
     ) -> Result<Vec<Result<Followers, Error>>, Error> {
-        let connecting = Channel::open(&self.address, self.authentication.clone());
-        let mut channel =
-            timeout(self.call_timeout, connecting).await.map_err(io::Error::from)??;
-        let mut found = Vec::with_capacity(partitions.len());
+        let mut channel = self.connect().await?;
+
+        let mut states = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Replica { tid, pid, endpoint: String::new() };
-            let response = channel.call::<Followers>(GET_FOLLOWERS, &request);
-            let answer = timeout(self.call_timeout, response).await.map_err(io::Error::from)??;
-            found.push(match answer.code {
-                code::NO_FOLLOWER => Ok(answer),
-                code => status_to_error(code, answer.msg.clone()).map_or(Ok(answer), Err),
+            let call = channel.call::<Followers>(GET_FOLLOWERS, &request);
+            let response = timeout(self.call_timeout, call).await.map_err(io::Error::from)??;
+            states.push(match response.code {
+                code::NO_FOLLOWER => Ok(response),
+                code => status_to_error(code, response.msg.clone()).map_or(Ok(response), Err),
             });
         }
-        Ok(found)
+        Ok(states)
     }
 
     /// Returns the state of all partitions. The list is empty if the tablet does not report it.
@@ -165,23 +164,28 @@ impl Tablet {
         &self,
         partitions: &[PartitionId],
     ) -> Result<Vec<Option<Manifest>>, Error> {
-        let connecting = Channel::open(&self.address, self.authentication.clone());
-        let mut channel =
-            timeout(self.call_timeout, connecting).await.map_err(io::Error::from)??;
-        let mut found = Vec::with_capacity(partitions.len());
+        let mut channel = self.connect().await?;
+
+        let mut manifests = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Partition { tid, pid };
-            let response = timeout(
+            let call = timeout(
                 self.call_timeout,
                 channel.call::<ManifestResponse>(GET_MANIFEST, &request),
             );
-            found.push(match response.await.map_err(io::Error::from)? {
-                Ok(answer) => answer.manifest,
+            manifests.push(match call.await.map_err(io::Error::from)? {
+                Ok(response) => response.manifest,
                 Err(Error::Refused { .. }) => None,
                 Err(error) => return Err(error),
             });
         }
-        Ok(found)
+        Ok(manifests)
+    }
+
+    /// Opens a connection for several calls.
+    async fn connect(&self) -> io::Result<Channel> {
+        let connecting = Channel::open(&self.address, self.authentication.clone());
+        timeout(self.call_timeout, connecting).await?
     }
 
     async fn call_for_replica(
@@ -204,11 +208,11 @@ impl Tablet {
         method: &str,
         request: &impl Message,
     ) -> Result<A, Error> {
-        let answered = timeout(self.call_timeout, async {
+        let call = timeout(self.call_timeout, async {
             let mut channel = Channel::open(&self.address, self.authentication.clone()).await?;
             channel.call(method, request).await
         });
-        answered.await.map_err(io::Error::from)?
+        call.await.map_err(io::Error::from)?
     }
 
     /// Whether the leader of a partition has a snapshot of it.
@@ -311,22 +315,24 @@ impl Channel {
         attachment: &[u8],
     ) -> Result<A, Error> {
         self.calls += 1;
-        let called =
+        let target =
             Request { service_name: service.into(), method_name: method.into(), log_id: 0 };
         let meta = RpcMeta {
-            request: Some(called),
+            request: Some(target),
             correlation_id: self.calls,
             authentication_data: self.authentication.take(),
             attachment_size: i32::try_from(attachment.len()).unwrap_or(i32::MAX),
             ..RpcMeta::default()
         };
-        let mut sent = BytesMut::new();
-        frame::encode_frame(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut sent);
-        self.stream.write_all(&sent).await?;
-        let bad = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
-        let answer = loop {
-            if let Some(frame) =
-                frame::decode_frame(&mut self.read_buffer).map_err(|e| bad(e.to_string()))?
+
+        let mut buffer = BytesMut::new();
+        frame::encode_frame(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut buffer);
+        self.stream.write_all(&buffer).await?;
+
+        let invalid_data = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let reply = loop {
+            if let Some(frame) = frame::decode_frame(&mut self.read_buffer)
+                .map_err(|e| invalid_data(e.to_string()))?
             {
                 break frame;
             }
@@ -334,14 +340,16 @@ impl Channel {
                 return Err(Error::Closed);
             }
         };
-        let response = answer.meta.response.filter(|_| answer.meta.correlation_id == self.calls);
+
+        // Calls are sequential, so the frame must be the response to this one.
+        let response = reply.meta.response.filter(|_| reply.meta.correlation_id == self.calls);
         let Some(response) = response else {
-            return Err(bad("the answer belongs to another call".into()).into());
+            return Err(invalid_data("the answer belongs to another call".into()).into());
         };
         if response.error_code != 0 {
             return Err(Error::Refused { code: response.error_code, text: response.error_text });
         }
-        Ok(A::decode(answer.body).map_err(|e| bad(e.to_string()))?)
+        Ok(A::decode(reply.body).map_err(|e| invalid_data(e.to_string()))?)
     }
 }
 

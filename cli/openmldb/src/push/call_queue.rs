@@ -36,6 +36,7 @@ impl CallQueues {
         if queue.calls == MAX_QUEUED_CALLS {
             return None;
         }
+
         queue.calls += 1;
         let (ends, ended) = oneshot::channel();
         Some(QueueTicket {
@@ -58,9 +59,9 @@ pub(super) struct QueueTicket {
 impl QueueTicket {
     /// Waits until all earlier calls have finished.
     pub(super) async fn wait_until_first(&mut self) {
-        if let Some(before) = &mut self.predecessor {
+        if let Some(predecessor) = &mut self.predecessor {
             // The sender never sends. It is dropped when its call has finished.
-            let _ = before.await;
+            let _ = predecessor.await;
             self.predecessor = None;
         }
     }

@@ -1,6 +1,7 @@
 //! Fetches the snapshots of partitions from their leaders.
 //!
-//! **Invariant**: a leader's snapshots are paused while it sends one. Whatever happens, [`SnapshotFetcher::resume_all`] resumes them.
+//! **Invariant**: a leader's snapshots are paused while it sends one. Whatever happens, [`SnapshotFetcher::resume_all`]
+//! resumes them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,6 +44,8 @@ impl SnapshotFetcher {
         dir: &Path,
     ) -> Result<(), Error> {
         self.files.expect_snapshot(partition, dir)?;
+
+        // The pause is recorded first, because a call that fails may still have taken effect.
         self.paused.lock().insert(partition, leader.clone());
         while let Err(error) = leader.pause_snapshots(partition).await {
             if !matches!(error, Error::Busy) {
@@ -50,23 +53,26 @@ impl SnapshotFetcher {
             }
             sleep(BUSY_RETRY_DELAY).await;
         }
+
         // Wait for the file that is sent last. Without a snapshot, the binlogs have all entries.
-        let last =
+        let last_file =
             if leader.has_snapshot(partition).await? { "MANIFEST" } else { "table_meta.txt" };
-        let sent = self.request_transfer(partition, leader, receiver, last).await;
+        let transfer = self.request_transfer(partition, leader, receiver, last_file).await;
         self.files.forget(partition);
-        sent?;
+        transfer?;
+
         leader.resume_snapshots(partition).await?;
         self.paused.lock().remove(&partition);
         Ok(())
     }
 
+    /// Asks the leader to send its snapshot, and waits until `last_file` is complete. A stalled transfer is retried.
     async fn request_transfer(
         &self,
         partition: PartitionId,
         leader: &Tablet,
         receiver: &str,
-        last: &str,
+        last_file: &str,
     ) -> Result<(), Error> {
         let mut arrived = self.files.arrived.subscribe();
         for _ in 0..MAX_SEND_ATTEMPTS {
@@ -74,9 +80,10 @@ impl SnapshotFetcher {
                 Ok(()) | Err(Error::Busy) => {}
                 Err(error) => return Err(error),
             }
+
             let mut last_activity = Instant::now();
             while last_activity.elapsed() < IDLE_TIMEOUT {
-                if self.files.is_complete(partition, last) {
+                if self.files.is_complete(partition, last_file) {
                     return Ok(());
                 }
                 if let Some(reason) = self.files.failure(partition) {
@@ -87,6 +94,7 @@ impl SnapshotFetcher {
                 }
             }
         }
+
         Err(io::Error::new(io::ErrorKind::TimedOut, "it does not send its snapshot").into())
     }
 

@@ -77,11 +77,11 @@ impl SnapshotReceiver {
         fs::create_dir_all(dir.join("binlog"))?;
         // The entries after the snapshot arrive by replication, so the binlog is empty.
         File::create(dir.join("binlog/00000000.log"))?;
-        let (started, whole) = (HashMap::new(), HashSet::new());
+
         let incoming = IncomingSnapshot {
             dir: dir.into(),
-            in_progress: started,
-            complete: whole,
+            in_progress: HashMap::new(),
+            complete: HashSet::new(),
             failure: None,
         };
         self.expected.lock().insert(partition, Arc::new(Mutex::new(incoming)));
@@ -145,27 +145,31 @@ impl IncomingSnapshot {
     fn write(&mut self, request: &SendData, bytes: &Bytes) -> Result<(), TransferError> {
         let path = self.path(&request.file_name, &request.dir_name)?;
         let failure = &mut self.failure;
-        let failed = |error: io::Error| {
+        let record_failure = |error: io::Error| {
             let error = TransferError::Write { path: path.clone(), error };
             *failure = Some(error.to_string());
             error
         };
+
+        // Block 0 has no data. It starts or restarts the file.
         if request.block_id == 0 {
             self.complete.remove(&request.file_name);
-            let file = File::create(&path).map_err(failed)?;
+            let file = File::create(&path).map_err(record_failure)?;
             self.in_progress.insert(request.file_name.clone(), (file, 0));
             return Ok(());
         }
-        let started = self.in_progress.get_mut(&request.file_name);
-        let (file, last) = started.ok_or(TransferError::NotStarted)?;
-        if request.block_id == *last {
+
+        let transfer = self.in_progress.get_mut(&request.file_name);
+        let (file, last_block) = transfer.ok_or(TransferError::NotStarted)?;
+        if request.block_id == *last_block {
             return Ok(()); // a retry after a lost response
         }
-        if request.block_id != *last + 1 || bytes.len() != request.block_size as usize {
-            return Err(TransferError::UnexpectedBlock { expected: *last + 1 });
+        if request.block_id != *last_block + 1 || bytes.len() != request.block_size as usize {
+            return Err(TransferError::UnexpectedBlock { expected: *last_block + 1 });
         }
-        file.write_all(bytes).map_err(failed)?;
-        *last = request.block_id;
+
+        file.write_all(bytes).map_err(record_failure)?;
+        *last_block = request.block_id;
         Ok(())
     }
 
@@ -175,6 +179,7 @@ impl IncomingSnapshot {
         if length != request.size {
             return Err(TransferError::LengthMismatch { actual: length, expected: request.size });
         }
+
         self.in_progress.remove(&request.file);
         self.complete.insert(request.file.clone());
         Ok(())
@@ -189,7 +194,8 @@ mod tests {
 
     fn data(file_name: &str, block_id: u64, bytes: &'static str) -> (SendData, Bytes) {
         let PartitionId { tid, pid } = PARTITION;
-        let (file_name, block_size) = (file_name.to_owned(), bytes.len() as u32);
+        let file_name = file_name.to_owned();
+        let block_size = bytes.len() as u32;
         let dir_name = String::new();
         (SendData { tid, pid, file_name, block_id, block_size, dir_name }, bytes.into())
     }
@@ -201,7 +207,8 @@ mod tests {
 
     #[test]
     fn file_is_complete_at_the_announced_length() {
-        let (root, files) = (tempfile::tempdir().unwrap(), SnapshotReceiver::default());
+        let root = tempfile::tempdir().unwrap();
+        let files = SnapshotReceiver::default();
         let send = |(request, bytes): (SendData, Bytes)| files.handle_data(&request, &bytes).code;
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_TABLE);
         files.expect_snapshot(PARTITION, root.path()).unwrap();
@@ -224,7 +231,8 @@ mod tests {
 
     #[test]
     fn paths_outside_the_directory_are_rejected() {
-        let (root, files) = (tempfile::tempdir().unwrap(), SnapshotReceiver::default());
+        let root = tempfile::tempdir().unwrap();
+        let files = SnapshotReceiver::default();
         files.expect_snapshot(PARTITION, &root.path().join("7_1")).unwrap();
         for name in ["", "..", "../a", "a/b", "/tmp/a", ".a"] {
             let (request, bytes) = data(name, 0, "");

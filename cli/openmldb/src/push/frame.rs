@@ -41,54 +41,62 @@ pub enum BadFrame {
 }
 
 /// Appends a frame to the send buffer. Any attachment must be at the end of `body`.
-pub fn encode_frame(meta: &RpcMeta, body: &[u8], to: &mut BytesMut) {
+pub fn encode_frame(meta: &RpcMeta, body: &[u8], buffer: &mut BytesMut) {
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let meta = meta.encode_to_vec();
-    to.reserve(HEADER_BYTES + meta.len() + body.len());
-    to.put_slice(MAGIC);
-    to.put_u32(length(meta.len() + body.len()));
-    to.put_u32(length(meta.len()));
-    to.put_slice(&meta);
-    to.put_slice(body);
+
+    buffer.reserve(HEADER_BYTES + meta.len() + body.len());
+    buffer.put_slice(MAGIC);
+    buffer.put_u32(length(meta.len() + body.len()));
+    buffer.put_u32(length(meta.len()));
+    buffer.put_slice(&meta);
+    buffer.put_slice(body);
 }
 
 /// Returns the length of the next frame including its header, or `None` if the header is incomplete.
 ///
 /// # Errors
 /// Fails if the data is not a frame, or the frame is too long.
-pub fn frame_length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
-    if from.iter().zip(MAGIC).any(|(is, expected)| is != expected) {
+pub fn frame_length(buffer: &[u8]) -> Result<Option<usize>, BadFrame> {
+    if buffer.iter().zip(MAGIC).any(|(actual, expected)| actual != expected) {
         return Err(BadFrame::Foreign);
     }
-    let Some([_, _, _, _, all @ .., _, _, _, _]) = from.first_chunk::<HEADER_BYTES>() else {
+    let Some([_, _, _, _, length @ .., _, _, _, _]) = buffer.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
-    let all = u32::from_be_bytes(*all) as usize;
-    if all > MAX_FRAME_BYTES { Err(BadFrame::TooLong(all)) } else { Ok(Some(HEADER_BYTES + all)) }
+    let length = u32::from_be_bytes(*length) as usize;
+    if length > MAX_FRAME_BYTES {
+        Err(BadFrame::TooLong(length))
+    } else {
+        Ok(Some(HEADER_BYTES + length))
+    }
 }
 
 /// Removes the next frame from the receive buffer, or returns `None` if it is incomplete.
 ///
 /// # Errors
 /// Fails if the data is not a valid frame. Nothing after it can be read.
-pub fn decode_frame(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
-    let Some(length) = frame_length(from)? else { return Ok(None) };
-    if from.len() < length {
+pub fn decode_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
+    let Some(length) = frame_length(buffer)? else { return Ok(None) };
+    if buffer.len() < length {
         return Ok(None);
     }
+
     let malformed = |reason: &str| BadFrame::Malformed(reason.to_owned());
-    let mut rest = from.split_to(length).freeze();
+    let mut rest = buffer.split_to(length).freeze();
     rest.advance(HEADER_BYTES - size_of::<u32>());
-    let meta = rest.get_u32() as usize;
-    if meta > rest.len().min(MAX_META_BYTES) {
+    let meta_len = rest.get_u32() as usize;
+    if meta_len > rest.len().min(MAX_META_BYTES) {
         return Err(malformed("its metadata is too long"));
     }
-    let meta = RpcMeta::decode(rest.split_to(meta)).map_err(|e| malformed(&e.to_string()))?;
-    let attachment = usize::try_from(meta.attachment_size).ok();
-    let Some(body) = attachment.and_then(|size| rest.len().checked_sub(size)) else {
+    let meta = RpcMeta::decode(rest.split_to(meta_len)).map_err(|e| malformed(&e.to_string()))?;
+
+    // The body has no length of its own: it ends where the attachment starts.
+    let attachment_len = usize::try_from(meta.attachment_size).ok();
+    let Some(body_len) = attachment_len.and_then(|size| rest.len().checked_sub(size)) else {
         return Err(malformed("its attachment is longer than the frame"));
     };
-    let body = rest.split_to(body);
+    let body = rest.split_to(body_len);
     Ok(Some(Frame { meta, body, attachment: rest }))
 }
 
@@ -108,7 +116,8 @@ mod tests {
             encode_frame(&meta, &body, &mut sent);
         }
         for piece in 1..sent.len() {
-            let (mut arrived, mut decoded) = (BytesMut::new(), Vec::new());
+            let mut arrived = BytesMut::new();
+            let mut decoded = Vec::new();
             for bytes in sent.chunks(piece) {
                 arrived.extend_from_slice(bytes);
                 while let Some(frame) = decode_frame(&mut arrived).unwrap() {

@@ -64,8 +64,8 @@ impl Nameservers {
     pub async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut failures = Vec::new();
         for address in self.addresses.iter().cloned() {
-            let answer = timeout(CALL_TIMEOUT, self.show_tables(&address)).await;
-            failures.push(match answer {
+            let response = timeout(CALL_TIMEOUT, self.show_tables(&address)).await;
+            failures.push(match response {
                 Ok(Ok(ShowTableResponse { code: 0, tables, .. })) => return Ok(tables),
                 Ok(Ok(ShowTableResponse { code: NOT_LEADER, .. })) => {
                     NameserverError::NotLeader { address }
@@ -83,8 +83,8 @@ impl Nameservers {
     async fn show_tables(&self, address: &str) -> Result<ShowTableResponse, Error> {
         let mut channel =
             Channel::open(address, authentication(&self.user, &self.password)).await?;
-        let all = ShowTable { show_all: Some(true), ..ShowTable::default() };
-        channel.call_service(NAMESERVER, SHOW_TABLE, &all, &[]).await
+        let request = ShowTable { show_all: Some(true), ..ShowTable::default() };
+        channel.call_service(NAMESERVER, SHOW_TABLE, &request, &[]).await
     }
 
     /// Returns the local IP address from which a nameserver is reached.
@@ -92,14 +92,14 @@ impl Nameservers {
     /// # Errors
     /// Fails if no nameserver is reachable.
     pub async fn local_ip(&self) -> io::Result<std::net::IpAddr> {
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
+        let mut last_error = io::Error::from(io::ErrorKind::NotFound);
         for address in &self.addresses {
             match timeout(CALL_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream.local_addr()?.ip()),
-                Ok(Err(error)) => last = error,
-                Err(late) => last = late.into(),
+                Ok(Err(error)) => last_error = error,
+                Err(elapsed) => last_error = elapsed.into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }

@@ -174,10 +174,11 @@ impl<S: Sink> Service for Receiver<S> {
         request: Bytes,
         attachment: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
+        // The call joins its queue before the future is polled, which preserves the order of arrival.
         let accepted = match (self.sink.snapshot_fetcher(), method.as_str()) {
             (_, APPEND_ENTRIES) => {
-                let address = PartitionFields::decode(request.clone());
-                address.map_err(|e| Failure::bad_request(&e)).map(|PartitionFields { tid, pid }| {
+                let fields = PartitionFields::decode(request.clone());
+                fields.map_err(|e| Failure::bad_request(&e)).map(|PartitionFields { tid, pid }| {
                     let partition = PartitionId { tid, pid };
                     AcceptedCall::Entries(partition, self.queues.enqueue(partition))
                 })
@@ -185,6 +186,7 @@ impl<S: Sink> Service for Receiver<S> {
             (Some(fetch), SEND_DATA | CHECK_FILE) => Ok(AcceptedCall::File(fetch)),
             _ => Err(Failure::no_method(&method)),
         };
+
         async move {
             let (id, ticket) = match accepted? {
                 AcceptedCall::Entries(id, ticket) => (id, ticket),
@@ -192,7 +194,8 @@ impl<S: Sink> Service for Receiver<S> {
                     return handle_file_call(fetch, &method, request, attachment).await;
                 }
             };
-            let answer = match self.append(id, ticket, request).await? {
+
+            let response = match self.append(id, ticket, request).await? {
                 Ok(last) => AppendEntriesResponse {
                     log_offset: Some(last),
                     code: code::OK,
@@ -207,7 +210,7 @@ impl<S: Sink> Service for Receiver<S> {
                     }
                 }
             };
-            Ok(answer.encode_to_vec())
+            Ok(response.encode_to_vec())
         }
     }
 }
@@ -220,15 +223,16 @@ async fn handle_file_call(
     attachment: Bytes,
 ) -> Result<Vec<u8>, Failure> {
     let is_data = method == SEND_DATA;
-    let done = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         if is_data {
             SendData::decode(request).map(|request| fetch.files.handle_data(&request, &attachment))
         } else {
             CheckFile::decode(request).map(|request| fetch.files.handle_check(&request))
         }
     });
-    match done.await {
-        Ok(Ok(done)) => Ok(done.encode_to_vec()),
+
+    match task.await {
+        Ok(Ok(response)) => Ok(response.encode_to_vec()),
         Ok(Err(error)) => Err(Failure::bad_request(&error)),
         Err(error) => Err(Failure::bad_request(&error)),
     }
@@ -250,12 +254,15 @@ impl<S: Sink> Receiver<S> {
         let Some(last) = self.sink.last_stored(tid, pid).await else {
             return refused(AppendError::NotFollowed);
         };
+
         if count_nested_messages(&request, &[4, 6]).is_none_or(|parts| parts > MAX_NESTED_MESSAGES)
         {
             return Err(Failure::bad_request(&"it has too many entries, or is malformed"));
         }
         let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;
         let term = request.term;
+
+        // A leader that has just added the receiver probes its position. Its term is accepted even if it is lower.
         if request.entries.is_empty() && request.pre_log_index == 0 {
             self.terms.lock().insert(partition, term);
             return Ok(Ok(self.sink.attach(tid, pid, last)));
@@ -263,12 +270,17 @@ impl<S: Sink> Receiver<S> {
         if let Err(later) = self.observe_term(partition, term) {
             return refused(AppendError::StaleTerm { term, later });
         }
-        let (mut entries, mut end) = (request.entries, last);
+
+        // A resent entry shows whether the leader has the stored history.
+        let mut entries = request.entries;
         if let Some(resent) = entries.iter().find(|entry| entry.log_index == last)
             && let Err(error) = self.sink.verify(tid, pid, resent)
         {
             return refused(AppendError::Sink(error));
         }
+
+        // The new entries must continue the stored log without a gap.
+        let mut end = last;
         entries.retain(|entry| entry.log_index > last);
         for entry in &entries {
             if entry.log_index - 1 != end {
@@ -276,6 +288,7 @@ impl<S: Sink> Receiver<S> {
             }
             end = entry.log_index;
         }
+
         if !entries.is_empty()
             && let Err(error) = self.sink.store(tid, pid, term, entries).await
         {
@@ -287,11 +300,11 @@ impl<S: Sink> Receiver<S> {
     /// Records the term. Returns the known term as an error if that is higher.
     fn observe_term(&self, partition: PartitionId, term: u64) -> Result<(), u64> {
         let mut terms = self.terms.lock();
-        let known = terms.entry(partition).or_default();
-        if term < *known {
-            return Err(*known);
+        let highest_term = terms.entry(partition).or_default();
+        if term < *highest_term {
+            return Err(*highest_term);
         }
-        *known = term;
+        *highest_term = term;
         Ok(())
     }
 }
@@ -299,18 +312,18 @@ impl<S: Sink> Receiver<S> {
 /// Counts the messages in field `fields[0]`, and recursively in the remaining fields within them. Returns `None` for
 /// malformed input. Empty messages take far more memory than wire bytes, so they are counted before decoding.
 fn count_nested_messages(mut message: &[u8], fields: &[u32]) -> Option<usize> {
-    let Some((field, within)) = fields.split_first() else { return Some(0) };
-    let mut found = 0;
+    let Some((field, inner_fields)) = fields.split_first() else { return Some(0) };
+    let mut count = 0;
     while !message.is_empty() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
         if tag == *field && wire_type == WireType::LengthDelimited {
             let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
             let (part, rest) = message.split_at_checked(length)?;
-            found += 1 + count_nested_messages(part, within)?;
+            count += 1 + count_nested_messages(part, inner_fields)?;
             message = rest;
         } else {
             skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
         }
     }
-    Some(found)
+    Some(count)
 }

@@ -55,7 +55,7 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Whether a connection with this authentication data may make calls.
-    fn admits(&self, _authentication: Option<&[u8]>) -> bool {
+    fn authenticates(&self, _authentication: Option<&[u8]>) -> bool {
         true
     }
 
@@ -99,9 +99,10 @@ pub async fn serve<S: Service>(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut stop = pin!(stop);
-    let mut open = ConnectionSet::default();
+    let mut connections = ConnectionSet::default();
     let memory = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
-    let ended = loop {
+
+    let result = loop {
         let accepted = tokio::select! {
             () = &mut stop => break Ok(()),
             accepted = listener.accept() => accepted,
@@ -111,9 +112,10 @@ pub async fn serve<S: Service>(
             Ok((stream, _)) => {
                 tokio::select! {
                     () = &mut stop => break Ok(()),
-                    () = open.ensure_capacity() => {}
+                    () = connections.ensure_capacity() => {}
                 }
-                open.add(|state| serve_connection(stream, service.clone(), memory.clone(), state));
+                connections
+                    .add(|state| serve_connection(stream, service.clone(), memory.clone(), state));
             }
             // The socket is not listening.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => break Err(e),
@@ -121,9 +123,10 @@ pub async fn serve<S: Service>(
             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     };
+
     drop(listener);
-    open.shut_down().await;
-    ended
+    connections.shut_down().await;
+    result
 }
 
 /// The open connections.
@@ -161,10 +164,15 @@ impl ConnectionSet {
             if self.tasks.len() < MAX_CONNECTIONS {
                 return;
             }
-            let idlest =
-                self.states.iter().enumerate().min_by_key(|(_, (_, s))| *s.last_frame.lock());
-            if let Some(at) = idlest.map(|(at, _)| at) {
-                let (_, state) = self.states.swap_remove(at);
+
+            // An evicted connection first finishes its calls, so the wait for it is limited.
+            let idlest = self
+                .states
+                .iter()
+                .enumerate()
+                .min_by_key(|(_, (_, state))| *state.last_frame.lock());
+            if let Some(i) = idlest.map(|(i, _)| i) {
+                let (_, state) = self.states.swap_remove(i);
                 state.close.notify_one();
             }
             let _ = timeout(EVICTION_TIMEOUT, self.tasks.join_next()).await;
@@ -172,7 +180,9 @@ impl ConnectionSet {
     }
 
     async fn shut_down(mut self) {
-        self.states.iter().for_each(|(_, state)| state.close.notify_one());
+        for (_, state) in &self.states {
+            state.close.notify_one();
+        }
         while self.tasks.join_next().await.is_some() {}
     }
 }
@@ -189,31 +199,41 @@ async fn serve_connection<S: Service>(
         FrameReader { read, buffer: BytesMut::with_capacity(INITIAL_READ_BYTES), memory };
     let write = Arc::new(tokio::sync::Mutex::new(write));
     let mut calls = JoinSet::new();
+
     let read_loop = async {
-        let mut admitted = false;
+        let mut is_authenticated = false;
         while let Ok((frame, permit)) = incoming.next().await {
             *state.last_frame.lock() = Instant::now();
             let Frame { meta, body, attachment } = frame;
             let Some(request) = meta.request else { return };
-            admitted = admitted || service.admits(meta.authentication_data.as_deref());
-            if !admitted {
+
+            // Only the first request of a connection carries credentials.
+            is_authenticated =
+                is_authenticated || service.authenticates(meta.authentication_data.as_deref());
+            if !is_authenticated {
                 return;
             }
+
+            // Reading pauses while the connection is at its limit of calls.
             while calls.try_join_next().is_some() {}
             if calls.len() >= MAX_CALLS_PER_CONNECTION {
                 calls.join_next().await;
             }
-            let answer = dispatch(&service, request, meta.compress_type, (body, attachment));
-            let (write, state) = (write.clone(), state.clone());
+
+            let result = dispatch(&service, request, meta.compress_type, (body, attachment));
+            let write = write.clone();
+            let state = state.clone();
             calls.spawn(async move {
-                let answer = encode_response(meta.correlation_id, answer.await);
-                if !matches!(timeout(FRAME_TIMEOUT, send(&write, &answer)).await, Ok(Ok(()))) {
+                let response = encode_response(meta.correlation_id, result.await);
+                if !matches!(timeout(FRAME_TIMEOUT, send(&write, &response)).await, Ok(Ok(()))) {
                     state.close.notify_one();
                 }
                 drop(permit);
             });
         }
     };
+
+    // However reading ends, the calls that have started still finish.
     tokio::select! {
         () = read_loop => {}
         () = state.close.notified() => {}
@@ -238,8 +258,8 @@ fn dispatch<S: Service>(
     async move { started?.await }
 }
 
-fn encode_response(correlation_id: i64, answer: Result<Vec<u8>, Failure>) -> BytesMut {
-    let (response, body) = match answer {
+fn encode_response(correlation_id: i64, result: Result<Vec<u8>, Failure>) -> BytesMut {
+    let (response, body) = match result {
         Ok(body) => (Response::default(), body),
         Err(Failure { code, text }) => (Response { error_code: code, error_text: text }, vec![]),
     };
@@ -249,8 +269,8 @@ fn encode_response(correlation_id: i64, answer: Result<Vec<u8>, Failure>) -> Byt
     encoded
 }
 
-async fn send(write: &tokio::sync::Mutex<OwnedWriteHalf>, answer: &[u8]) -> io::Result<()> {
-    write.lock().await.write_all(answer).await
+async fn send(write: &tokio::sync::Mutex<OwnedWriteHalf>, response: &[u8]) -> io::Result<()> {
+    write.lock().await.write_all(response).await
 }
 
 /// Reads the frames of one connection.
@@ -263,11 +283,13 @@ struct FrameReader {
 impl FrameReader {
     /// Returns the next frame, and the memory permit to hold until it is answered. An error closes the connection.
     async fn next(&mut self) -> io::Result<(Frame, OwnedSemaphorePermit)> {
-        let bad = |e| io::Error::new(io::ErrorKind::InvalidData, e);
+        let invalid_data = |e| io::Error::new(io::ErrorKind::InvalidData, e);
+
+        // A connection may idle between frames, so the timeout starts with the first byte.
         self.fill_to(1).await?;
         let length = timeout(FRAME_TIMEOUT, async {
             loop {
-                if let Some(length) = frame::frame_length(&self.buffer).map_err(bad)? {
+                if let Some(length) = frame::frame_length(&self.buffer).map_err(invalid_data)? {
                     self.fill_to(length.min(INITIAL_READ_BYTES)).await?;
                     return Ok::<_, io::Error>(length);
                 }
@@ -275,11 +297,13 @@ impl FrameReader {
             }
         });
         let length = length.await??;
-        let permit = u32::try_from(length + CALL_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+
+        let cost = u32::try_from(length + CALL_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         let permit =
-            self.memory.clone().acquire_many_owned(permit).await.map_err(io::Error::other)?;
+            self.memory.clone().acquire_many_owned(cost).await.map_err(io::Error::other)?;
         timeout(FRAME_TIMEOUT, self.fill_to(length)).await??;
-        let frame = frame::decode_frame(&mut self.buffer).map_err(bad)?;
+        let frame = frame::decode_frame(&mut self.buffer).map_err(invalid_data)?;
+
         // Start a new buffer, so that the frame's allocation is freed together with the frame.
         let leftover =
             std::mem::replace(&mut self.buffer, BytesMut::with_capacity(INITIAL_READ_BYTES));
@@ -289,7 +313,9 @@ impl FrameReader {
 
     /// Reads until the buffer holds at least `length` bytes.
     async fn fill_to(&mut self, length: usize) -> io::Result<()> {
-        while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
+        while let Some(missing) =
+            length.checked_sub(self.buffer.len()).filter(|missing| *missing > 0)
+        {
             self.buffer.reserve(missing);
             if self.read.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

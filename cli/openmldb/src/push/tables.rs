@@ -193,12 +193,13 @@ impl TableInfo {
     pub fn table(&self) -> Table {
         let columns = self.columns.iter().chain(&self.added_columns).map(ColumnInfo::column);
         let versions = self.versions.iter();
-        let versions = versions.filter_map(|v| {
+        let versions = versions.filter_map(|version| {
             Some(SchemaVersion {
-                id: u8::try_from(v.id).ok()?,
-                columns: usize::try_from(v.columns).ok()?,
+                id: u8::try_from(version.id).ok()?,
+                columns: usize::try_from(version.columns).ok()?,
             })
         });
+
         let mut table = Table {
             db: self.db.clone(),
             name: self.name.clone(),
@@ -230,13 +231,15 @@ impl TableInfo {
         if self.storage_mode > 1 {
             return Some("it is kept on disk by RocksDB".into());
         }
-        let other = |column: &&Column| matches!(column.kind, DataType::Other(_));
-        if let Some(column) = table.columns.iter().find(other) {
+
+        let has_unknown_type = |column: &&Column| matches!(column.kind, DataType::Other(_));
+        if let Some(column) = table.columns.iter().find(has_unknown_type) {
             return Some(format!("column `{}` has a type that is not supported", column.name));
         }
         if let Some(index) = self.indexes.iter().find(|index| index.kind != 0) {
             return Some(format!("index `{}` is clustered or secondary", index.name));
         }
+
         match table.indexes.first() {
             None => Some("it has no index".into()),
             Some(first) if first.dropped => Some("its first index is dropped".into()),
@@ -282,6 +285,7 @@ impl IndexInfo {
             Some(5) => TtlKind::AbsOrLat,
             _ => TtlKind::Absolute,
         };
+
         Index {
             name: self.name.clone(),
             columns: self.columns.clone(),

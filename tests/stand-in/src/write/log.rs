@@ -38,25 +38,26 @@ impl LogWriter {
     pub(super) fn append(&mut self, mut rest: &[u8]) -> io::Result<()> {
         let mut is_continuation = false;
         loop {
-            let left = self.form.block_size() - self.block.len();
-            let Some(capacity) = left.checked_sub(self.form.header_size()) else {
+            let remaining = self.form.block_size() - self.block.len();
+            let Some(capacity) = remaining.checked_sub(self.form.header_size()) else {
                 self.end_block()?;
                 continue;
             };
+
             let (data, later) = rest.split_at(capacity.min(rest.len()));
-            self.push_fragment(
-                match (is_continuation, later.is_empty()) {
-                    (false, true) => FULL,
-                    (false, false) => FIRST,
-                    (true, false) => MIDDLE,
-                    (true, true) => LAST,
-                },
-                data,
-            );
+            let kind = match (is_continuation, later.is_empty()) {
+                (false, true) => FULL,
+                (false, false) => FIRST,
+                (true, false) => MIDDLE,
+                (true, true) => LAST,
+            };
+            self.push_fragment(kind, data);
+
             if later.is_empty() {
                 return Ok(());
             }
-            (rest, is_continuation) = (later, true);
+            rest = later;
+            is_continuation = true;
         }
     }
 
@@ -65,6 +66,7 @@ impl LogWriter {
         self.block.extend([0; 4]);
         let len = (data.len() as u32).to_le_bytes();
         self.block.extend(if self.form == BlockFormat::Plain { &len[..2] } else { &len[..] });
+
         let checksum_start = self.block.len();
         self.block.push(kind);
         self.block.extend_from_slice(data);
@@ -85,12 +87,14 @@ impl LogWriter {
                 let compressed = snap::raw::Encoder::new().compress_vec(&self.block);
                 (pack::SNAPPY, compressed.map_err(io::Error::other)?)
             };
+
             let mut header = [0; pack::HEADER_BYTES];
             header[..4].copy_from_slice(&(compressed.len() as u32).to_le_bytes());
             header[4] = kind;
             self.out.write_all(&header)?;
             self.out.write_all(&compressed)?;
         }
+
         self.block.clear();
         self.written = 0;
         Ok(())
@@ -108,6 +112,7 @@ impl LogWriter {
         if self.form.block_size() - self.block.len() < self.form.header_size() {
             self.end_block()?;
         }
+
         self.push_fragment(END, &[]);
         if self.form == BlockFormat::Compressed {
             self.end_block()?;

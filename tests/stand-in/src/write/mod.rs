@@ -77,6 +77,7 @@ impl Writer {
         let dir = root.join(format!("{}_{pid}", table.tid));
         fs::create_dir_all(dir.join("binlog"))?;
         fs::write(dir.join("table_meta.txt"), text::meta(table, pid))?;
+
         let log = LogWriter::new(&binlog_path(&dir, 0), SnapshotCompression::None)?;
         Ok(Self {
             table: table.clone(),
@@ -94,15 +95,18 @@ impl Writer {
     /// # Errors
     /// Fails if the row cannot be compressed or the binlog cannot be written.
     pub fn put(&mut self, time: u64, row: &[Value]) -> io::Result<()> {
-        let live = self.table.indexes.iter().enumerate().filter(|(_, index)| !index.dropped);
-        let dimensions = live.map(|(at, index)| Dimension {
+        let live_indexes =
+            self.table.indexes.iter().enumerate().filter(|(_, index)| !index.dropped);
+        let dimensions = live_indexes.map(|(i, index)| Dimension {
             key: values::key(&self.table.columns, &index.columns, row).into(),
-            index: at as u32,
+            index: i as u32,
         });
+
         let mut value = values::encode(&self.table.columns, row);
         if self.table.compressed {
             value = snap::raw::Encoder::new().compress_vec(&value).map_err(io::Error::other)?;
         }
+
         self.append(Entry {
             value: value.into(),
             time: Some(time),
@@ -149,6 +153,7 @@ impl Writer {
     /// Fails if the binlog or the snapshot cannot be written.
     pub fn snapshot(&mut self, compression: SnapshotCompression) -> io::Result<()> {
         self.log.flush()?;
+
         let name = match compression {
             SnapshotCompression::None => "202601020304.sdb",
             SnapshotCompression::Zlib => "202601020304.sdb.zlib.zlib",
@@ -156,6 +161,8 @@ impl Writer {
         };
         let dir = self.dir.join("snapshot");
         fs::create_dir_all(&dir)?;
+
+        // The rows may come from a previous snapshot of the same name, so the new one is renamed afterwards.
         let mut snapshot = LogWriter::new(&dir.join(format!("{name}.tmp")), compression)?;
         let mut count = 0;
         for record in rows::live_entries(&self.table, &self.dir, self.pid) {
@@ -164,6 +171,7 @@ impl Writer {
         }
         snapshot.close()?;
         fs::rename(dir.join(format!("{name}.tmp")), dir.join(name))?;
+
         let last = self.last_index;
         fs::write(
             dir.join("MANIFEST"),

@@ -14,8 +14,23 @@ pub(super) fn meta(table: &Table, pid: u32) -> String {
     );
     let compressed = if table.compressed { "kSnappy" } else { "kNoCompress" };
     text += &format!("compress_type: {compressed}\n");
-    for (at, column) in table.columns.iter().enumerate() {
-        let field = if at < table.first_columns { "column_desc" } else { "added_column_desc" };
+
+    text += &columns(table);
+    text += &indexes(table);
+    text += &format!("db: {}\n", quoted(&table.db));
+    for SchemaVersion { id, columns: count } in &table.versions {
+        text += &format!("schema_versions {{\n  id: {id}\n  field_count: {count}\n}}\n");
+    }
+
+    text += &partitions(table);
+    text + "storage_mode: kMemory\nbase_table_tid: 0\n"
+}
+
+/// Formats the original and the added columns.
+fn columns(table: &Table) -> String {
+    let mut text = String::new();
+    for (i, column) in table.columns.iter().enumerate() {
+        let field = if i < table.first_columns { "column_desc" } else { "added_column_desc" };
         let kind = match &column.kind {
             DataType::Bool => "kBool",
             DataType::SmallInt => "kSmallInt",
@@ -28,11 +43,19 @@ pub(super) fn meta(table: &Table, pid: u32) -> String {
             DataType::Text => "kString",
             DataType::Other(kind) => kind,
         };
-        let (name, not_null) = (quoted(&column.name), column.not_null);
+
+        let name = quoted(&column.name);
+        let not_null = column.not_null;
         text += &format!(
             "{field} {{\n  name: {name}\n  data_type: {kind}\n  not_null: {not_null}\n}}\n"
         );
     }
+    text
+}
+
+/// Formats the indexes with their TTLs.
+fn indexes(table: &Table) -> String {
+    let mut text = String::new();
     for index in &table.indexes {
         text += &format!("column_key {{\n  index_name: {}\n", quoted(&index.name));
         for column in &index.columns {
@@ -41,33 +64,37 @@ pub(super) fn meta(table: &Table, pid: u32) -> String {
         if let Some(column) = &index.time {
             text += &format!("  ts_name: {}\n", quoted(column));
         }
+
         let kind = match index.ttl.kind {
             TtlKind::Absolute => "kAbsoluteTime",
             TtlKind::Latest => "kLatestTime",
             TtlKind::AbsAndLat => "kAbsAndLat",
             TtlKind::AbsOrLat => "kAbsOrLat",
         };
-        let (minutes, rows) = (index.ttl.minutes, index.ttl.rows);
+        let minutes = index.ttl.minutes;
+        let rows = index.ttl.rows;
         text += &format!("  flag: {}\n", u32::from(index.dropped));
         text += &format!(
             "  ttl {{\n    ttl_type: {kind}\n    abs_ttl: {minutes}\n    lat_ttl: {rows}\n  }}\n}}\n"
         );
     }
-    text += &format!("db: {}\n", quoted(&table.db));
-    for SchemaVersion { id, columns: count } in &table.versions {
-        text += &format!("schema_versions {{\n  id: {id}\n  field_count: {count}\n}}\n");
-    }
+    text
+}
+
+/// Formats the partitions, each of which is led by its first replica.
+fn partitions(table: &Table) -> String {
+    let mut text = String::new();
     for pid in 0..table.partitions {
         text += &format!("table_partition {{\n  pid: {pid}\n");
-        for at in 0..table.replicas {
+        for i in 0..table.replicas {
             text += &format!(
-                "  partition_meta {{\n    endpoint: \"tablet{at}:10921\"\n    is_leader: {}\n  }}\n",
-                at == 0
+                "  partition_meta {{\n    endpoint: \"tablet{i}:10921\"\n    is_leader: {}\n  }}\n",
+                i == 0
             );
         }
         text += "}\n";
     }
-    text + "storage_mode: kMemory\nbase_table_tid: 0\n"
+    text
 }
 
 fn quoted(text: &str) -> String {

@@ -6,22 +6,23 @@ use stela_openmldb::survey::{Column, DataType};
 /// Returns the key of a row in the index over the columns `names`.
 pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8> {
     let mut key = Vec::new();
-    for (at, name) in names.iter().enumerate() {
-        if at > 0 {
+    for (i, name) in names.iter().enumerate() {
+        if i > 0 {
             key.push(b'|');
         }
+
         let column = columns.iter().position(|column| column.name == *name);
         match column.and_then(|column| row.get(column)).unwrap_or(&Value::Null) {
             Value::Null => key.extend(b"!N@U#L$L%"),
             Value::Text(text) if text.is_empty() => key.extend(b"!@#$%"),
             Value::Text(text) => key.extend_from_slice(text),
-            Value::Bool(v) => key.extend(v.to_string().bytes()),
-            Value::SmallInt(v) => key.extend(v.to_string().bytes()),
-            Value::Int(v) => key.extend(v.to_string().bytes()),
-            Value::BigInt(v) | Value::Timestamp(v) => key.extend(v.to_string().bytes()),
-            Value::Date(v) => key.extend(encode_date(*v).to_string().bytes()),
-            Value::Float(v) => key.extend(v.to_string().bytes()),
-            Value::Double(v) => key.extend(v.to_string().bytes()),
+            Value::Bool(value) => key.extend(value.to_string().bytes()),
+            Value::SmallInt(value) => key.extend(value.to_string().bytes()),
+            Value::Int(value) => key.extend(value.to_string().bytes()),
+            Value::BigInt(value) | Value::Timestamp(value) => key.extend(value.to_string().bytes()),
+            Value::Date(value) => key.extend(encode_date(*value).to_string().bytes()),
+            Value::Float(value) => key.extend(value.to_string().bytes()),
+            Value::Double(value) => key.extend(value.to_string().bytes()),
         }
     }
     key
@@ -29,13 +30,15 @@ pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8
 
 /// Encodes a row with the first schema version.
 pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
+    // The header holds two versions and the size, which is filled in last. The bitmap of nulls follows it.
     let mut row = vec![1, 1, 0, 0, 0, 0];
     let nulls = row.len();
     row.resize(nulls + values.len().div_ceil(8), 0xff);
+
     let mut strings = Vec::new();
-    for (at, (column, value)) in columns.iter().zip(values).enumerate() {
+    for (i, (column, value)) in columns.iter().zip(values).enumerate() {
         if *value != Value::Null {
-            row[nulls + at / 8] &= !(1 << (at % 8));
+            row[nulls + i / 8] &= !(1 << (i % 8));
         }
         match value {
             Value::Null => match column.kind {
@@ -46,29 +49,37 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
                 DataType::Text | DataType::Other(_) => strings.push(&[][..]),
             },
             Value::Text(text) => strings.push(text),
-            Value::Bool(v) => row.push((*v).into()),
-            Value::SmallInt(v) => row.extend(v.to_le_bytes()),
-            Value::Int(v) => row.extend(v.to_le_bytes()),
-            Value::BigInt(v) | Value::Timestamp(v) => row.extend(v.to_le_bytes()),
-            Value::Float(v) => row.extend(v.to_le_bytes()),
-            Value::Double(v) => row.extend(v.to_le_bytes()),
-            Value::Date(v) => row.extend(encode_date(*v).to_le_bytes()),
+            Value::Bool(value) => row.push((*value).into()),
+            Value::SmallInt(value) => row.extend(value.to_le_bytes()),
+            Value::Int(value) => row.extend(value.to_le_bytes()),
+            Value::BigInt(value) | Value::Timestamp(value) => row.extend(value.to_le_bytes()),
+            Value::Float(value) => row.extend(value.to_le_bytes()),
+            Value::Double(value) => row.extend(value.to_le_bytes()),
+            Value::Date(value) => row.extend(encode_date(*value).to_le_bytes()),
         }
     }
+
+    // The width of a string offset depends on the size of the row, which includes the offsets.
     let length: usize = strings.iter().map(|text| text.len()).sum();
     let size = |width: usize| row.len() + strings.len() * width + length;
-    let bytes = (1..4).find(|&bytes| offset_width(size(bytes)) == bytes).unwrap_or(4);
-    let (mut start, size) = (row.len() + strings.len() * bytes, size(bytes) as u32);
+    let width = (1..4).find(|&width| offset_width(size(width)) == width).unwrap_or(4);
+    let size = size(width) as u32;
+
+    // Only three-byte offsets are big-endian.
+    let mut start = row.len() + strings.len() * width;
     for text in &strings {
         let offset = (start as u32).to_le_bytes();
-        if bytes == 3 {
+        if width == 3 {
             row.extend(offset[..3].iter().rev());
         } else {
-            row.extend(&offset[..bytes]);
+            row.extend(&offset[..width]);
         }
         start += text.len();
     }
-    strings.iter().for_each(|text| row.extend_from_slice(text));
+    for text in &strings {
+        row.extend_from_slice(text);
+    }
+
     row[2..6].copy_from_slice(&size.to_le_bytes());
     row
 }
@@ -76,12 +87,16 @@ pub(super) fn encode(columns: &[Column], values: &[Value]) -> Vec<u8> {
 /// Converts days since the Unix epoch to OpenMLDB's date encoding, using Howard Hinnant's `civil_from_days`.
 fn encode_date(days: i32) -> u32 {
     let days = days + 719_468;
-    let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let era = days.div_euclid(146_097);
+    let day_of_era = days.rem_euclid(146_097);
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let (year, month) = (year_of_era + era * 400 + i32::from(month >= 10), (month + 2) % 12);
+
+    // The algorithm's years start in March, and OpenMLDB counts months from 0.
+    let year = year_of_era + era * 400 + i32::from(month >= 10);
+    let month = (month + 2) % 12;
     ((year - 1900) << 16 | month << 8 | day).cast_unsigned()
 }
