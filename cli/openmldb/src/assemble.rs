@@ -24,19 +24,21 @@ pub(crate) struct FoundReplica {
 /// Separates tables that have the same id because they come from different clusters. Names that differ in a single
 /// letter are treated as corruption, not as different tables.
 pub(crate) fn group_by_table(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
-    replicas.sort_by_key(|copy| copy.meta.is_none());
+    // Replicas without a definition come last, and join the first table.
+    replicas.sort_by_key(|replica| replica.meta.is_none());
+
     let mut tables: Vec<Vec<FoundReplica>> = Vec::new();
-    for copy in replicas {
-        let alike = |one: &TableMeta, other: &TableMeta| {
-            is_near_match(&one.db, &other.db) && is_near_match(&one.name, &other.name)
+    for replica in replicas {
+        let is_same_table = |a: &TableMeta, b: &TableMeta| {
+            is_near_match(&a.db, &b.db) && is_near_match(&a.name, &b.name)
         };
-        let table = tables.iter_mut().find(|table| match (&table[0].meta, &copy.meta) {
-            (Some(one), Some(other)) => alike(one, other),
+        let table = tables.iter_mut().find(|table| match (&table[0].meta, &replica.meta) {
+            (Some(a), Some(b)) => is_same_table(a, b),
             _ => true,
         });
         match table {
-            Some(table) => table.push(copy),
-            None => tables.push(vec![copy]),
+            Some(table) => table.push(replica),
+            None => tables.push(vec![replica]),
         }
     }
     tables
@@ -45,52 +47,29 @@ pub(crate) fn group_by_table(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundRe
 /// Assembles a table from its replicas. Returns `None` if no replica has a readable definition.
 pub(crate) fn assemble_table(
     tid: u32,
-    copies: &[FoundReplica],
+    replicas: &[FoundReplica],
     skipped: &mut Vec<Skipped>,
 ) -> Option<Table> {
     let mut parts = BTreeMap::new();
-    for FoundReplica { path, pid, .. } in copies {
+    for FoundReplica { path, pid, .. } in replicas {
         parts.entry(*pid).or_insert_with(Vec::new).push(summarize_replica(path, *pid));
     }
     let mut parts: BTreeMap<u32, FoundPartition> =
-        parts.into_iter().map(|(pid, copies)| (pid, assemble_partition(pid, copies))).collect();
-    let candidates = definitions(copies, &parts);
+        parts.into_iter().map(|(pid, replicas)| (pid, assemble_partition(pid, replicas))).collect();
+
     // Prefer a definition without signs of corruption, then the newest, then the most common.
-    let &SharedDefinition { path, meta, .. } =
-        candidates.iter().rev().max_by_key(|candidates| {
-            let SharedDefinition { meta, count, is_up_to_date: is_furthest, .. } = *candidates;
-            let size = (meta.columns.len(), meta.indexes.len());
-            (meta.corruption_signs.is_empty(), meta.unsupported.is_none(), is_furthest, size, count)
-        })?;
-    let mut differences = Vec::new();
-    for SharedDefinition { path: other, meta: found, count, is_up_to_date: is_furthest } in
-        candidates
-    {
-        let other = other.join("table_meta.txt");
-        let mut file = other.display().to_string();
-        if count > 1 {
-            file += &format!(" and {} others", count - 1);
-        }
-        differences.extend(found.corruption_signs.iter().map(|doubt| format!("{file}: {doubt}")));
-        let Some(what) = difference(found, meta) else { continue };
-        let what = format!("{what} than in {}", path.join("table_meta.txt").display());
-        if !is_furthest && is_earlier(found, meta) {
-            skipped
-                .push(Skipped { path: other, reason: format!("the replica lags, and has {what}") });
-        } else {
-            differences.push(format!("{file}: {what}"));
-        }
-    }
-    for FoundReplica { path, pid, meta } in copies {
-        if meta.as_ref().is_some_and(|meta| (meta.tid, meta.pid) != (tid, *pid)) {
-            let file = path.join("table_meta.txt");
-            differences.push(format!(
-                "{}: other numbers than in the name of its directory",
-                file.display()
-            ));
-        }
-    }
-    let count = copies.iter().map(|copy| copy.pid.saturating_add(1)).max().unwrap_or(0);
+    let candidates = definitions(replicas, &parts);
+    let chosen = *candidates.iter().rev().max_by_key(|candidate| {
+        let SharedDefinition { meta, count, is_up_to_date, .. } = **candidate;
+        let size = (meta.columns.len(), meta.indexes.len());
+        (meta.corruption_signs.is_empty(), meta.unsupported.is_none(), is_up_to_date, size, count)
+    })?;
+    let meta = chosen.meta;
+
+    // The definitions have no checksums, so they are checked against each other and against the directories.
+    let mut differences = compare_definitions(&candidates, chosen, skipped);
+    differences.extend(id_mismatches(tid, replicas));
+    let count = replicas.iter().map(|replica| replica.pid.saturating_add(1)).max().unwrap_or(0);
     if meta.partitions == 0 {
         differences.push("table_meta.txt lacks the number of partitions".into());
     } else if count > meta.partitions {
@@ -100,9 +79,12 @@ pub(crate) fn assemble_table(
             meta.partitions
         ));
     }
+
+    // Partitions without any replica are listed too, so that their loss is reported.
     for pid in 0..meta.partitions {
         parts.entry(pid).or_insert_with(|| assemble_partition(pid, Vec::new()));
     }
+
     Some(Table {
         db: meta.db.clone(),
         name: meta.name.clone(),
@@ -121,6 +103,48 @@ pub(crate) fn assemble_table(
     })
 }
 
+/// Describes the corruption in the candidates, and how they differ from the chosen definition. A definition that has
+/// only missed a schema change is added to `skipped` instead.
+fn compare_definitions(
+    candidates: &[SharedDefinition<'_>],
+    chosen: SharedDefinition<'_>,
+    skipped: &mut Vec<Skipped>,
+) -> Vec<String> {
+    let mut differences = Vec::new();
+    for &SharedDefinition { path, meta, count, is_up_to_date } in candidates {
+        let path = path.join("table_meta.txt");
+        let mut file = path.display().to_string();
+        if count > 1 {
+            file += &format!(" and {} others", count - 1);
+        }
+        differences.extend(meta.corruption_signs.iter().map(|sign| format!("{file}: {sign}")));
+
+        let Some(detail) = difference(meta, chosen.meta) else { continue };
+        let detail = format!("{detail} than in {}", chosen.path.join("table_meta.txt").display());
+        if !is_up_to_date && is_earlier(meta, chosen.meta) {
+            skipped.push(Skipped { path, reason: format!("the replica lags, and has {detail}") });
+        } else {
+            differences.push(format!("{file}: {detail}"));
+        }
+    }
+    differences
+}
+
+/// Describes the definitions whose table or partition id contradicts the name of their directory.
+fn id_mismatches(tid: u32, replicas: &[FoundReplica]) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    for FoundReplica { path, pid, meta } in replicas {
+        if meta.as_ref().is_some_and(|meta| (meta.tid, meta.pid) != (tid, *pid)) {
+            let file = path.join("table_meta.txt");
+            mismatches.push(format!(
+                "{}: other numbers than in the name of its directory",
+                file.display()
+            ));
+        }
+    }
+    mismatches
+}
+
 /// A table definition that one or more replicas share.
 #[derive(Clone, Copy)]
 struct SharedDefinition<'a> {
@@ -132,72 +156,80 @@ struct SharedDefinition<'a> {
     is_up_to_date: bool,
 }
 
+/// Groups the replicas by their definition.
 fn definitions<'a>(
-    copies: &'a [FoundReplica],
+    replicas: &'a [FoundReplica],
     parts: &BTreeMap<u32, FoundPartition>,
 ) -> Vec<SharedDefinition<'a>> {
     let mut shared: Vec<SharedDefinition<'a>> = Vec::new();
-    for FoundReplica { path, pid, meta } in copies {
-        let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
-        let end = part.latest.map(|at| (part.replicas[at].term, part.replicas[at].last));
-        let is_furthest = part
+    for FoundReplica { path, pid, meta } in replicas {
+        let Some(meta) = meta else { continue };
+        let Some(part) = parts.get(pid) else { continue };
+
+        let end = part.latest.map(|i| (part.replicas[i].term, part.replicas[i].last));
+        let is_up_to_date = part
             .replicas
             .iter()
-            .any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
-        let same = |m: &TableMeta| {
-            m.corruption_signs == meta.corruption_signs && difference(m, meta).is_none()
+            .any(|replica| replica.dir == *path && Some((replica.term, replica.last)) == end);
+
+        let is_same = |other: &TableMeta| {
+            other.corruption_signs == meta.corruption_signs && difference(other, meta).is_none()
         };
-        match shared.iter_mut().find(|other| same(other.meta)) {
+        match shared.iter_mut().find(|other| is_same(other.meta)) {
             Some(other) => {
                 other.count += 1;
-                other.is_up_to_date |= is_furthest;
+                other.is_up_to_date |= is_up_to_date;
             }
-            None => {
-                shared.push(SharedDefinition { path, meta, count: 1, is_up_to_date: is_furthest })
-            }
+            None => shared.push(SharedDefinition { path, meta, count: 1, is_up_to_date }),
         }
     }
     shared
 }
 
-/// Whether `one` can have evolved into `later` by adding columns, adding or dropping indexes, or changing TTLs.
-fn is_earlier(one: &TableMeta, later: &TableMeta) -> bool {
-    let keeps_indexes = one.indexes.len() <= later.indexes.len()
-        && one.indexes.iter().zip(&later.indexes).all(|(one, later)| {
-            (&one.name, &one.columns, &one.time) == (&later.name, &later.columns, &later.time)
+/// Whether `earlier` can have evolved into `later` by adding columns, adding or dropping indexes, or changing TTLs.
+fn is_earlier(earlier: &TableMeta, later: &TableMeta) -> bool {
+    let keeps_indexes = earlier.indexes.len() <= later.indexes.len()
+        && earlier.indexes.iter().zip(&later.indexes).all(|(earlier, later)| {
+            (&earlier.name, &earlier.columns, &earlier.time)
+                == (&later.name, &later.columns, &later.time)
         });
+
+    // Apart from what a schema change can alter, the definitions must be equal.
     let changed = TableMeta {
         columns: later.columns.clone(),
         versions: later.versions.clone(),
         indexes: later.indexes.clone(),
-        ..one.clone()
+        ..earlier.clone()
     };
+
     keeps_indexes
-        && later.columns.starts_with(&one.columns)
-        && later.versions.starts_with(&one.versions)
+        && later.columns.starts_with(&earlier.columns)
+        && later.versions.starts_with(&earlier.versions)
         && difference(&changed, later).is_none()
 }
 
 /// Describes the first difference between two definitions, if any.
-fn difference(one: &TableMeta, other: &TableMeta) -> Option<String> {
-    let what = if (&one.db, &one.name) != (&other.db, &other.name) {
-        format!("another name, `{}.{}`,", one.db, one.name)
-    } else if let Some((column, _)) = one.columns.iter().zip(&other.columns).find(|(a, b)| a != b) {
+fn difference(meta: &TableMeta, other: &TableMeta) -> Option<String> {
+    let description = if (&meta.db, &meta.name) != (&other.db, &other.name) {
+        format!("another name, `{}.{}`,", meta.db, meta.name)
+    } else if let Some((column, _)) = meta.columns.iter().zip(&other.columns).find(|(a, b)| a != b)
+    {
         format!("another definition of column `{}`", column.name)
-    } else if one.columns.len() != other.columns.len() || one.first_columns != other.first_columns {
+    } else if meta.columns.len() != other.columns.len() || meta.first_columns != other.first_columns
+    {
         "another number of columns".into()
-    } else if let Some((index, _)) = one.indexes.iter().zip(&other.indexes).find(|(a, b)| a != b) {
+    } else if let Some((index, _)) = meta.indexes.iter().zip(&other.indexes).find(|(a, b)| a != b) {
         format!("another definition of index `{}`", index.name)
-    } else if one.indexes.len() != other.indexes.len() {
+    } else if meta.indexes.len() != other.indexes.len() {
         "another number of indexes".into()
-    } else if one.versions != other.versions {
+    } else if meta.versions != other.versions {
         "other versions of the columns".into()
-    } else if (one.partitions, one.replicas) != (other.partitions, other.replicas) {
+    } else if (meta.partitions, meta.replicas) != (other.partitions, other.replicas) {
         "another number of partitions or replicas".into()
-    } else if one.compressed != other.compressed || one.unsupported != other.unsupported {
+    } else if meta.compressed != other.compressed || meta.unsupported != other.unsupported {
         "another way to store rows".into()
     } else {
         return None;
     };
-    Some(what)
+    Some(description)
 }

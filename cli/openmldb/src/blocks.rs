@@ -67,8 +67,8 @@ enum ChunkError {
     #[error("{error} at byte {offset}")]
     Unreadable { error: io::Error, offset: u64 },
     /// The chunk cannot be decompressed. Reading continues with the next one.
-    #[error("{what} at byte {offset}")]
-    Corrupt { what: &'static str, offset: u64 },
+    #[error("{reason} at byte {offset}")]
+    Corrupt { reason: &'static str, offset: u64 },
 }
 
 #[derive(Debug, PartialEq)]
@@ -96,7 +96,7 @@ pub(crate) struct RecordReader<R = File> {
     form: BlockFormat,
     /// The buffered blocks. Only the last block of a file may be incomplete.
     chunk: Bytes,
-    at: usize,
+    position: usize,
     /// The file offset of the chunk.
     chunk_offset: u64,
     next_chunk_offset: u64,
@@ -122,6 +122,7 @@ impl RecordReader {
         let from =
             if form == BlockFormat::Plain { from - from % PLAIN_BLOCK_BYTES as u64 } else { from };
         file.seek(SeekFrom::Start(from))?;
+
         Ok(Self {
             chunk_offset: from,
             next_chunk_offset: from,
@@ -131,14 +132,14 @@ impl RecordReader {
 }
 
 impl<R: Read> RecordReader<R> {
-    pub(crate) fn new(source: R, form: BlockFormat, left: u64) -> Self {
+    pub(crate) fn new(source: R, form: BlockFormat, len: u64) -> Self {
         let chunk = Bytes::new();
         Self {
             source,
-            remaining: left,
+            remaining: len,
             form,
             chunk,
-            at: 0,
+            position: 0,
             chunk_offset: 0,
             next_chunk_offset: 0,
             partial_record: None,
@@ -156,15 +157,18 @@ impl<R: Read> RecordReader<R> {
         if self.form == BlockFormat::Compressed {
             return self.remaining > 0;
         }
+
         // The marker may overwrite the start of a torn record, whose leftover data can end anywhere.
         let block_end = self.block_end().min(self.chunk.len());
-        if self.has_record_start_in(self.at..block_end) {
+        if self.has_record_start_in(self.position..block_end) {
             return true;
         }
-        self.at = block_end;
-        while self.at < self.chunk.len() || self.fill().unwrap_or(false) {
+
+        // In later blocks, the fragments are aligned again.
+        self.position = block_end;
+        while self.position < self.chunk.len() || self.fill().unwrap_or(false) {
             let block_end = self.block_end();
-            self.at = match self.parse_fragment(self.at, block_end) {
+            self.position = match self.parse_fragment(self.position, block_end) {
                 Fragment::Good { kind: FULL | FIRST, .. } => return true,
                 Fragment::Good { end, .. } if block_end - end >= self.form.header_size() => end,
                 _ => block_end,
@@ -173,23 +177,26 @@ impl<R: Read> RecordReader<R> {
         false
     }
 
-    fn corruption(&mut self, what: &str) -> RecordOrCorruption {
+    fn corruption(&mut self, reason: &str) -> RecordOrCorruption {
         self.partial_record = None;
-        let offset_in_chunk = if self.form == BlockFormat::Plain { self.at as u64 } else { 0 };
+        let offset_in_chunk =
+            if self.form == BlockFormat::Plain { self.position as u64 } else { 0 };
         RecordOrCorruption::Corruption(format!(
-            "{what} at byte {}",
+            "{reason} at byte {}",
             self.chunk_offset + offset_in_chunk
         ))
     }
 
     /// Returns the end offset of the current block, even if the data ends earlier.
     fn block_end(&self) -> usize {
-        self.at - self.at % self.form.block_size() + self.form.block_size()
+        self.position - self.position % self.form.block_size() + self.form.block_size()
     }
 
-    fn parse_fragment(&self, at: usize, block_end: usize) -> Fragment {
+    /// Checks the length and the checksum of the fragment at `position` in the chunk.
+    fn parse_fragment(&self, position: usize, block_end: usize) -> Fragment {
         let header = self.form.header_size();
-        let Some(head) = self.chunk.get(at..at + header) else { return Fragment::Torn };
+        let Some(head) = self.chunk.get(position..position + header) else { return Fragment::Torn };
+
         let crc = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
         let len = match self.form {
             BlockFormat::Plain => u16::from_le_bytes([head[4], head[5]]).into(),
@@ -197,14 +204,20 @@ impl<R: Read> RecordReader<R> {
                 u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize
             }
         };
-        if len > block_end - at - header {
+
+        if len > block_end - position - header {
             return Fragment::Bad("a length that is not valid");
         }
-        let end = at + header + len;
+        let end = position + header + len;
+
         // The type byte directly precedes the data, and the checksum covers both.
-        let Some(summed) = self.chunk.get(at + header - 1..end) else { return Fragment::Torn };
-        if masked(crc32c::crc32c(summed)) == crc {
-            Fragment::Good { kind: summed[0], end }
+        let Some(checksummed) = self.chunk.get(position + header - 1..end) else {
+            return Fragment::Torn;
+        };
+
+        // A header of zeros is reported separately from other mismatches.
+        if masked(crc32c::crc32c(checksummed)) == crc {
+            Fragment::Good { kind: checksummed[0], end }
         } else if head.iter().all(|&b| b == 0) {
             Fragment::Bad("zeros")
         } else {
@@ -212,11 +225,13 @@ impl<R: Read> RecordReader<R> {
         }
     }
 
+    /// Adds a valid fragment to the current record. Returns the record once it is complete.
     fn assemble(&mut self, kind: u8, begin: usize, end: usize) -> Option<RecordOrCorruption> {
         let data = &self.chunk[begin..end];
         match kind {
             FULL | FIRST if self.partial_record.take().is_some_and(|before| !before.is_empty()) => {
-                self.at = begin - self.form.header_size();
+                // Rewind, so that the new record is read again after the report.
+                self.position = begin - self.form.header_size();
                 Some(self.corruption("a record without an end before the one"))
             }
             FULL => Some(RecordOrCorruption::Record(self.chunk.slice(begin..end))),
@@ -248,9 +263,9 @@ impl<R: Read> RecordReader<R> {
                 None
             }
             _ => {
-                let damage = self.corruption("an unknown type of record");
-                self.at = self.block_end();
-                Some(damage)
+                let corruption = self.corruption("an unknown type of record");
+                self.position = self.block_end();
+                Some(corruption)
             }
         }
     }
@@ -258,50 +273,60 @@ impl<R: Read> RecordReader<R> {
     /// Whether the last fragment, which appears to extend past the end of the file, has a corrupt length instead. That
     /// is the case if its checksum matches the remaining data, or if other records follow.
     fn has_corrupt_length(&self) -> bool {
-        let rest = &self.chunk[self.at..];
+        let rest = &self.chunk[self.position..];
         let header = self.form.header_size();
         rest.len() >= header
             && (masked(crc32c::crc32c(&rest[header - 1..])).to_le_bytes() == rest[..4]
-                || self.has_record_start_in(self.at + 1..self.chunk.len()))
+                || self.has_record_start_in(self.position + 1..self.chunk.len()))
     }
 
     /// Whether a valid record starts anywhere in `range` of a block.
     fn has_record_start_in(&self, range: std::ops::Range<usize>) -> bool {
         let header = self.form.header_size();
-        range.clone().any(|at| {
-            let kind = self.chunk.get(at + header - 1);
+        range.clone().any(|start| {
+            let kind = self.chunk.get(start + header - 1);
             matches!(kind, Some(&(FULL | FIRST)))
-                && matches!(self.parse_fragment(at, range.end), Fragment::Good { end, .. } if end > at + header)
+                && matches!(self.parse_fragment(start, range.end), Fragment::Good { end, .. } if end > start + header)
         })
     }
 
     /// Reads the next chunk. Returns `false` at the end of the file.
     fn fill(&mut self) -> Result<bool, ChunkError> {
-        (self.chunk_offset, self.at) = (self.next_chunk_offset, 0);
+        self.chunk_offset = self.next_chunk_offset;
+        self.position = 0;
         self.chunk = Bytes::new();
+
         let read = match self.form {
             BlockFormat::Plain => {
-                let want = self.remaining.min(CHUNK_BYTES as u64);
-                let mut chunk = Vec::with_capacity(want as usize);
-                (&mut self.source).take(want).read_to_end(&mut chunk).map(|_| {
+                let limit = self.remaining.min(CHUNK_BYTES as u64);
+                let mut chunk = Vec::with_capacity(limit as usize);
+                (&mut self.source).take(limit).read_to_end(&mut chunk).map(|_| {
                     let len = chunk.len() as u64;
                     (Ok(chunk), len)
                 })
             }
             BlockFormat::Compressed => pack::read_pack(&mut self.source, self.remaining),
         };
+
         // After a read error, the rest of the file is abandoned, because the start of the next block is unknown.
-        let (unpacked, len) =
-            read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|error| {
+        let (unpacked, len) = match read {
+            Ok(chunk_and_len) => chunk_and_len,
+            Err(error) => {
+                self.ending = Some(Ending::Open);
                 self.partial_record = None;
-                ChunkError::Unreadable { error, offset: self.chunk_offset }
-            })?;
+                return Err(ChunkError::Unreadable { error, offset: self.chunk_offset });
+            }
+        };
         self.remaining -= len;
         self.next_chunk_offset += len;
-        self.chunk = unpacked
-            .inspect_err(|_| self.partial_record = None)
-            .map_err(|what| ChunkError::Corrupt { what, offset: self.chunk_offset })?
-            .into();
+
+        match unpacked {
+            Ok(chunk) => self.chunk = chunk.into(),
+            Err(reason) => {
+                self.partial_record = None;
+                return Err(ChunkError::Corrupt { reason, offset: self.chunk_offset });
+            }
+        }
         Ok(len > 0)
     }
 }
@@ -311,7 +336,7 @@ impl<R: Read> Iterator for RecordReader<R> {
 
     fn next(&mut self) -> Option<RecordOrCorruption> {
         while self.ending.is_none() {
-            if self.at >= self.chunk.len() {
+            if self.position >= self.chunk.len() {
                 match self.fill() {
                     Ok(true) => {}
                     Ok(false) if self.partial_record.is_some() => self.ending = Some(Ending::Torn),
@@ -320,30 +345,34 @@ impl<R: Read> Iterator for RecordReader<R> {
                 }
                 continue;
             }
+
+            // The end of a block is padding if no header fits into it.
             let block_end = self.block_end();
-            if block_end - self.at < self.form.header_size() {
-                self.at = block_end;
+            if block_end - self.position < self.form.header_size() {
+                self.position = block_end;
                 continue;
             }
-            let begin = self.at + self.form.header_size();
-            match self.parse_fragment(self.at, block_end) {
+
+            let begin = self.position + self.form.header_size();
+            match self.parse_fragment(self.position, block_end) {
                 Fragment::Good { kind, end } => {
-                    self.at = end;
-                    if let Some(found) = self.assemble(kind, begin, end) {
-                        return Some(found);
+                    self.position = end;
+                    if let Some(item) = self.assemble(kind, begin, end) {
+                        return Some(item);
                     }
                 }
-                Fragment::Bad(what) => {
-                    let damage = self.corruption(what);
-                    self.at = block_end;
-                    return Some(damage);
+                Fragment::Bad(reason) => {
+                    let corruption = self.corruption(reason);
+                    self.position = block_end;
+                    return Some(corruption);
                 }
                 Fragment::Torn => {
                     let is_corrupt = self.has_corrupt_length();
-                    let damage = self.corruption("an invalid length");
-                    (self.at, self.ending) = (self.chunk.len(), Some(Ending::Torn));
+                    let corruption = self.corruption("an invalid length");
+                    self.position = self.chunk.len();
+                    self.ending = Some(Ending::Torn);
                     if is_corrupt {
-                        return Some(damage);
+                        return Some(corruption);
                     }
                 }
             }

@@ -36,8 +36,8 @@ pub struct DeleteRange {
 
 /// Decodes the log entries of one table.
 pub struct ChangeDecoder {
-    shape: RowDecoder,
-    plain: bool,
+    decoder: RowDecoder,
+    is_schemaless: bool,
     /// The time column of the first index.
     time: Option<String>,
 }
@@ -47,7 +47,7 @@ impl ChangeDecoder {
     #[must_use]
     pub fn new(table: &Table) -> Self {
         let time = table.indexes.first().and_then(|index| index.time.clone());
-        Self { shape: RowDecoder::new(table), plain: table.columns.is_empty(), time }
+        Self { decoder: RowDecoder::new(table), is_schemaless: table.columns.is_empty(), time }
     }
 
     /// Returns the change that `entry` makes.
@@ -58,16 +58,21 @@ impl ChangeDecoder {
     pub fn decode_entry(&self, entry: &Entry) -> Result<Change, RowError> {
         let bytes = Bytes::from(entry.encode_to_vec());
         let Some(record) = Record::parse(&bytes) else { return Err(RowError::Bytes) };
-        let key = self.shape.key(&record);
+        let key = self.decoder.key(&record);
+
         if !record.delete {
-            let row = key.map(|_| self.shape.row(&bytes, &record));
+            let row = key.map(|_| self.decoder.row(&bytes, &record));
             return Ok(row.transpose()?.map_or(Change::Nothing, Change::Put));
         }
-        let all =
-            !record.keyed && !self.plain && entry.time_column.as_deref() == self.time.as_deref();
-        if key.is_none() && !all {
+
+        // A delete without a key affects the first index only if it names that index's time column.
+        let covers_all_keys = !record.keyed
+            && !self.is_schemaless
+            && entry.time_column.as_deref() == self.time.as_deref();
+        if key.is_none() && !covers_all_keys {
             return Ok(Change::Nothing);
         }
+
         let key = key.map(|key| bytes.slice_ref(key));
         Ok(Change::Delete(DeleteRange { key, newest: entry.time, oldest: entry.after }))
     }

@@ -70,6 +70,8 @@ impl DeleteSet {
         if from <= until {
             self.spans.push(DeletedSpan { key, from, until, log_index });
         }
+
+        // Merging only once the set has doubled amortizes the cost of sorting.
         if self.spans.len() >= (2 * self.merged).max(1 << 16).min(self.capacity) {
             self.merge();
         }
@@ -83,13 +85,15 @@ impl DeleteSet {
     /// Merges and indexes the deletes for [`is_deleted`](Self::is_deleted).
     pub(crate) fn finish(&mut self) {
         self.merge();
+
+        // The prefix sums of the bucket sizes are the starts of the buckets.
         let bits = self.spans.len().checked_ilog2().unwrap_or(0);
         self.bucket_starts = vec![0; (1 << bits) + 1];
-        for step in &self.spans {
-            self.bucket_starts[bucket(step.key, bits) + 1] += 1;
+        for span in &self.spans {
+            self.bucket_starts[bucket(span.key, bits) + 1] += 1;
         }
-        for at in 1..self.bucket_starts.len() {
-            self.bucket_starts[at] += self.bucket_starts[at - 1];
+        for i in 1..self.bucket_starts.len() {
+            self.bucket_starts[i] += self.bucket_starts[i - 1];
         }
     }
 
@@ -103,23 +107,27 @@ impl DeleteSet {
         if self.is_empty() {
             return false;
         }
+
         let time = time();
         let hits = |key: KeyHash| {
             let bucket = bucket(key, (self.bucket_starts.len() - 1).ilog2());
             let range =
                 self.bucket_starts[bucket] as usize..self.bucket_starts[bucket + 1] as usize;
-            let steps = &self.spans[range];
-            let at = steps.partition_point(|step| (step.key, step.until) < (key, time));
-            steps.get(at).is_some_and(|s| s.key == key && s.from <= time && s.log_index > log_index)
+            let spans = &self.spans[range];
+            let i = spans.partition_point(|span| (span.key, span.until) < (key, time));
+            spans.get(i).is_some_and(|span| {
+                span.key == key && span.from <= time && span.log_index > log_index
+            })
         };
+
         hits(KeyHash::from_key(key)) || self.has_keyless && hits(KeyHash::ANY)
     }
 
     fn merge(&mut self) {
-        self.spans.sort_unstable_by_key(|step| (step.key, step.from));
+        self.spans.sort_unstable_by_key(|span| (span.key, span.from));
         let mut merged: Vec<DeletedSpan> = Vec::with_capacity(self.spans.len());
-        for steps in self.spans.chunk_by(|a, b| a.key == b.key) {
-            merge_key(steps, &mut merged);
+        for spans in self.spans.chunk_by(|a, b| a.key == b.key) {
+            merge_key(spans, &mut merged);
         }
         self.merged = merged.len();
         self.spans = merged;
@@ -128,31 +136,40 @@ impl DeleteSet {
 
 /// Appends the spans of one key to `merged` without overlaps. Where they overlap, the latest delete wins.
 fn merge_key(spans: &[DeletedSpan], merged: &mut Vec<DeletedSpan>) {
-    let (key, mut at) = (spans[0].key, spans[0].from);
+    let key = spans[0].key;
+    let mut time = spans[0].from;
     let begin = merged.len();
+
     // The spans that have started, with the latest delete on top.
     let mut open = BinaryHeap::new();
     let mut rest = spans.iter().peekable();
     loop {
-        while let Some(step) = rest.next_if(|step| step.from <= at) {
-            open.push((step.log_index, step.until));
+        while let Some(span) = rest.next_if(|span| span.from <= time) {
+            open.push((span.log_index, span.until));
         }
-        while open.peek().is_some_and(|&(_, until)| until < at) {
+        while open.peek().is_some_and(|&(_, until)| until < time) {
             open.pop();
         }
-        let next = rest.peek().map(|step| step.from);
+
+        // If no span covers this time, the sweep jumps to the start of the next one.
+        let next = rest.peek().map(|span| span.from);
         let Some(&(log_index, until)) = open.peek() else {
             let Some(next) = next else { return };
-            at = next;
+            time = next;
             continue;
         };
+
+        // The latest delete holds until it ends or another span starts.
         let until = next.map_or(until, |next| until.min(next - 1));
         match merged[begin..].last_mut() {
-            Some(last) if last.log_index == log_index && last.until + 1 == at => last.until = until,
-            _ => merged.push(DeletedSpan { key, from: at, until, log_index }),
+            Some(last) if last.log_index == log_index && last.until + 1 == time => {
+                last.until = until
+            }
+            _ => merged.push(DeletedSpan { key, from: time, until, log_index }),
         }
+
         let Some(next) = until.checked_add(1) else { return };
-        at = next;
+        time = next;
     }
 }
 

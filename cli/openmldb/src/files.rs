@@ -80,6 +80,7 @@ impl Manifest {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, ManifestError> {
         let message = Message::parse(text)?;
         let name = message.text("name").filter(|name| !name.contains('/') && !name.is_empty());
+
         Ok(Self {
             offset: match message.word("offset") {
                 Some(_) => message.number("offset")?,
@@ -118,14 +119,15 @@ impl LogFile {
 
     /// Returns the entry with this log index, searching from the end of the file.
     fn entry_at(&self, index: u64) -> Option<EntryId> {
-        let identify = |found| {
-            let RecordOrCorruption::Record(bytes) = found else { return None };
+        let identify = |item| {
+            let RecordOrCorruption::Record(bytes) = item else { return None };
             let record = Record::parse(&bytes)?;
             Some((
                 record.log_index,
                 EntryId { term: record.term, fingerprint: record.fingerprint() },
             ))
         };
+
         let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
         loop {
             let from = self.len.saturating_sub(tail);
@@ -135,8 +137,8 @@ impl LogFile {
                 .peekable();
             if from == 0 || entries.peek().is_some_and(|(first, _)| *first <= index) {
                 return entries
-                    .find(|(at, _)| *at >= index)
-                    .filter(|(at, _)| *at == index)
+                    .find(|(log_index, _)| *log_index >= index)
+                    .filter(|(log_index, _)| *log_index == index)
                     .map(|(_, id)| id);
             }
             tail *= 8;
@@ -148,8 +150,8 @@ impl LogFile {
     }
 }
 
-fn position_of(found: RecordOrCorruption) -> Option<LogPosition> {
-    let RecordOrCorruption::Record(bytes) = found else { return None };
+fn position_of(item: RecordOrCorruption) -> Option<LogPosition> {
+    let RecordOrCorruption::Record(bytes) = item else { return None };
     Record::parse(&bytes)
         .map(|record| LogPosition { term: record.term, log_index: record.log_index })
 }
@@ -161,10 +163,12 @@ impl ReplicaFiles {
         match Manifest::load(&path) {
             Ok(manifest) => files.manifest = manifest,
             Err(error) => {
-                let (reason, lost) = (error.to_string(), LostRange { first: 1, last: None });
+                let reason = error.to_string();
+                let lost = LostRange { first: 1, last: None };
                 files.problems.push(Problem::NoSnapshot { pid, file: path, why: reason, lost });
             }
         }
+
         if let Some(manifest) = &files.manifest {
             let path = dir.join("snapshot").join(&manifest.name);
             match LogFile::find(path.clone(), &manifest.name) {
@@ -176,48 +180,53 @@ impl ReplicaFiles {
                 }
             }
         }
+
         files.find_binlogs();
         files
     }
 
     fn find_binlogs(&mut self) {
         let dir = self.dir.join("binlog");
-        let mut found = Vec::new();
+        let mut binlogs = Vec::new();
         let listed = fs::read_dir(&dir).and_then(|entries| {
             for entry in entries {
                 let path = entry?.path();
                 let name = path.file_name().and_then(|name| name.to_str());
                 // Sort numerically, because the names may differ in length.
-                let number = name.and_then(|n| n.strip_suffix(".log")?.parse::<u64>().ok());
+                let number = name.and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok());
                 if let Some(number) = number {
-                    found.push((number, LogFile::find(path, ".log")?));
+                    binlogs.push((number, LogFile::find(path, ".log")?));
                 }
             }
             Ok(())
         });
-        found.sort_by_key(|(number, _)| *number);
-        self.binlogs = found.into_iter().map(|(_, file)| file).collect();
+
+        binlogs.sort_by_key(|(number, _)| *number);
+        self.binlogs = binlogs.into_iter().map(|(_, file)| file).collect();
+
         // A tablet creates the first binlog with the first entry, and a copied directory may lack empty folders.
         if let Err(error) = listed
             && error.kind() != io::ErrorKind::NotFound
         {
-            let (reason, lost) =
-                (error.to_string(), LostRange { first: self.snapshot_offset() + 1, last: None });
+            let reason = error.to_string();
+            let lost = LostRange { first: self.snapshot_offset() + 1, last: None };
             self.problems.push(Problem::Log { pid: self.pid, file: dir, why: reason, lost });
         }
     }
 
     /// Returns the log index of the last entry that the snapshot covers, or 0 without a snapshot.
     pub(crate) fn snapshot_offset(&self) -> u64 {
-        self.manifest.as_ref().filter(|_| self.snapshot.is_some()).map_or(0, |m| m.offset)
+        self.manifest
+            .as_ref()
+            .filter(|_| self.snapshot.is_some())
+            .map_or(0, |manifest| manifest.offset)
     }
 
     /// Returns the position of the last entry.
     pub(crate) fn last(&self) -> LogPosition {
         let binlog = self.binlogs.iter().rev().find_map(LogFile::last);
-        let covered = self.manifest.as_ref().map_or_else(LogPosition::default, |m| LogPosition {
-            term: m.term,
-            log_index: m.offset,
+        let covered = self.manifest.as_ref().map_or_else(LogPosition::default, |manifest| {
+            LogPosition { term: manifest.term, log_index: manifest.offset }
         });
         binlog.filter(|last| last.log_index > covered.log_index).unwrap_or(covered)
     }
@@ -237,16 +246,21 @@ impl ReplicaFiles {
         let Some(file) = self.binlogs.last() else {
             let dir = self.dir.join("binlog");
             // A tablet always creates the folder, so only copying can have dropped it, perhaps because it was empty.
-            let (has_rows, exists) = (self.manifest.is_some(), dir.is_dir());
-            let what = if exists { "has no files" } else { "is missing" };
-            let (text, is_torn) = (format!("{} {what}", dir.display()), has_rows && !exists);
+            let has_rows = self.manifest.is_some();
+            let exists = dir.is_dir();
+            let description = if exists { "has no files" } else { "is missing" };
+            let text = format!("{} {description}", dir.display());
+            let is_torn = has_rows && !exists;
             return (has_rows || !exists).then_some(IrregularTail { text, is_torn });
         };
+
+        // The reader knows how the file ends only once it has consumed the last blocks.
         let from = file.len.saturating_sub(16 * PLAIN_BLOCK_BYTES as u64);
         let mut records = RecordReader::open(&file.path, file.form, from, file.len).ok()?;
-        records.by_ref().for_each(drop);
+        while records.next().is_some() {}
         let ending = records.ending()?;
-        let what = match ending {
+
+        let description = match ending {
             Ending::EndMarker => "is closed, and no later binlog follows",
             Ending::Torn => "ends in the middle of an entry, which is left out",
             Ending::Open
@@ -256,7 +270,8 @@ impl ReplicaFiles {
             }
             Ending::Open => return None,
         };
-        let text = format!("{} {what}", file.path.display());
+
+        let text = format!("{} {description}", file.path.display());
         Some(IrregularTail { text, is_torn: matches!(ending, Ending::Torn) })
     }
 

@@ -42,20 +42,21 @@ pub(crate) struct FoundPartitions {
 }
 
 pub(crate) fn find_partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyError> {
-    let mut found = FoundPartitions::default();
-    let mut known = BTreeSet::new();
+    let mut partitions = FoundPartitions::default();
+    let mut visited = BTreeSet::new();
+
     for root in roots {
-        let failed = |source| SurveyError::Io { path: root.clone(), source };
-        let canonical = fs::canonicalize(root).map_err(failed)?;
+        let io_error = |source| SurveyError::Io { path: root.clone(), source };
+        let canonical = fs::canonicalize(root).map_err(io_error)?;
         match parse_partition_id(&canonical) {
-            Some(id) => found.add(root.clone(), id, &mut known),
+            Some(id) => partitions.add(root.clone(), id, &mut visited),
             None => {
-                fs::read_dir(&canonical).map_err(failed)?;
-                found.search(root, 0, &mut known);
+                fs::read_dir(&canonical).map_err(io_error)?;
+                partitions.search(root, 0, &mut visited);
             }
         }
     }
-    Ok(found)
+    Ok(partitions)
 }
 
 /// Parses a directory name of the form `TID_PID`.
@@ -84,36 +85,42 @@ fn may_be_directory(path: &Path) -> bool {
 }
 
 impl FoundPartitions {
-    fn add(&mut self, path: PathBuf, id: PartitionId, known: &mut BTreeSet<PathBuf>) {
-        if fs::canonicalize(&path).is_ok_and(|canonical| !known.insert(canonical)) {
+    /// Adds a directory that is named like a partition, unless it was visited before or holds no table.
+    fn add(&mut self, path: PathBuf, id: PartitionId, visited: &mut BTreeSet<PathBuf>) {
+        if fs::canonicalize(&path).is_ok_and(|canonical| !visited.insert(canonical)) {
             return;
         }
-        let mut markers = ["table_meta.txt", "binlog", "snapshot"].into_iter();
-        match markers
-            .find_map(|name| path.join(name).try_exists().map(|e| e.then_some(())).transpose())
-        {
-            Some(Ok(())) => self.partitions.push((path, id)),
-            Some(Err(error)) => self.skipped.push(Skipped { path, reason: error.to_string() }),
-            None => self.skipped.push(Skipped { path, reason: "it holds no table".into() }),
+
+        for marker in ["table_meta.txt", "binlog", "snapshot"] {
+            match path.join(marker).try_exists() {
+                Ok(true) => return self.partitions.push((path, id)),
+                Ok(false) => {}
+                Err(error) => {
+                    return self.skipped.push(Skipped { path, reason: error.to_string() });
+                }
+            }
         }
+        self.skipped.push(Skipped { path, reason: "it holds no table".into() });
     }
 
-    fn search(&mut self, dir: &Path, depth: usize, known: &mut BTreeSet<PathBuf>) {
+    fn search(&mut self, dir: &Path, depth: usize, visited: &mut BTreeSet<PathBuf>) {
         let entries = match fs::read_dir(dir) {
             Ok(entries) => entries.flatten().map(|entry| entry.path()),
             Err(error) => {
                 return self.skipped.push(Skipped { path: dir.into(), reason: error.to_string() });
             }
         };
-        let mut inner: Vec<PathBuf> = entries.filter(|path| may_be_directory(path)).collect();
-        inner.sort();
-        let count = inner.len();
-        inner.retain(|path| !is_dropped(path));
-        if inner.len() < count {
+        let mut subdirs: Vec<PathBuf> = entries.filter(|path| may_be_directory(path)).collect();
+        subdirs.sort();
+
+        let count = subdirs.len();
+        subdirs.retain(|path| !is_dropped(path));
+        if subdirs.len() < count {
             let reason = "dropped tables in it are left out".into();
             self.skipped.push(Skipped { path: dir.into(), reason });
         }
-        for path in inner {
+
+        for path in subdirs {
             // The remains of dropped indexes in the recycle bin are named like partitions.
             if path.ends_with("recycle") {
                 let reason = "the recycle bin holds dropped tables".into();
@@ -121,8 +128,8 @@ impl FoundPartitions {
                 continue;
             }
             match parse_partition_id(&path) {
-                Some(id) => self.add(path, id, known),
-                None if depth < MAX_SEARCH_DEPTH => self.search(&path, depth + 1, known),
+                Some(id) => self.add(path, id, visited),
+                None if depth < MAX_SEARCH_DEPTH => self.search(&path, depth + 1, visited),
                 None => {}
             }
         }

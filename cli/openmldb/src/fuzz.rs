@@ -21,10 +21,11 @@ use crate::schema::{Column, DataType};
 /// # Panics
 /// Panics if two parsers disagree about the same input.
 pub fn fuzz(data: &[u8]) {
-    let Some((which, data)) = data.split_first() else { return };
-    match which % 8 {
+    let Some((selector, data)) = data.split_first() else { return };
+    match selector % 8 {
         0 => {
-            let _ = (TableMeta::parse(data), Manifest::parse(data));
+            let _ = TableMeta::parse(data);
+            let _ = Manifest::parse(data);
         }
         1 => records(data, BlockFormat::Plain),
         2 => records(data, BlockFormat::Compressed),
@@ -38,16 +39,17 @@ pub fn fuzz(data: &[u8]) {
 
 fn records(data: &[u8], form: BlockFormat) {
     let mut records = RecordReader::new(data, form, data.len() as u64);
-    let read: usize = records
+    let record_bytes: usize = records
         .by_ref()
-        .map(|found| match found {
+        .map(|item| match item {
             RecordOrCorruption::Record(record) => record.len(),
             RecordOrCorruption::Corruption(_) => 0,
         })
         .sum();
+
     // A compressed file may expand to a thousand times its size.
     assert!(
-        form == BlockFormat::Compressed || read <= data.len(),
+        form == BlockFormat::Compressed || record_bytes <= data.len(),
         "records have more bytes than the file"
     );
     records.has_records_after_end();
@@ -57,12 +59,13 @@ fn records(data: &[u8], form: BlockFormat) {
 fn with_checksums(mut data: &[u8]) -> Vec<u8> {
     let mut file = Vec::new();
     while let Some((&[kind, low, high], rest)) = data.split_first_chunk() {
-        let left = PLAIN_BLOCK_BYTES - file.len() % PLAIN_BLOCK_BYTES;
-        if left < 7 {
-            file.resize(file.len() + left, 0);
+        let remaining = PLAIN_BLOCK_BYTES - file.len() % PLAIN_BLOCK_BYTES;
+        if remaining < 7 {
+            file.resize(file.len() + remaining, 0);
             continue;
         }
-        let len = usize::from(u16::from_le_bytes([low, high])).min(left - 7).min(rest.len());
+
+        let len = usize::from(u16::from_le_bytes([low, high])).min(remaining - 7).min(rest.len());
         let (body, rest) = rest.split_at(len);
         let crc = masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body));
         file.extend(crc.to_le_bytes());
@@ -79,6 +82,7 @@ fn packed(data: &[u8]) {
     let mut block = data.to_vec();
     block.resize(pack::BLOCK_BYTES, 0);
     let Ok(packed) = snap::raw::Encoder::new().compress_vec(&block) else { return };
+
     let mut file = vec![0; pack::HEADER_BYTES];
     file[..4].copy_from_slice(&(packed.len() as u32).to_le_bytes());
     file[4] = pack::SNAPPY;
@@ -87,7 +91,9 @@ fn packed(data: &[u8]) {
 }
 
 fn entry(data: &[u8]) {
-    let (Some(record), Ok(entry)) = (Record::parse(data), Entry::decode(data)) else { return };
+    let Some(record) = Record::parse(data) else { return };
+    let Ok(entry) = Entry::decode(data) else { return };
+
     let first = entry.dimensions.iter().rfind(|dimension| dimension.index == 0);
     assert_eq!((record.term, record.log_index), (entry.term, entry.log_index));
     assert_eq!((record.key, record.value), (&entry.key[..], &entry.value[..]));
@@ -112,26 +118,30 @@ fn rows(data: &[u8], compressed: bool) {
         7 => DataType::Timestamp,
         _ => DataType::Text,
     };
-    let column = |(at, byte)| Column { name: format!("c{at}"), kind: kind(byte), not_null: false };
+    let column = |(i, byte)| Column { name: format!("c{i}"), kind: kind(byte), not_null: false };
     let columns: Vec<Column> = kinds.iter().enumerate().map(column).collect();
-    let shape = RowDecoder::from_columns(columns, compressed);
+    let decoder = RowDecoder::from_columns(columns, compressed);
+
     let mut deletes = DeleteSet::new(1000);
-    let mut found = Vec::new();
+    let mut puts = Vec::new();
     while let Some((&[low, high], rest)) = data.split_first_chunk() {
         let (record, rest) = rest.split_at(rest.len().min(u16::from_le_bytes([low, high]).into()));
         data = rest;
+
         let bytes = Bytes::copy_from_slice(record);
         let Some(record) = Record::parse(&bytes) else { continue };
         if record.delete {
-            shape.collect_delete(&record, &mut deletes);
-        } else if let (Some(key), Ok(row)) = (shape.key(&record), shape.row(&bytes, &record)) {
+            decoder.collect_delete(&record, &mut deletes);
+        } else if let (Some(key), Ok(row)) = (decoder.key(&record), decoder.row(&bytes, &record)) {
             assert_eq!(row.values.len(), kinds.len());
-            found.push((key.to_vec(), row));
+            puts.push((key.to_vec(), row));
         }
     }
+
+    // The lookups only have to complete without a panic.
     deletes.finish();
-    for (key, row) in found {
-        deletes.is_deleted(&key, || shape.time(&row), row.log_index);
+    for (key, row) in puts {
+        deletes.is_deleted(&key, || decoder.time(&row), row.log_index);
     }
 }
 

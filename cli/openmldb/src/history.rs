@@ -29,65 +29,77 @@ struct Comparison {
 
 /// Returns the position of the latest replica in `among`. The first one wins a tie.
 pub(crate) fn latest_replica(
-    copies: &[ReplicaSummary],
+    replicas: &[ReplicaSummary],
     among: impl Iterator<Item = usize>,
 ) -> Option<usize> {
     among.reduce(
-        |best, at| if compare(&copies[best], &copies[at]).first_is_later { best } else { at },
+        |best, i| if compare(&replicas[best], &replicas[i]).first_is_later { best } else { i },
     )
 }
 
 /// Describes the replicas whose logs end differently from the latest one.
 pub(crate) fn skipped_replicas(
-    copies: &[ReplicaSummary],
+    replicas: &[ReplicaSummary],
     latest: &ReplicaSummary,
 ) -> Vec<SkippedReplica> {
     let describe = |other: &ReplicaSummary| {
         let Comparison { diverges_at, is_ambiguous, .. } = compare(latest, other);
-        let (pid, dir, read) = (other.pid, other.dir.display(), latest.dir.display());
-        let how = match diverges_at {
+        let pid = other.pid;
+        let dir = other.dir.display();
+        let latest_dir = latest.dir.display();
+
+        let reason = match diverges_at {
             None if other.last == latest.last => return None,
             None => {
-                format!("it ends with entry {}, and {read} with entry {}", other.last, latest.last)
+                format!(
+                    "it ends with entry {}, and {latest_dir} with entry {}",
+                    other.last, latest.last
+                )
             }
             Some(first) if is_ambiguous => format!(
-                "its entries {first} to {} differ from those in {read}, and may be missing. To import that copy instead, name only its directory",
+                "its entries {first} to {} differ from those in {latest_dir}, and may be missing. \
+                 To import that copy instead, name only its directory",
                 other.last
             ),
             Some(first) => format!(
-                "its entries {first} to {} were replaced by a later leader in {read}",
+                "its entries {first} to {} were replaced by a later leader in {latest_dir}",
                 other.last
             ),
         };
+
         Some(SkippedReplica {
-            text: format!("partition {pid}: {dir} is passed over: {how}"),
+            text: format!("partition {pid}: {dir} is passed over: {reason}"),
             is_ambiguous,
         })
     };
-    copies.iter().filter(|other| other.dir != latest.dir).filter_map(describe).collect()
+
+    replicas.iter().filter(|other| other.dir != latest.dir).filter_map(describe).collect()
 }
 
 fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
-    let files = [first, second].map(|copy| ReplicaFiles::find(&copy.dir, copy.pid));
-    let both = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
+    let files = [first, second].map(|replica| ReplicaFiles::find(&replica.dir, replica.pid));
+    let entries_at = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
     // An entry that only a snapshot covers counts as shared.
-    let differs = |index| index > 0 && both(index).is_some_and(|(one, other)| one != other);
+    let differs = |index| index > 0 && entries_at(index).is_some_and(|(a, b)| a != b);
+
     let end = first.last.min(second.last);
     // A snapshot omits deletions and expired rows, so the last entries of a replica may be unknown.
-    let comparable = (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| both(*index).is_some());
-    let Some(mut diverged) = comparable.filter(|index| differs(*index)) else {
+    let comparable =
+        (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| entries_at(*index).is_some());
+    let Some(differing) = comparable.filter(|index| differs(*index)) else {
         // A snapshot with a later term than the other replica's entries proves an election that the other replica
         // missed.
-        let has_later_snapshot = |one: usize, other: &ReplicaSummary| {
-            files[one].manifest.as_ref().is_some_and(|manifest| {
+        let has_later_snapshot = |side: usize, other: &ReplicaSummary| {
+            files[side].manifest.as_ref().is_some_and(|manifest| {
                 comparable < Some(manifest.offset)
-                    && files[1 - one]
+                    && files[1 - side]
                         .entry_at(manifest.offset)
                         .is_some_and(|entry| manifest.term > entry.term.max(other.term))
             })
         };
-        let (first_was_elected, second_was_elected) =
-            (has_later_snapshot(0, second), has_later_snapshot(1, first));
+        let first_was_elected = has_later_snapshot(0, second);
+        let second_was_elected = has_later_snapshot(1, first);
+
         let is_ambiguous = first_was_elected != second_was_elected;
         return Comparison {
             first_is_later: if is_ambiguous {
@@ -99,25 +111,40 @@ fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
             is_ambiguous,
         };
     };
+
+    let diverged = first_difference(differing, differs);
+    let shared = diverged - 1;
+    let terms = entries_at(diverged).map_or([0; 2], |(a, b)| [a.term, b.term]);
+    let shared_term = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
+
+    // A new term indicates an election or a restart. The other replica then holds the unreplicated tail of the previous
+    // leader.
+    let rank =
+        |term: u64, replica: &ReplicaSummary| (Some(term) != shared_term, term, replica.last);
+    let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
+
+    // Only a regular election shows that the cluster has discarded the other tail.
+    let [later, earlier] = if first_is_later { terms } else { [terms[1], terms[0]] };
+    let loser = if first_is_later { second } else { first };
+    let is_election = later > earlier
+        && shared_term.is_none_or(|shared_term| earlier == shared_term)
+        && loser.term == earlier;
+    Comparison { first_is_later, diverges_at: Some(diverged), is_ambiguous: !is_election }
+}
+
+/// Returns the log index at which two logs begin to differ, given that they differ at `diverged` but not at 0.
+fn first_difference(mut diverged: u64, differs: impl Fn(u64) -> bool) -> u64 {
     // Diverged tails are short, so the search gallops backwards before it bisects.
     let mut step = 1;
     while differs(diverged.saturating_sub(step)) {
-        (diverged, step) = (diverged - step, step * 2);
+        diverged -= step;
+        step *= 2;
     }
+
     let mut shared = diverged.saturating_sub(step);
     while shared + 1 < diverged {
         let middle = shared.midpoint(diverged);
         if differs(middle) { diverged = middle } else { shared = middle }
     }
-    let terms = both(diverged).map_or([0; 2], |(one, other)| [one.term, other.term]);
-    let before = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
-    // A new term indicates an election or a restart. The other replica then holds the unreplicated tail of the previous
-    // leader.
-    let rank = |term: u64, copy: &ReplicaSummary| (Some(term) != before, term, copy.last);
-    let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
-    let (later, earlier, loser) =
-        if first_is_later { (terms[0], terms[1], second) } else { (terms[1], terms[0], first) };
-    let is_election =
-        later > earlier && before.is_none_or(|before| earlier == before) && loser.term == earlier;
-    Comparison { first_is_later, diverges_at: Some(diverged), is_ambiguous: !is_election }
+    diverged
 }

@@ -86,10 +86,13 @@ impl LogReader {
         self.corruption.get_or_insert((self.next_binlog, reason));
     }
 
+    /// Queues a record unless it is redundant, and reports the entries that are missing before it.
     fn handle_record(&mut self, bytes: Bytes) {
         let Some(log_index) = record::log_index(&bytes) else {
             return self.note_corruption("a record that is not an entry".into());
         };
+
+        // Preceding corruption matters only if the log indexes skip an entry.
         let corruption = self.corruption.take();
         if self.in_snapshot {
             if let Some((_, reason)) = corruption.filter(|_| log_index > self.snapshot_last + 1) {
@@ -116,6 +119,7 @@ impl LogReader {
             self.position = log_index;
             self.pending = Some((bytes, EntrySource::Binlog));
         }
+
         if !self.in_snapshot {
             self.binlog_last = self.binlog_last.max(log_index);
         }
@@ -134,7 +138,9 @@ impl LogReader {
     /// Reports that the snapshot has lost some of the entries `first..=last`.
     fn snapshot_problem(&mut self, reason: String, first: u64, last: u64) {
         let Some(file) = &self.files.snapshot else { return };
-        let (pid, file, lost) = (self.files.pid, file.path.clone(), LostRange::new(first, last));
+        let pid = self.files.pid;
+        let file = file.path.clone();
+        let lost = LostRange::new(first, last);
         self.problems.push_back(Problem::Snapshot { pid, file, why: reason, lost });
     }
 
@@ -144,11 +150,12 @@ impl LogReader {
         if self.in_snapshot {
             self.finish_snapshot(records);
         } else if self.next_binlog == self.files.binlogs.len()
-            && records.as_ref().is_some_and(|r| r.ending() == Some(Ending::EndMarker))
+            && records.as_ref().is_some_and(|reader| reader.ending() == Some(Ending::EndMarker))
             && records.as_mut().is_some_and(RecordReader::has_records_after_end)
         {
             self.note_corruption("an end mark in the middle".into());
         }
+
         let files = Arc::clone(&self.files);
         if let Some(file) = files.binlogs.get(self.next_binlog) {
             self.next_binlog += 1;
@@ -161,27 +168,31 @@ impl LogReader {
     fn finish_snapshot(&mut self, records: Option<RecordReader>) {
         self.in_snapshot = false;
         let files = Arc::clone(&self.files);
-        let (Some(manifest), Some(file)) = (&files.manifest, &files.snapshot) else { return };
-        let counted =
+        let Some(manifest) = &files.manifest else { return };
+        let Some(file) = &files.snapshot else { return };
+
+        // A snapshot that has as many entries as `MANIFEST` states has lost none, however it ends.
+        let count_matches =
             manifest.count == self.snapshot_count && (self.snapshot_count > 0 || file.len == 0);
-        let marked = records.is_some_and(|mut r| {
-            r.ending() == Some(Ending::EndMarker) && !r.has_records_after_end()
+        let is_closed = records.is_some_and(|mut reader| {
+            reader.ending() == Some(Ending::EndMarker) && !reader.has_records_after_end()
         });
-        let damage = self.corruption.take().map(|(_, reason)| reason);
-        if let Some(reason) =
-            damage.or((!marked).then(|| "it is truncated".into())).filter(|_| !counted)
-        {
+        let corruption = self.corruption.take().map(|(_, reason)| reason);
+        if !count_matches && (corruption.is_some() || !is_closed) {
+            let reason = corruption.unwrap_or_else(|| "it is truncated".into());
             self.snapshot_problem(
                 reason,
                 manifest.offset.min(self.snapshot_last + 1),
                 manifest.offset,
             );
         }
+
         if self.snapshot_last > manifest.offset {
             let problem = self.offset_problem(format!("that has entry {}", self.snapshot_last));
             self.problems.push_back(problem);
             self.position = self.snapshot_last;
         }
+
         if self.snapshot_last == 0 {
             // The snapshot was made from an emptied table.
             self.snapshot_last = manifest.offset;
@@ -207,11 +218,12 @@ impl LogReader {
     fn finish_log(&mut self) {
         self.done = true;
         let offset = self.files.snapshot_offset();
-        if let Some(damage) = self.corruption.take() {
+        if let Some(corruption) = self.corruption.take() {
             let lost = LostRange { first: self.position + 1, last: None };
-            self.problems.push_back(self.log_problem(Some(damage), lost));
+            self.problems.push_back(self.log_problem(Some(corruption), lost));
         } else if (1..offset).contains(&self.binlog_last) {
-            let (pid, dir) = (self.files.pid, self.files.dir.clone());
+            let pid = self.files.pid;
+            let dir = self.files.dir.clone();
             self.problems.push_back(Problem::Short { pid, dir, last: self.binlog_last, offset });
         }
     }
@@ -225,12 +237,13 @@ impl Iterator for LogReader {
             if let Some(problem) = self.problems.pop_front() {
                 return Some(Err(problem));
             }
-            if let Some(held) = self.pending.take() {
-                return Some(Ok(held));
+            if let Some(entry) = self.pending.take() {
+                return Some(Ok(entry));
             }
             if self.done {
                 return None;
             }
+
             match self.records.as_mut().and_then(Iterator::next) {
                 Some(RecordOrCorruption::Record(bytes)) => self.handle_record(bytes),
                 Some(RecordOrCorruption::Corruption(reason)) => self.note_corruption(reason),

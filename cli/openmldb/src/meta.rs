@@ -93,6 +93,7 @@ pub(crate) struct TableMeta {
 impl TableMeta {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, MetaError> {
         let message = Message::parse(text)?;
+
         let mut columns = Vec::new();
         for column in message.messages("column_desc") {
             columns.push(parse_column(column)?);
@@ -102,6 +103,7 @@ impl TableMeta {
             // Added columns are null in earlier rows, whatever their declaration says.
             columns.push(Column { not_null: false, ..parse_column(column)? });
         }
+
         let mut versions = Vec::new();
         for version in message.messages("schema_versions") {
             versions.push(SchemaVersion {
@@ -109,27 +111,20 @@ impl TableMeta {
                 columns: version.number("field_count")?,
             });
         }
-        let (mut indexes, mut extra) = (Vec::new(), Vec::new());
-        for key in message.messages("column_key") {
-            let index = parse_index(key, &message)?;
-            // In old releases, an index may have several time columns. The extra ones become indexes at the end, so
-            // that the existing index numbers stay unchanged.
-            extra.extend(time_columns(key).skip(1).map(|time| Index {
-                name: format!("{}_{time}", index.name),
-                time: Some(time),
-                ..index.clone()
-            }));
-            indexes.push(index);
-        }
-        indexes.append(&mut extra);
+
+        let mut indexes = parse_indexes(&message)?;
         if columns.is_empty() {
             indexes.push(schemaless_index(&message)?);
         }
+
+        // Even a table without a schema lists its partitions.
         let partitions: Vec<_> = message.messages("table_partition").collect();
         if columns.is_empty() && partitions.is_empty() {
             return Err(MetaError::Truncated);
         }
-        let replicas = partitions.iter().map(|p| p.messages("partition_meta").count()).max();
+        let replicas =
+            partitions.iter().map(|partition| partition.messages("partition_meta").count()).max();
+
         let mut meta = Self {
             tid: message.number("tid")?,
             pid: message.number("pid")?,
@@ -165,26 +160,29 @@ impl TableMeta {
         if let Some(mode) = message.word("storage_mode").filter(|mode| *mode != "kMemory") {
             return Some(format!("it is kept on disk by RocksDB ({mode})"));
         }
-        if self.columns.is_empty() {
-            let old = message.text("schema").is_some_and(|schema| !schema.is_empty());
-            return old.then(|| "its rows have the format of releases before 0.1.5".into());
-        }
-        if message.text("schema").is_some_and(|schema| !schema.is_empty())
-            && message.number::<u32>("format_version") == Ok(0)
-        {
+
+        let has_old_schema = message.text("schema").is_some_and(|schema| !schema.is_empty());
+        let is_schemaless = self.columns.is_empty();
+        if has_old_schema && (is_schemaless || message.number::<u32>("format_version") == Ok(0)) {
             return Some("its rows have the format of releases before 0.1.5".into());
         }
+        if is_schemaless {
+            return None;
+        }
+
         for column in &self.columns {
             if let DataType::Other(kind) = &column.kind {
                 return Some(format!("column `{}` has the type `{kind}`", column.name));
             }
         }
+
         for (index, message) in self.indexes.iter().zip(message.messages("column_key")) {
             if let Some(kind) = message.word("type").filter(|kind| *kind != "kCovering") {
                 return Some(format!("index `{}` has the type `{kind}`", index.name));
             }
             let mut columns = index.columns.iter().chain(&index.time);
-            if let Some(name) = columns.find(|name| !self.columns.iter().any(|c| c.name == **name))
+            if let Some(name) =
+                columns.find(|name| !self.columns.iter().any(|column| column.name == **name))
             {
                 return Some(format!(
                     "index `{}` names a column `{name}` that is missing",
@@ -192,6 +190,7 @@ impl TableMeta {
                 ));
             }
         }
+
         match self.indexes.first() {
             None => Some("it has no index".into()),
             Some(first) if first.dropped => Some("its first index is dropped".into()),
@@ -203,6 +202,7 @@ impl TableMeta {
 fn parse_column(message: &Message) -> Result<Column, MetaError> {
     let kind = message.word("data_type").map(str::to_owned);
     let kind = kind.or_else(|| message.text("type")).unwrap_or_else(|| "none".into());
+
     Ok(Column {
         name: message.text("name").ok_or(MetaError::UnnamedColumn)?,
         kind: match kind.as_str() {
@@ -223,6 +223,27 @@ fn parse_column(message: &Message) -> Result<Column, MetaError> {
             Some(other) => return Err(MetaError::InvalidNotNull(other.into())),
         },
     })
+}
+
+/// Parses the indexes of a table.
+///
+/// In old releases, an index may have several time columns. The extra ones become indexes at the end, so that the
+/// existing index numbers stay unchanged.
+fn parse_indexes(table: &Message) -> Result<Vec<Index>, MetaError> {
+    let mut indexes = Vec::new();
+    let mut extra_indexes = Vec::new();
+    for key in table.messages("column_key") {
+        let index = parse_index(key, table)?;
+        extra_indexes.extend(time_columns(key).skip(1).map(|time| Index {
+            name: format!("{}_{time}", index.name),
+            time: Some(time),
+            ..index.clone()
+        }));
+        indexes.push(index);
+    }
+
+    indexes.append(&mut extra_indexes);
+    Ok(indexes)
 }
 
 fn parse_index(message: &Message, table: &Message) -> Result<Index, MetaError> {
@@ -263,7 +284,9 @@ fn parse_table_ttl(message: &Message) -> Result<Ttl, MetaError> {
     if let Some(ttl) = message.messages("ttl_desc").last() {
         return parse_ttl(ttl);
     }
-    let (kind, limit) = (ttl_kind(message)?, message.number("ttl")?);
+
+    let kind = ttl_kind(message)?;
+    let limit = message.number("ttl")?;
     let rows = if kind == TtlKind::Latest { limit } else { 0 };
     Ok(Ttl { kind, minutes: limit - rows, rows })
 }
@@ -275,21 +298,23 @@ fn schemaless_index(message: &Message) -> Result<Index, MetaError> {
 }
 
 /// Whether two names have the same length and differ in at most one byte.
-pub(crate) fn is_near_match(one: &str, other: &str) -> bool {
-    one.len() == other.len() && one.bytes().zip(other.bytes()).filter(|(a, b)| a != b).count() <= 1
+pub(crate) fn is_near_match(name: &str, other: &str) -> bool {
+    name.len() == other.len()
+        && name.bytes().zip(other.bytes()).filter(|(a, b)| a != b).count() <= 1
 }
 
 /// Reports field names that differ from a known one in a single byte.
 fn find_corrupt_names(message: &Message) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut signs = Vec::new();
     let mut messages = vec![message];
     while let Some(message) = messages.pop() {
         for name in message.names().filter(|name| !KNOWN_FIELDS.contains(name)) {
-            if let Some(known) = KNOWN_FIELDS.iter().find(|known| is_near_match(known, name)) {
-                found.push(format!("its table_meta.txt is corrupt: `{known}` became `{name}`"));
+            if let Some(field) = KNOWN_FIELDS.iter().find(|field| is_near_match(field, name)) {
+                signs.push(format!("its table_meta.txt is corrupt: `{field}` became `{name}`"));
             }
         }
-        let repeated = [
+
+        let nested_fields = [
             "column_desc",
             "added_column_desc",
             "column_key",
@@ -297,7 +322,7 @@ fn find_corrupt_names(message: &Message) -> Vec<String> {
             "table_partition",
             "ttl",
         ];
-        messages.extend(repeated.iter().flat_map(|name| message.messages(name)));
+        messages.extend(nested_fields.iter().flat_map(|name| message.messages(name)));
     }
-    found
+    signs
 }

@@ -25,7 +25,7 @@ pub(crate) fn read_pack(
     source: &mut impl Read,
     remaining: u64,
 ) -> io::Result<(Result<Vec<u8>, &'static str>, u64)> {
-    let (mut header, mut packed) = (Vec::new(), Vec::new());
+    let mut header = Vec::new();
     source.take(remaining.min(HEADER_BYTES as u64)).read_to_end(&mut header)?;
     let Some(&[a, b, c, d, kind]) = header.first_chunk() else {
         return Ok((Ok(Vec::new()), 0));
@@ -34,6 +34,9 @@ pub(crate) fn read_pack(
     if len == 0 || len > MAX_PACK_BYTES {
         return Err(io::Error::other("a pack whose length is not valid"));
     }
+
+    // The length locates the next pack, so corrupt contents do not end the file.
+    let mut packed = Vec::new();
     source.take((remaining - header.len() as u64).min(len as u64)).read_to_end(&mut packed)?;
     let unpacked = if packed.len() < len {
         Err("a truncated pack")

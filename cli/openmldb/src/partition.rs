@@ -25,45 +25,51 @@ impl FoundPartition {
     /// Switches to an equally up-to-date replica if the best one is corrupt and the other is intact. If there is such a
     /// choice, this reads entire logs.
     pub fn prefer_intact_replica(&mut self) {
-        let Some(best) = self.best.map(|at| &self.replicas[at]) else { return };
+        let Some(best) = self.best.map(|i| &self.replicas[i]) else { return };
         let is_up_to_date =
-            |copy: &ReplicaSummary| (copy.term, copy.last) == (best.term, best.last);
-        let is_intact = |copy: &ReplicaSummary| {
-            LogReader::new(ReplicaFiles::find(&copy.dir, copy.pid).into())
+            |replica: &ReplicaSummary| (replica.term, replica.last) == (best.term, best.last);
+        let is_intact = |replica: &ReplicaSummary| {
+            LogReader::new(ReplicaFiles::find(&replica.dir, replica.pid).into())
                 .all(|entry| entry.is_ok())
         };
+
         if best.problems.is_empty()
-            && self.replicas.iter().filter(|copy| is_up_to_date(copy)).count() > 1
+            && self.replicas.iter().filter(|replica| is_up_to_date(replica)).count() > 1
         {
             self.best = self
                 .replicas
                 .iter()
-                .position(|copy| is_up_to_date(copy) && is_intact(copy))
+                .position(|replica| is_up_to_date(replica) && is_intact(replica))
                 .or(self.best);
         }
     }
 }
 
 pub(crate) fn assemble_partition(pid: u32, mut replicas: Vec<ReplicaSummary>) -> FoundPartition {
-    let first = history::latest_replica(&replicas, 0..replicas.len());
+    let latest = history::latest_replica(&replicas, 0..replicas.len());
+
     // A corrupt replica is still better than an empty one.
-    let is_intact = |at: &usize| replicas[*at].problems.is_empty() && replicas[*at].last > 0;
+    let is_intact = |i: &usize| replicas[*i].problems.is_empty() && replicas[*i].last > 0;
     let latest_intact =
         || history::latest_replica(&replicas, (0..replicas.len()).filter(is_intact));
-    let best = first.filter(is_intact).or_else(latest_intact).or(first);
-    let passed_over = first
-        .filter(|_| first == best)
-        .map(|at| history::skipped_replicas(&replicas, &replicas[at]))
-        .unwrap_or_default();
-    if let (Some(first), Some(best)) = (first, best)
+    let best = latest.filter(is_intact).or_else(latest_intact).or(latest);
+    let skipped_replicas = match latest {
+        Some(i) if latest == best => history::skipped_replicas(&replicas, &replicas[i]),
+        _ => Vec::new(),
+    };
+
+    // Choosing an intact replica loses the entries that only the latest one has.
+    if let (Some(latest), Some(best)) = (latest, best)
         && (replicas[best].term, replicas[best].last)
-            != (replicas[first].term, replicas[first].last)
+            != (replicas[latest].term, replicas[latest].last)
     {
-        let (dir, other) = (replicas[best].dir.clone(), replicas[first].dir.clone());
+        let dir = replicas[best].dir.clone();
+        let other = replicas[latest].dir.clone();
         // After a leader change, the longer log may also differ in its last entries.
-        let last = replicas[first].last;
+        let last = replicas[latest].last;
         let lost = LostRange::new(last.min(replicas[best].last + 1), last);
         replicas[best].problems.push(Problem::Behind { pid, dir, other, lost });
     }
-    FoundPartition { pid, replicas, best, latest: first, skipped_replicas: passed_over }
+
+    FoundPartition { pid, replicas, best, latest, skipped_replicas }
 }

@@ -156,7 +156,7 @@ impl LostRange {
 
 impl fmt::Display for LostRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let one = self.last.is_some_and(|last| last <= self.first);
-        write!(f, "{} {} lost", self.entries(), if one { "is" } else { "are" })
+        let is_single = self.last.is_some_and(|last| last <= self.first);
+        write!(f, "{} {} lost", self.entries(), if is_single { "is" } else { "are" })
     }
 }

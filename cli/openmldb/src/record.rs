@@ -43,6 +43,7 @@ impl<'a> Record<'a> {
         } else {
             self.value
         });
+
         hash.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
@@ -69,6 +70,7 @@ impl<'a> Record<'a> {
                 _ => {}
             }
         }
+
         (record.log_index > 0).then_some(record)
     }
 }
@@ -97,7 +99,8 @@ pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
 
 /// Parses a dimension into its key and index number.
 fn parse_dimension(mut rest: &[u8]) -> Option<(&[u8], u32)> {
-    let (mut key, mut index) = (&[][..], 0);
+    let mut key = &[][..];
+    let mut index = 0;
     while !rest.is_empty() {
         match field(&mut rest)? {
             (1, WireValue::Bytes(bytes)) => key = bytes,
@@ -115,10 +118,11 @@ enum WireValue<'a> {
     Fixed,
 }
 
+/// Consumes one protobuf field, and returns its number and value.
 #[inline(always)]
 fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, WireValue<'a>)> {
     let tag = varint(rest)?;
-    let part = match tag & 7 {
+    let value = match tag & 7 {
         0 => WireValue::Number(varint(rest)?),
         1 => take(rest, 8).map(|_| WireValue::Fixed)?,
         2 => {
@@ -128,7 +132,7 @@ fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, WireValue<'a>)> {
         5 => take(rest, 4).map(|_| WireValue::Fixed)?,
         _ => return None,
     };
-    (tag >> 3 > 0).then_some((tag >> 3, part))
+    (tag >> 3 > 0).then_some((tag >> 3, value))
 }
 
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {

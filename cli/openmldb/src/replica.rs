@@ -39,6 +39,7 @@ pub(crate) fn summarize_replica(dir: &Path, pid: u32) -> ReplicaSummary {
     let LogPosition { term, log_index: last } = files.last();
     let bytes = files.binlogs.iter().chain(&files.snapshot).map(|file| file.len).sum();
     let gap = files.find_gap();
+
     ReplicaSummary {
         dir: dir.into(),
         pid,

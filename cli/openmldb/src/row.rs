@@ -84,20 +84,25 @@ pub(crate) fn decode(
     count: usize,
     row: &Bytes,
 ) -> Result<Vec<Value>, RowError> {
-    let size = row.get(2..HEADER_BYTES).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes);
+    let size =
+        row.get(2..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
     if size.map(|size| size as usize) != Some(row.len()) {
         return Err(RowError::Bytes);
     }
-    let known = columns.get(..count).ok_or(RowError::Bytes)?;
-    let mut at = HEADER_BYTES + count.div_ceil(8);
-    let nulls = row.get(HEADER_BYTES..at).ok_or(RowError::Bytes)?;
-    let null = |column: usize| nulls[column / 8] >> (column % 8) & 1 == 1;
+
+    // A bitmap of the null columns follows the header.
+    let stored_columns = columns.get(..count).ok_or(RowError::Bytes)?;
+    let mut position = HEADER_BYTES + count.div_ceil(8);
+    let nulls = row.get(HEADER_BYTES..position).ok_or(RowError::Bytes)?;
+    let is_null = |column: usize| nulls[column / 8] >> (column % 8) & 1 == 1;
+
+    // The fixed-size values come next. They take up their space even if they are null.
     let mut values = Vec::with_capacity(columns.len());
-    let mut texts = 0;
-    for (number, column) in known.iter().enumerate() {
+    let mut string_count = 0;
+    for (number, column) in stored_columns.iter().enumerate() {
         let mut bytes = |len: usize| {
-            let bytes = row.get(at..at + len).ok_or(RowError::Bytes);
-            at += len;
+            let bytes = row.get(position..position + len).ok_or(RowError::Bytes);
+            position += len;
             bytes
         };
         let value = match column.kind {
@@ -111,30 +116,34 @@ pub(crate) fn decode(
             DataType::Date => {
                 let date = u32::from_le_bytes(array(bytes(4)?)?);
                 match days(date) {
-                    _ if null(number) => Value::Null,
+                    _ if is_null(number) => Value::Null,
                     Some(days) => Value::Date(days),
                     None => return Err(RowError::Date(column.name.clone())),
                 }
             }
             DataType::Text => {
-                texts += 1;
+                string_count += 1;
                 Value::Null
             }
             DataType::Other(_) => return Err(RowError::Bytes),
         };
-        values.push(if null(number) { Value::Null } else { value });
+        values.push(if is_null(number) { Value::Null } else { value });
     }
-    if texts > 0 {
-        let places = StringOffsets { row, at, width: offset_width(row.len()), texts };
-        let numbers = known.iter().enumerate().filter(|(_, c)| c.kind == DataType::Text);
+
+    // The rest of the row is a table of offsets, followed by the strings.
+    if string_count > 0 {
+        let offsets = StringOffsets { row, position, width: offset_width(row.len()), string_count };
+        let numbers =
+            stored_columns.iter().enumerate().filter(|(_, column)| column.kind == DataType::Text);
         for (text, (number, _)) in numbers.enumerate() {
-            if !null(number) {
-                values[number] = Value::Text(places.text(text)?);
+            if !is_null(number) {
+                values[number] = Value::Text(offsets.text(text)?);
             }
         }
-    } else if at != row.len() {
+    } else if position != row.len() {
         return Err(RowError::Bytes);
     }
+
     values.resize(columns.len(), Value::Null);
     Ok(values)
 }
@@ -156,18 +165,19 @@ pub fn offset_width(row: usize) -> usize {
 /// The table of string offsets in a row.
 struct StringOffsets<'a> {
     row: &'a Bytes,
-    at: usize,
+    position: usize,
     width: usize,
-    texts: usize,
+    string_count: usize,
 }
 
 impl StringOffsets<'_> {
     fn start_offset(&self, text: usize) -> Result<usize, RowError> {
-        if text == self.texts {
+        if text == self.string_count {
             return Ok(self.row.len());
         }
-        let at = self.at + text * self.width;
-        let offset = match *self.row.get(at..at + self.width).ok_or(RowError::Bytes)? {
+
+        let position = self.position + text * self.width;
+        let offset = match *self.row.get(position..position + self.width).ok_or(RowError::Bytes)? {
             [a] => a.into(),
             [a, b] => u16::from_le_bytes([a, b]).into(),
             // Only three-byte offsets are big-endian.
@@ -179,8 +189,12 @@ impl StringOffsets<'_> {
     }
 
     fn text(&self, text: usize) -> Result<Bytes, RowError> {
-        let (begin, end) = (self.start_offset(text)?, self.start_offset(text + 1)?);
-        if begin < self.at + self.texts * self.width || begin > end || end > self.row.len() {
+        let begin = self.start_offset(text)?;
+        let end = self.start_offset(text + 1)?;
+        if begin < self.position + self.string_count * self.width
+            || begin > end
+            || end > self.row.len()
+        {
             return Err(RowError::Bytes);
         }
         Ok(self.row.slice(begin..end))

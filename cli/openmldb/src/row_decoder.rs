@@ -15,7 +15,7 @@ pub(crate) struct RowDecoder {
     compressed: bool,
     /// The time column of the first index.
     time: Option<String>,
-    time_at: Option<usize>,
+    time_position: Option<usize>,
     /// Whether rows never expire in the first index.
     pub(crate) forever: bool,
 }
@@ -27,17 +27,18 @@ impl RowDecoder {
         for version in &table.versions {
             counts[usize::from(version.id)] = Some(version.columns);
         }
-        let first = table.indexes.first();
-        let time = first.and_then(|index| index.time.clone());
+
+        let first_index = table.indexes.first();
+        let time = first_index.and_then(|index| index.time.clone());
         Self {
             columns: table.columns.clone(),
             counts,
             compressed: table.compressed,
-            time_at: time
+            time_position: time
                 .as_ref()
-                .and_then(|name| table.columns.iter().position(|c| c.name == *name)),
+                .and_then(|name| table.columns.iter().position(|column| column.name == *name)),
             time,
-            forever: first.is_some_and(|index| index.ttl.is_forever()),
+            forever: first_index.is_some_and(|index| index.ttl.is_forever()),
         }
     }
 
@@ -45,7 +46,7 @@ impl RowDecoder {
     #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn from_columns(columns: Vec<Column>, compressed: bool) -> Self {
         let counts = vec![Some(columns.len()); 256];
-        Self { columns, counts, compressed, time: None, time_at: None, forever: true }
+        Self { columns, counts, compressed, time: None, time_position: None, forever: true }
     }
 
     /// Returns the key in the first index, or `None` if the entry is not in that index.
@@ -57,12 +58,15 @@ impl RowDecoder {
     /// Adds a delete if it affects the first index. Returns `false` if the set is full; see [`DeleteSet::add`].
     pub(crate) fn collect_delete(&self, record: &Record<'_>, deletes: &mut DeleteSet) -> bool {
         let from = record.after.map_or(Some(0), |after| after.checked_add(1));
-        let (Some(from), until) = (from, record.time.unwrap_or(u64::MAX)) else { return true };
+        let Some(from) = from else { return true };
+        let until = record.time.unwrap_or(u64::MAX);
+
+        // A delete without a key affects the first index only if it names that index's time column.
         let key = self.key(record);
-        let all = !record.keyed
+        let covers_all_keys = !record.keyed
             && !self.columns.is_empty()
             && record.time_column == self.time.as_ref().map(String::as_bytes);
-        if key.is_none() && !all {
+        if key.is_none() && !covers_all_keys {
             return true;
         }
         deletes.add(key, from, until, record.log_index)
@@ -70,7 +74,7 @@ impl RowDecoder {
 
     /// Returns the time of a row in the first index.
     pub(crate) fn time(&self, row: &Row) -> u64 {
-        match self.time_at.and_then(|at| row.values.get(at)) {
+        match self.time_position.and_then(|i| row.values.get(i)) {
             Some(Value::BigInt(time) | Value::Timestamp(time)) => time.cast_unsigned(),
             Some(_) => 0,
             None => row.inserted_at,
@@ -83,6 +87,7 @@ impl RowDecoder {
         } else {
             bytes.slice_ref(record.value)
         };
+
         let mut row = Row {
             log_index: record.log_index,
             inserted_at: record.time.unwrap_or(0),
@@ -90,8 +95,10 @@ impl RowDecoder {
             value: Bytes::new(),
             values: Vec::new(),
         };
+
         if self.columns.is_empty() {
-            (row.key, row.value) = (bytes.slice_ref(record.key), value);
+            row.key = bytes.slice_ref(record.key);
+            row.value = value;
         } else {
             let version = row::version(&value)?;
             let count = self.counts[usize::from(version)].ok_or(RowError::Version(version))?;

@@ -31,7 +31,7 @@ pub enum ReadError {
 /// An iterator over the rows of a partition, in insertion order.
 pub struct Rows {
     log: LogReader,
-    shape: Arc<RowDecoder>,
+    decoder: Arc<RowDecoder>,
     /// The last entry that the snapshot covers.
     offset: u64,
     deletes: DeleteSet,
@@ -44,7 +44,7 @@ pub struct Rows {
     trusts_snapshot: bool,
     /// Whether the wrong `MANIFEST` has been reported.
     reported_manifest: bool,
-    /// The current run of rows that failed to decode with the same error.
+    /// The current sequence of rows that failed to decode with the same error.
     undecodable: Option<(LostRange, RowError)>,
     /// The items to return next.
     pending: VecDeque<Result<Row, Problem>>,
@@ -61,7 +61,8 @@ pub fn rows(table: &Table, replica: &ReplicaSummary) -> Result<Rows, ReadError> 
         }
         None => {
             let mut rows = open(table, &replica.dir, replica.pid, MAX_DELETES);
-            let behind = replica.problems.iter().filter(|p| matches!(p, Problem::Behind { .. }));
+            let behind =
+                replica.problems.iter().filter(|problem| matches!(problem, Problem::Behind { .. }));
             rows.log.add_problems(behind.cloned());
             Ok(rows)
         }
@@ -72,8 +73,9 @@ pub fn rows(table: &Table, replica: &ReplicaSummary) -> Result<Rows, ReadError> 
 /// limit.
 pub fn open(table: &Table, dir: &Path, pid: u32, max_deletes: usize) -> Rows {
     let files = Arc::new(ReplicaFiles::find(dir, pid));
-    let shape = Arc::new(RowDecoder::new(table));
-    let (mut deletes, mut deleted_puts) = (DeleteSet::new(max_deletes), Vec::new());
+    let decoder = Arc::new(RowDecoder::new(table));
+
+    // Expiry and deletes without a key can explain rows that the snapshot lacks.
     let is_keyless = |(bytes, source): (Bytes, EntrySource)| {
         source == EntrySource::Covered
             && record::is_delete(&bytes)
@@ -81,20 +83,25 @@ pub fn open(table: &Table, dir: &Path, pid: u32, max_deletes: usize) -> Rows {
     };
     let covered = LogReader::binlog_only(Arc::clone(&files)).flatten();
     let mut covered = covered.take_while(|(_, source)| *source != EntrySource::Binlog);
-    let trusts = !shape.forever || covered.any(is_keyless);
+    let trusts_snapshot = !decoder.forever || covered.any(is_keyless);
+
+    // Whenever the set is full, an extra pass reduces it to a bitmap of the deleted puts.
+    let mut deletes = DeleteSet::new(max_deletes);
+    let mut deleted_puts = Vec::new();
     for (bytes, _) in LogReader::binlog_only(Arc::clone(&files)).flatten() {
         if !record::is_delete(&bytes) {
             continue;
         }
         let Some(record) = Record::parse(&bytes) else { continue };
-        if !shape.collect_delete(&record, &mut deletes) {
-            let full = std::mem::replace(&mut deletes, DeleteSet::new(max_deletes));
-            let mut rows = Rows::new(&files, &shape, full, deleted_puts, trusts);
+        if !decoder.collect_delete(&record, &mut deletes) {
+            let full_set = std::mem::replace(&mut deletes, DeleteSet::new(max_deletes));
+            let mut rows = Rows::new(&files, &decoder, full_set, deleted_puts, trusts_snapshot);
             rows.mark_deleted_puts();
             deleted_puts = rows.deleted_puts;
         }
     }
-    Rows::new(&files, &shape, deletes, deleted_puts, trusts)
+
+    Rows::new(&files, &decoder, deletes, deleted_puts, trusts_snapshot)
 }
 
 /// Returns the entries of the live rows, which a new snapshot would contain.
@@ -119,33 +126,30 @@ impl Rows {
 
     fn new(
         files: &Arc<ReplicaFiles>,
-        shape: &Arc<RowDecoder>,
+        decoder: &Arc<RowDecoder>,
         mut deletes: DeleteSet,
         deleted_puts: Vec<u64>,
         trusts_snapshot: bool,
     ) -> Self {
         deletes.finish();
-        let (log, shape, offset) =
-            (LogReader::new(Arc::clone(files)), Arc::clone(shape), files.snapshot_offset());
-        let (unread, held) = (None, VecDeque::new());
         Self {
-            log,
-            shape,
-            offset,
+            log: LogReader::new(Arc::clone(files)),
+            decoder: Arc::clone(decoder),
+            offset: files.snapshot_offset(),
             deletes,
             deleted_puts,
             puts: 0,
             trusts_snapshot,
             reported_manifest: false,
-            undecodable: unread,
-            pending: held,
+            undecodable: None,
+            pending: VecDeque::new(),
         }
     }
 
     /// Runs one pass that records which puts the current deletes remove.
     fn mark_deleted_puts(&mut self) {
-        while let Some(found) = self.log.next() {
-            let Ok((bytes, source)) = found else { continue };
+        while let Some(entry) = self.log.next() {
+            let Ok((bytes, source)) = entry else { continue };
             if let EntryEffect::Deleted = self.classify(&bytes, source) {
                 let put = self.puts - 1;
                 if self.deleted_puts.len() <= put / 64 {
@@ -156,7 +160,7 @@ impl Rows {
         }
     }
 
-    /// Records an undecodable row. A run of rows with the same error is reported once.
+    /// Records an undecodable row. Consecutive rows with the same error are reported once.
     fn note_undecodable(&mut self, log_index: u64, error: RowError) {
         match &mut self.undecodable {
             Some((lost, reason)) if *reason == error => lost.last = Some(log_index),
@@ -168,9 +172,9 @@ impl Rows {
     }
 
     fn report_undecodable(&mut self) {
-        let problem =
-            self.undecodable.take().map(|(lost, reason)| Err(self.log.rows_problem(lost, reason)));
-        self.pending.extend(problem);
+        if let Some((lost, reason)) = self.undecodable.take() {
+            self.pending.push_back(Err(self.log.rows_problem(lost, reason)));
+        }
     }
 
     fn classify(&mut self, bytes: &Bytes, source: EntrySource) -> EntryEffect {
@@ -178,23 +182,26 @@ impl Rows {
             let log_index = record::log_index(bytes).unwrap_or(0);
             return EntryEffect::Lost(log_index, RowError::Entry);
         };
-        let Some(key) = self.shape.key(&record).filter(|_| !record.delete) else {
+        let Some(key) = self.decoder.key(&record).filter(|_| !record.delete) else {
             return EntryEffect::Other;
         };
         if source == EntrySource::Covered && self.trusts_snapshot {
             return EntryEffect::Other;
         }
+
+        // Every pass numbers the puts in the same way, so the bitmap of earlier passes applies.
         let put = self.puts;
         self.puts += 1;
         if self.deleted_puts.get(put / 64).is_some_and(|bits| bits >> (put % 64) & 1 == 1) {
             return EntryEffect::Deleted;
         }
+
         let log_index = record.log_index;
         // The snapshot already reflects all deletes up to its offset, so only later ones apply.
         let since =
             if source == EntrySource::Snapshot { self.offset.max(log_index) } else { log_index };
-        match self.shape.row(bytes, &record) {
-            Ok(row) if self.deletes.is_deleted(key, || self.shape.time(&row), since) => {
+        match self.decoder.row(bytes, &record) {
+            Ok(row) if self.deletes.is_deleted(key, || self.decoder.time(&row), since) => {
                 EntryEffect::Deleted
             }
             Ok(row) => EntryEffect::Live(row),
@@ -220,9 +227,10 @@ impl Iterator for Rows {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(held) = self.pending.pop_front() {
-                return Some(held);
+            if let Some(item) = self.pending.pop_front() {
+                return Some(item);
             }
+
             let next = match self.log.next() {
                 Some(Ok((bytes, source))) => match self.classify(&bytes, source) {
                     EntryEffect::Other | EntryEffect::Deleted => continue,
@@ -245,6 +253,8 @@ impl Iterator for Rows {
                 Some(Err(problem)) => Some(Err(problem)),
                 None => None,
             };
+
+            // Problems that were found earlier are returned before this item.
             if self.undecodable.is_none() && self.pending.is_empty() {
                 return next;
             }

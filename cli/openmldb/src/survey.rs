@@ -36,12 +36,29 @@ pub struct Survey {
 /// Returns [`SurveyError::Io`] if one of the paths cannot be read.
 pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let FoundPartitions { partitions, mut skipped } = find::find_partitions(roots)?;
+    let replicas_by_tid = group_user_replicas(partitions, &mut skipped);
+
+    let undescribed = replicas_by_tid
+        .iter()
+        .filter(|(_, replicas)| replicas.iter().all(|replica| replica.meta.is_none()))
+        .map(|(tid, _)| *tid)
+        .collect();
+    let tables = assemble_tables(replicas_by_tid, &mut skipped);
+    Ok(Survey { tables, skipped, undescribed })
+}
+
+/// Reads the definition in each directory, and groups the replicas by table id. System and derived tables are skipped.
+fn group_user_replicas(
+    partitions: Vec<(PathBuf, PartitionId)>,
+    skipped: &mut Vec<Skipped>,
+) -> BTreeMap<u32, Vec<assemble::FoundReplica>> {
     let mut tables: BTreeMap<u32, Vec<assemble::FoundReplica>> = BTreeMap::new();
     for (path, PartitionId { tid, pid }) in partitions {
         let file = path.join("table_meta.txt");
         let meta = read_meta(&file)
             .map_err(|error| skipped.push(Skipped { path: file, reason: error.to_string() }))
             .ok();
+
         let system = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
         let reason = match &meta {
             Some(meta) if system.contains(&meta.db.as_str()) => {
@@ -55,28 +72,37 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
         };
         skipped.push(Skipped { path, reason });
     }
-    let undescribed =
-        tables.iter().filter(|(_, copies)| copies.iter().all(|copy| copy.meta.is_none()));
-    let undescribed = undescribed.map(|(tid, _)| *tid).collect();
-    // Table ids only increase. If two tables have the same name, the older one was dropped while its tablet was down.
-    let mut found = BTreeMap::new();
-    for (tid, copies) in tables {
-        for copies in assemble::group_by_table(copies) {
-            let Some(table) = assemble::assemble_table(tid, &copies, &mut skipped) else {
+    tables
+}
+
+/// Assembles the newest table of each name, sorted by database and name.
+fn assemble_tables(
+    replicas_by_tid: BTreeMap<u32, Vec<assemble::FoundReplica>>,
+    skipped: &mut Vec<Skipped>,
+) -> Vec<Table> {
+    let mut tables = BTreeMap::new();
+    for (tid, replicas) in replicas_by_tid {
+        for replicas in assemble::group_by_table(replicas) {
+            let Some(table) = assemble::assemble_table(tid, &replicas, skipped) else {
                 continue;
             };
-            let Some(old) = found.insert((table.db.clone(), table.name.clone()), table) else {
+            let Some(old) = tables.insert((table.db.clone(), table.name.clone()), table) else {
                 continue;
             };
+
+            // Table ids only increase. If two tables have the same name, the older one was dropped while its tablet was
+            // down.
             let reason = format!(
                 "table {} was dropped and created again as number {tid}; to read number {}, name only its directories",
                 old.name, old.tid
             );
-            let dirs = old.parts.into_iter().flat_map(|part| part.replicas);
-            skipped.extend(dirs.map(|copy| Skipped { path: copy.dir, reason: reason.clone() }));
+            let replicas = old.parts.into_iter().flat_map(|part| part.replicas);
+            skipped.extend(
+                replicas.map(|replica| Skipped { path: replica.dir, reason: reason.clone() }),
+            );
         }
     }
-    Ok(Survey { tables: found.into_values().collect(), skipped, undescribed })
+    tables.into_values().collect()
 }
 
 fn read_meta(file: &Path) -> Result<TableMeta, MetaError> {

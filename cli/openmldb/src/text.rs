@@ -92,9 +92,9 @@ pub enum Value {
 
 impl Message {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, TextError> {
-        let mut parser = Parser { text, at: 0, dialect: Dialect::Protobuf };
+        let mut parser = Parser { text, position: 0, dialect: Dialect::Protobuf };
         let message = parser.fields(None, 0).map_err(|error| {
-            let line = 1 + parser.text[..parser.at].iter().filter(|&&b| b == b'\n').count();
+            let line = 1 + parser.text[..parser.position].iter().filter(|&&b| b == b'\n').count();
             TextError::Syntax { error, line }
         })?;
         Ok(message)
@@ -106,7 +106,7 @@ impl Message {
     /// whitespace. A backslash quotes the next character, except in `\n` and `\t`.
     #[must_use]
     pub fn parse_shell_file(text: &str) -> Option<Self> {
-        Parser { text: text.as_bytes(), at: 0, dialect: Dialect::Shell }.fields(None, 0).ok()
+        Parser { text: text.as_bytes(), position: 0, dialect: Dialect::Shell }.fields(None, 0).ok()
     }
 
     /// Returns the names and values of the fields in order.
@@ -118,18 +118,18 @@ impl Message {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.0.iter().filter(move |(n, _)| n == name).map(|(_, field)| field)
+    fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
+        self.0.iter().filter(move |(field_name, _)| field_name == name).map(|(_, field)| field)
     }
 
     /// Returns the last occurrence of a field, which wins for non-repeated fields, as in protobuf.
     fn last(&self, name: &str) -> Option<&Value> {
-        self.0.iter().rfind(|(n, _)| n == name).map(|(_, field)| field)
+        self.0.iter().rfind(|(field_name, _)| field_name == name).map(|(_, field)| field)
     }
 
     /// Returns the messages in a repeated field.
     pub(crate) fn messages<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
-        self.all(name).filter_map(|field| match field {
+        self.values(name).filter_map(|field| match field {
             Value::Message(message) => Some(message),
             _ => None,
         })
@@ -137,7 +137,7 @@ impl Message {
 
     /// Returns the strings in a repeated field.
     pub(crate) fn texts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = String> {
-        self.all(name).filter_map(|field| match field {
+        self.values(name).filter_map(|field| match field {
             Value::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
             _ => None,
         })
@@ -181,13 +181,13 @@ impl<'a> IntoIterator for &'a Message {
 
 struct Parser<'a> {
     text: &'a [u8],
-    at: usize,
+    position: usize,
     dialect: Dialect,
 }
 
 impl Parser<'_> {
     fn peek(&self) -> Option<u8> {
-        self.text.get(self.at).copied()
+        self.text.get(self.position).copied()
     }
 
     /// Skips whitespace and comments, and returns the next byte without consuming it.
@@ -195,10 +195,10 @@ impl Parser<'_> {
         while let Some(byte) = self.peek() {
             if byte == b'#' {
                 while self.peek().is_some_and(|b| b != b'\n') {
-                    self.at += 1;
+                    self.position += 1;
                 }
-            } else if let Some(len) = self.dialect.whitespace_len(&self.text[self.at..]) {
-                self.at += len;
+            } else if let Some(len) = self.dialect.whitespace_len(&self.text[self.position..]) {
+                self.position += len;
             } else {
                 return Some(byte);
             }
@@ -208,9 +208,9 @@ impl Parser<'_> {
 
     /// Consumes `byte` if it comes next, and returns whether it did.
     fn consume(&mut self, byte: u8) -> bool {
-        let found = self.skip_to_token() == Some(byte);
-        self.at += usize::from(found);
-        found
+        let is_next = self.skip_to_token() == Some(byte);
+        self.position += usize::from(is_next);
+        is_next
     }
 
     /// Parses fields up to the closing byte `end`, or to the end of the text.
@@ -218,29 +218,30 @@ impl Parser<'_> {
         if depth > self.dialect.max_depth() {
             return Err(SyntaxError::TooDeep);
         }
+
         let mut fields = Vec::new();
         loop {
             match self.skip_to_token() {
                 None if end.is_none() => return Ok(Message(fields)),
                 None => return Err(SyntaxError::UnclosedMessage),
                 Some(byte) if Some(byte) == end => {
-                    self.at += 1;
+                    self.position += 1;
                     return Ok(Message(fields));
                 }
                 Some(b',' | b';') if self.dialect == Dialect::Protobuf => {
-                    self.at += 1;
+                    self.position += 1;
                     continue;
                 }
                 Some(_) => {}
             }
 
             let name = self.name()?;
-            let colon = self.consume(b':');
+            let has_colon = self.consume(b':');
             if self.consume(b'[') {
-                let values = self.list(colon, depth)?;
+                let values = self.list(has_colon, depth)?;
                 fields.extend(values.into_iter().map(|value| (name.clone(), value)));
             } else {
-                fields.push((name, self.value(colon, depth)?));
+                fields.push((name, self.value(has_colon, depth)?));
             }
             let _separator = self.consume(b',') || self.consume(b';');
         }
@@ -257,7 +258,7 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of a list after its opening bracket.
-    fn list(&mut self, colon: bool, depth: usize) -> Result<Vec<Value>, SyntaxError> {
+    fn list(&mut self, has_colon: bool, depth: usize) -> Result<Vec<Value>, SyntaxError> {
         let mut values = Vec::new();
         match self.dialect {
             Dialect::Protobuf => {
@@ -266,7 +267,7 @@ impl Parser<'_> {
                     self.consume(b',');
                 }
             }
-            Dialect::Shell if !colon => return Err(SyntaxError::MissingColon),
+            Dialect::Shell if !has_colon => return Err(SyntaxError::MissingColon),
             Dialect::Shell => {
                 values.push(self.value(true, depth)?);
                 while !self.consume(b']') {
@@ -280,21 +281,22 @@ impl Parser<'_> {
         Ok(values)
     }
 
-    fn value(&mut self, colon: bool, depth: usize) -> Result<Value, SyntaxError> {
+    fn value(&mut self, has_colon: bool, depth: usize) -> Result<Value, SyntaxError> {
         match self.skip_to_token() {
             Some(b'{') => {
-                self.at += 1;
+                self.position += 1;
                 self.fields(Some(b'}'), depth + 1).map(Value::Message)
             }
             Some(b'<') => {
-                self.at += 1;
+                self.position += 1;
                 self.fields(Some(b'>'), depth + 1).map(Value::Message)
             }
-            _ if !colon => Err(SyntaxError::MissingColon),
+            _ if !has_colon => Err(SyntaxError::MissingColon),
             Some(b'"' | b'\'') => {
+                // Protobuf concatenates adjacent strings.
                 let mut text = Vec::new();
                 while let Some(quote @ (b'"' | b'\'')) = self.skip_to_token() {
-                    self.at += 1;
+                    self.position += 1;
                     self.quoted(quote, &mut text)?;
                     if self.dialect == Dialect::Shell {
                         return Ok(Value::Word(String::from_utf8_lossy(&text).into_owned()));
@@ -308,13 +310,14 @@ impl Parser<'_> {
 
     fn word(&mut self) -> Result<String, SyntaxError> {
         self.skip_to_token();
-        let from = self.at;
+        let from = self.position;
         let punctuation = self.dialect.word_punctuation();
-        let part = |b: u8| b.is_ascii_alphanumeric() || punctuation.contains(&b);
-        while self.peek().is_some_and(part) {
-            self.at += 1;
+        let is_word_byte = |b: u8| b.is_ascii_alphanumeric() || punctuation.contains(&b);
+        while self.peek().is_some_and(is_word_byte) {
+            self.position += 1;
         }
-        match &self.text[from..self.at] {
+
+        match &self.text[from..self.position] {
             [] => Err(SyntaxError::MissingWord),
             word => Ok(String::from_utf8_lossy(word).into_owned()),
         }
@@ -324,7 +327,7 @@ impl Parser<'_> {
     fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), SyntaxError> {
         loop {
             let byte = self.peek().filter(|&b| b != b'\n').ok_or(SyntaxError::UnclosedString)?;
-            self.at += 1;
+            self.position += 1;
             if byte == quote {
                 return Ok(());
             }
@@ -332,8 +335,9 @@ impl Parser<'_> {
                 text.push(byte);
                 continue;
             }
+
             let escape = self.peek().ok_or(SyntaxError::UnclosedString)?;
-            self.at += 1;
+            self.position += 1;
             text.push(match escape {
                 b'n' => b'\n',
                 b't' => b'\t',
@@ -344,7 +348,7 @@ impl Parser<'_> {
                 b'v' => 11,
                 b'f' => 12,
                 b'0'..=b'7' => {
-                    self.at -= 1;
+                    self.position -= 1;
                     self.digits(8, 3)
                 }
                 b'x' | b'X' => self.digits(16, 2),
@@ -359,7 +363,7 @@ impl Parser<'_> {
         for _ in 0..max_digits {
             let Some(digit) = self.peek().and_then(|b| char::from(b).to_digit(base)) else { break };
             value = value * base + digit;
-            self.at += 1;
+            self.position += 1;
         }
         // A value above 255 is invalid. Like protobuf's own parser, keep the low byte.
         value.to_le_bytes()[0]
