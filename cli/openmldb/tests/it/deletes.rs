@@ -8,10 +8,12 @@ use stela_stand_in::write::{SnapshotCompression, Writer, table};
 #[test]
 fn deletes_beyond_the_memory_limit_are_applied_in_several_passes() {
     let columns = vec![Column { name: "k".into(), kind: DataType::Text, not_null: true }];
-    let (name, index_columns) = ("first".into(), vec!["k".into()]);
+    let name = "first".into();
+    let index_columns = vec!["k".into()];
     let index =
         Index { name, columns: index_columns, time: None, ttl: Ttl::default(), dropped: false };
-    let (table, root) = (table(1, "t", columns, vec![index], 1), tempfile::tempdir().unwrap());
+    let table = table(1, "t", columns, vec![index], 1);
+    let root = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(root.path(), &table, 0).unwrap();
     for time in 0..3000 {
         writer.put(time, &[Value::Text(format!("{}", time % 10).into())]).unwrap();
@@ -22,7 +24,9 @@ fn deletes_beyond_the_memory_limit_are_applied_in_several_passes() {
     // Write one delete per timestamp, as OpenMLDB does for rows that it found through another index.
     for time in (0..3000u64).filter(|time| time % 3 == 0) {
         let dimensions = vec![Dimension { key: format!("{}", time % 10).into(), index: 0 }];
-        let (time, after, method) = (Some(time), time.checked_sub(1), Some(DELETE));
+        let after = time.checked_sub(1);
+        let time = Some(time);
+        let method = Some(DELETE);
         writer.append(Entry { time, after, dimensions, method, ..Entry::default() }).unwrap();
     }
     writer.finish().unwrap();

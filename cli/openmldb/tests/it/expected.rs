@@ -27,7 +27,8 @@ pub(crate) fn survey_folder(folder: &Path) -> Survey {
 
 /// Reads the best replica of each partition, and returns all rows and problems.
 pub(crate) fn read_table(table: &Table) -> (Vec<Row>, Vec<Problem>) {
-    let (mut found, mut problems) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut problems = Vec::new();
     for part in &table.parts {
         let copy = &part.replicas[part.best.expect("each partition has a copy")];
         for row in rows(table, copy).unwrap() {
@@ -76,7 +77,8 @@ fn text(bytes: &[u8]) -> &str {
 /// Formats a date by counting months up to it. This avoids a formula that could share a bug with the reader's.
 fn date(days: i32) -> String {
     let mut left = days + 25_567;
-    let (mut year, mut month) = (1900, 1);
+    let mut year = 1900;
+    let mut month = 1;
     loop {
         let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
         let length = [31, 28 + i32::from(leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];

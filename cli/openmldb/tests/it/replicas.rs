@@ -55,8 +55,8 @@ fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usiz
 
 #[test]
 fn longer_replica_with_same_history_is_read_regardless_of_terms() {
-    let (stale, restarted) =
-        ([(2, 30, "a"), (7, 30, "b")], [(2, 30, "a"), (7, 30, "b"), (0, 20_000, "c")]);
+    let stale = [(2, 30, "a"), (7, 30, "b")];
+    let restarted = [(2, 30, "a"), (7, 30, "b"), (0, 20_000, "c")];
     assert_eq!(choose(&[&stale, &restarted]), (1, vec![false]));
     assert_eq!(choose(&[&restarted, &stale, &restarted]), (0, vec![false]));
 }

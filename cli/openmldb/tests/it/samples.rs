@@ -10,8 +10,8 @@ fn assert_expected_rows(name: &str, expected: &str) {
     assert_eq!((&table.unsupported, &table.differences[..]), (&None, &[][..]), "{name}");
     let (rows, problems) = read_table(table);
     assert_eq!(problems, [], "{name}");
-    let (found, expected) =
-        (as_json(table, &rows), expected_rows(&folder(expected), "expected.jsonl"));
+    let found = as_json(table, &rows);
+    let expected = expected_rows(&folder(expected), "expected.jsonl");
     assert_eq!(sorted(found), sorted(expected), "{name}");
 }
 

@@ -243,7 +243,8 @@ fn deviating_table_meta_is_reported_and_outvoted() {
 
 #[test]
 fn tables_of_different_clusters_may_share_a_tid() {
-    let (one, other) = (copy_fixture("push"), copy_fixture("push"));
+    let one = copy_fixture("push");
+    let other = copy_fixture("push");
     replace_in_file(
         &other.path().join("tablet1/db/27_0/table_meta.txt"),
         "db: \"shop\"",

@@ -15,10 +15,8 @@ use crate::support::within_timeout;
 async fn known_status_codes_map_to_error_variants() {
     let closed_port = ClosedPort::reserve();
     let closed_address = closed_port.endpoint.clone();
-    let (leader, other) = (
-        Tablet::start(short_timeouts()).await.unwrap(),
-        Tablet::start(short_timeouts()).await.unwrap(),
-    );
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
+    let other = Tablet::start(short_timeouts()).await.unwrap();
     let tablet = call::Tablet::new(leader.address());
     let missing = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(missing, Err(Error::NoTable)), "{missing:?}");

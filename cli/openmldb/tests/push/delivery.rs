@@ -11,7 +11,8 @@ use crate::support::{Caller, Receiver, append_request, within_timeout};
 
 /// Returns tablet options with a short retry delay and timeout, to keep tests fast.
 pub fn short_timeouts() -> Options {
-    let (again, timeout) = (Duration::from_millis(5), Duration::from_millis(300));
+    let again = Duration::from_millis(5);
+    let timeout = Duration::from_millis(300);
     Options { retry_delay: again, ack_timeout: timeout, ..Options::default() }
 }
 
@@ -23,8 +24,8 @@ pub fn put(leader: &Tablet, tid: u32, pid: u32, count: u64) {
 
 #[tokio::test]
 async fn entries_from_before_and_after_adding_the_receiver_arrive() {
-    let (leader, receiver) =
-        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
+    let receiver = Receiver::start().await;
     let tablet = call::Tablet::new(leader.address());
     for pid in 0..3 {
         leader.create(5, pid, 1);
@@ -44,8 +45,8 @@ async fn entries_from_before_and_after_adding_the_receiver_arrive() {
 
 #[tokio::test]
 async fn broken_connections_lost_responses_and_a_full_disk_lose_or_duplicate_nothing() {
-    let (leader, receiver) =
-        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
+    let receiver = Receiver::start().await;
     leader.create(5, 0, 1);
     put(&leader, 5, 0, 300);
     receiver.sink.follow(5, 0, vec![]);
@@ -66,8 +67,8 @@ async fn broken_connections_lost_responses_and_a_full_disk_lose_or_duplicate_not
 
 #[tokio::test]
 async fn long_rows_arrive_between_short_ones() {
-    let (leader, receiver) =
-        (Tablet::start(Options::default()).await.unwrap(), Receiver::start().await);
+    let leader = Tablet::start(Options::default()).await.unwrap();
+    let receiver = Receiver::start().await;
     leader.create(5, 0, 1);
     for length in [10, 20_000_000, 10, 16_384, 300_000, 10] {
         leader.put(5, 0, 1, &[(0, "k")], &vec![7; length]);
@@ -106,8 +107,8 @@ async fn in_flight_entries_are_acknowledged_during_shutdown() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     receiver.sink.blocked_partition.send_replace(Some(PartitionId::new(5, 0)));
-    let (mut leader, mut silent) =
-        (Caller::connect(&receiver).await, Caller::connect(&receiver).await);
+    let mut leader = Caller::connect(&receiver).await;
+    let mut silent = Caller::connect(&receiver).await;
     leader.append(1, &append_request(5, 0, 1..=3)).await;
     let mut arrivals = receiver.sink.arrivals.subscribe();
     within_timeout(arrivals.wait_for(|arrivals| !arrivals.is_empty())).await.unwrap();

@@ -10,8 +10,8 @@ use crate::support::{Caller, Receiver, append_request, within_timeout};
 
 #[tokio::test]
 async fn leader_retains_its_log_until_the_receiver_catches_up_or_is_removed() {
-    let (leader, receiver) =
-        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
+    let receiver = Receiver::start().await;
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
     put(&leader, 5, 0, 40);
@@ -57,8 +57,8 @@ async fn receiver_follows_the_new_leader_and_rejects_the_old_one() {
 
 #[tokio::test]
 async fn receiver_must_be_added_again_after_a_leader_restart() {
-    let (leader, receiver) =
-        (Tablet::start(short_timeouts()).await.unwrap(), Receiver::start().await);
+    let leader = Tablet::start(short_timeouts()).await.unwrap();
+    let receiver = Receiver::start().await;
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
     receiver.sink.follow(5, 0, vec![]);

@@ -11,7 +11,8 @@ use crate::delivery::short_timeouts;
 
 #[tokio::test]
 async fn leading_nameserver_is_found() {
-    let (one, other) = (Nameserver::start().await.unwrap(), Nameserver::start().await.unwrap());
+    let one = Nameserver::start().await.unwrap();
+    let other = Nameserver::start().await.unwrap();
     let both = Nameservers::new(vec![one.address().into(), other.address().into()]);
     let error = both.tables().await.unwrap_err().to_string();
     assert_eq!(error.matches("is not the leading nameserver").count(), 2, "{error}");

@@ -97,7 +97,8 @@ impl Receiver {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (sink, (stop, stopped)) = (Arc::<MemorySink>::default(), oneshot::channel());
+        let sink = Arc::<MemorySink>::default();
+        let (stop, stopped) = oneshot::channel();
         let server = tokio::spawn(serve(listener, sink.clone(), async { drop(stopped.await) }));
         Self { address, sink, stop, server }
     }
@@ -121,7 +122,8 @@ impl Caller {
     }
 
     pub async fn send(&mut self, correlation_id: i64, service: &str, method: &str, body: &[u8]) {
-        let (service_name, method_name) = (service.to_owned(), method.to_owned());
+        let service_name = service.to_owned();
+        let method_name = method.to_owned();
         let request = Some(Request { service_name, method_name, log_id: 0 });
         let mut sent = BytesMut::new();
         frame::encode_frame(
