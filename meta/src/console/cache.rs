@@ -25,24 +25,26 @@ impl ResponseCache {
         Self { min_ttl, last: Mutex::default() }
     }
 
-    /// Returns the cached response if it has not expired. Otherwise awaits `make`, which yields a new response and its
+    /// Returns the cached response if it has not expired. Otherwise awaits `build`, which yields a new response and its
     /// partition count.
     pub async fn get(
         &self,
         now: impl Fn() -> Millis,
-        make: impl Future<Output = (Bytes, u32)>,
+        build: impl Future<Output = (Bytes, u32)>,
     ) -> Bytes {
         let mut last = self.last.lock().await;
-        if let Some((until, answer)) = &*last
-            && now() < *until
+        if let Some((expires_at, response)) = &*last
+            && now() < *expires_at
         {
-            return answer.clone();
+            return response.clone();
         }
-        let (answer, partitions) = make.await;
+
+        let (response, partitions) = build.await;
         // The TTL starts after the response is built, so that requests that waited for it can use it.
-        let until = now().plus(self.min_ttl + ms(u64::from(partitions) / PARTITIONS_PER_TTL_MS));
-        *last = Some((until, answer.clone()));
-        answer
+        let expires_at =
+            now().plus(self.min_ttl + ms(u64::from(partitions) / PARTITIONS_PER_TTL_MS));
+        *last = Some((expires_at, response.clone()));
+        response
     }
 }
 
@@ -54,7 +56,9 @@ mod tests {
 
     #[tokio::test]
     async fn requests_within_ttl_share_one_response() {
-        let (cache, made, time) = (ResponseCache::new(ms(1000)), Cell::new(0), Cell::new(0));
+        let cache = ResponseCache::new(ms(1000));
+        let made = Cell::new(0);
+        let time = Cell::new(0);
         let now = || Millis(time.get());
         let send_request = || {
             cache.get(now, async {

@@ -139,57 +139,57 @@ impl ConsoleData {
 pub(super) fn answer(
     state: &State,
     live: &LiveStatus,
-    here: LocalView,
+    local: LocalView,
     verdict: Verdict,
 ) -> ConsoleData {
     let mut tables: Vec<(&Table, HealthCounts)> = state
         .tables
         .values()
-        .filter(|t| t.hidden.is_none())
-        .map(|t| (t, partitions::count(state, live, t.tid)))
+        .filter(|table| table.hidden.is_none())
+        .map(|table| (table, partitions::count(state, live, table.tid)))
         .collect();
-    let mut all = HealthCounts::default();
-    for (sum, n) in tables.iter().flat_map(|(_, counts)| counts.iter().enumerate()) {
-        all[sum] += n;
+    let table_count = tables.len();
+    let mut totals = HealthCounts::default();
+    for (health, count) in tables.iter().flat_map(|(_, counts)| counts.iter().enumerate()) {
+        totals[health] += count;
     }
-    let number = tables.len();
-    tables.sort_by_key(|(t, counts)| (Reverse(worst(counts)), &t.db, &t.name));
+
+    // The least healthy tables come first, so that the size limits omit only healthier ones.
+    tables.sort_by_key(|(table, counts)| (Reverse(worst(counts)), &table.db, &table.name));
     tables.truncate(MAX_TABLES);
-    let (ids, tablets) = tablets(state, live, here.now);
+    let (ids, tablets) = tablets(state, live, local.now);
     let mut mapper = Mapper::new(state, live, &ids);
     let mut rows: Vec<TableSummary> = tables
         .into_iter()
-        .map(|(t, counts)| summarize_table(live, t, counts, mapper.map(t)))
+        .map(|(table, counts)| summarize_table(live, table, counts, mapper.map(table)))
         .collect();
     rows.sort_by(|a, b| (&a.db, &a.name).cmp(&(&b.db, &b.name)));
-    let nameservers = nameservers(live, &here);
-    let (running, failed) = operations(state, here.now / 1000);
+
+    let nameservers = nameservers(live, &local);
+    let (running, failed) = operations(state, local.now / 1000);
+    let role = state.replication().as_ref().map(sites::wire::role);
     ConsoleData {
-        at: here.now,
+        at: local.now,
         version: version::with_commit(),
         verdict,
-        cluster: here.cluster,
-        endpoint: here.endpoint,
+        cluster: local.cluster,
+        endpoint: local.endpoint,
         nameservers,
         quorum_survives: live.placement.quorum_survival(),
         tablets,
-        tables: TruncatedList { rows, all: number },
-        partitions: all,
+        tables: TruncatedList { rows, all: table_count },
+        partitions: totals,
         running,
         failed,
         standbys: standbys::standbys(&live.replication),
-        standby_of: state
-            .replication()
-            .as_ref()
-            .map(sites::wire::role)
-            .and_then(standbys::standby_of),
-        backup_s: backups::newest_ms(state).map(|at| here.now.saturating_sub(at) / 1000),
+        standby_of: role.and_then(standbys::standby_of),
+        backup_s: backups::newest_ms(state).map(|time| local.now.saturating_sub(time) / 1000),
     }
 }
 
 /// Returns the index of the worst condition that any partition is in.
 fn worst(counts: &HealthCounts) -> Option<usize> {
-    counts.iter().rposition(|n| *n > 0)
+    counts.iter().rposition(|count| *count > 0)
 }
 
 /// Returns the tablets to include, sorted by endpoint. Offline tablets take priority if the list is truncated.
@@ -202,32 +202,40 @@ fn tablets(
     for partition in state.partitions.values() {
         for replica in &partition.replicas {
             let (leads, follows) = replicas.entry(replica.tablet).or_default();
-            let leader = partition.leader == replica.tablet && state.is_leader_running(partition);
-            *if leader { leads } else { follows } += 1;
+            if partition.leader == replica.tablet && state.is_leader_running(partition) {
+                *leads += 1;
+            } else {
+                *follows += 1;
+            }
         }
     }
-    let mut all: Vec<_> = state.tablets.iter().filter(|(_, t)| !t.is_displaced()).collect();
-    let number = all.len();
-    all.sort_by_key(|(_, t)| (t.healthy, &t.endpoint));
-    all.truncate(MAX_TABLETS);
-    all.sort_by_key(|(_, t)| &t.endpoint);
-    let row = |(id, t): &(&TabletId, &stela_meta_state::state::Tablet)| {
+
+    let mut tablets: Vec<_> =
+        state.tablets.iter().filter(|(_, tablet)| !tablet.is_displaced()).collect();
+    let tablet_count = tablets.len();
+    tablets.sort_by_key(|(_, tablet)| (tablet.healthy, &tablet.endpoint));
+    tablets.truncate(MAX_TABLETS);
+    tablets.sort_by_key(|(_, tablet)| &tablet.endpoint);
+
+    let row = |(id, tablet): &(&TabletId, &stela_meta_state::state::Tablet)| {
         let (leads, follows) = replicas.get(id).copied().unwrap_or_default();
         TabletSummary {
-            endpoint: t.endpoint.clone(),
-            domains: live.placement.domains(&t.endpoint),
-            healthy: t.healthy,
-            age_ms: now.saturating_sub(t.since),
+            endpoint: tablet.endpoint.clone(),
+            domains: live.placement.domains(&tablet.endpoint),
+            healthy: tablet.healthy,
+            age_ms: now.saturating_sub(tablet.since),
             leads,
             follows,
-            leaving: t.leaving,
+            leaving: tablet.leaving,
             unreachable: live.unreachable.get(id).cloned().unwrap_or_default(),
-            disk: live.placement.disk(&t.endpoint),
+            disk: live.placement.disk(&tablet.endpoint),
             version: live.versions.get(id).cloned().unwrap_or_default(),
         }
     };
-    let rows = all.iter().map(row).collect();
-    (all.iter().map(|(id, _)| **id).collect(), TruncatedList { rows, all: number })
+
+    let rows = tablets.iter().map(row).collect();
+    let ids = tablets.iter().map(|(id, _)| **id).collect();
+    (ids, TruncatedList { rows, all: tablet_count })
 }
 
 fn summarize_table(
@@ -236,11 +244,13 @@ fn summarize_table(
     partitions: HealthCounts,
     map: PartitionMap,
 ) -> TableSummary {
-    let all = partitions.iter().sum::<u32>() as usize;
+    // A partial sum would mislead, so the totals are sent only if every partition has reported.
+    let partition_count = partitions.iter().sum::<u32>() as usize;
     let reported = || live.partitions_of(table.tid);
-    let offsets: Option<Vec<u64>> = reported().map(|f| f.offset).collect();
-    let offsets = offsets.filter(|offsets| offsets.len() == all);
-    let known = |sum: u64| offsets.as_ref().map(|_| sum);
+    let offsets: Option<Vec<u64>> = reported().map(|stats| stats.offset).collect();
+    let offsets = offsets.filter(|offsets| offsets.len() == partition_count);
+    let if_complete = |sum: u64| offsets.as_ref().map(|_| sum);
+
     TableSummary {
         tid: table.tid.0,
         db: table.db.clone(),
@@ -248,26 +258,26 @@ fn summarize_table(
         replicas: table.replica_num,
         survives: live.placement.table_survival(table),
         partitions,
-        rows: known(reported().map(|f| f.rows).sum()),
-        memory: known(reported().map(|f| f.memory).sum()),
-        disk: known(reported().map(|f| f.disk).sum()),
+        rows: if_complete(reported().map(|stats| stats.rows).sum()),
+        memory: if_complete(reported().map(|stats| stats.memory).sum()),
+        disk: if_complete(reported().map(|stats| stats.disk).sum()),
         entries: offsets.map(|offsets| offsets.iter().sum()),
         map,
     }
 }
 
-fn nameservers(live: &LiveStatus, here: &LocalView) -> Vec<NameserverSummary> {
+fn nameservers(live: &LiveStatus, local: &LocalView) -> Vec<NameserverSummary> {
     let leader_replied = !live.members.is_empty();
-    let members = if leader_replied { &live.members } else { &here.members };
-    let row = |m: &pb::MemberRow| NameserverSummary {
-        endpoint: m.endpoint.clone(),
-        domains: live.placement.domains(&m.endpoint),
+    let members = if leader_replied { &live.members } else { &local.members };
+    let row = |member: &pb::MemberRow| NameserverSummary {
+        endpoint: member.endpoint.clone(),
+        domains: live.placement.domains(&member.endpoint),
         // Without a reply from the leader, no nameserver is known to have a quorum.
-        leads: leader_replied && m.leader,
-        votes: m.voter,
-        answers: leader_replied.then_some(m.answers),
-        behind: m.behind,
-        version: here.versions.get(&m.endpoint).cloned().unwrap_or_default(),
+        leads: leader_replied && member.leader,
+        votes: member.voter,
+        answers: leader_replied.then_some(member.answers),
+        behind: member.behind,
+        version: local.versions.get(&member.endpoint).cloned().unwrap_or_default(),
     };
     members.iter().map(row).collect()
 }

@@ -61,6 +61,8 @@ impl LiveStatus {
     pub async fn fetch(service: &impl Nameserver, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         let mut live = Self::default();
+
+        // The requests run concurrently under one deadline, and each reply is used even if another fails.
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
         let tablets = Box::pin(service.show_tablet(Request::new(pb::ShowTabletRequest {})));
         let placement = Box::pin(service.show_placement(Request::new(pb::ShowPlacementRequest {})));
@@ -73,30 +75,36 @@ impl LiveStatus {
             timeout_at(deadline, replication),
             timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
+
         let members =
             check_reply(members, |reply| &reply.status).map(|reply| live.members = reply.members);
-        let tablets = check_reply(tablets, |reply| &reply.status).map(|reply| {
-            for tablet in reply.tablets {
-                let id = TabletId(tablet.id);
-                if !tablet.unreachable.is_empty() {
-                    live.unreachable.insert(id, tablet.unreachable);
-                }
-                live.versions.insert(id, tablet.version);
-            }
-        });
+        let tablets =
+            check_reply(tablets, |reply| &reply.status).map(|reply| live.record_tablets(reply));
+
         // A leader of an older release rejects these requests, which is not a problem of the cluster.
         live.placement =
             check_reply(placement, |reply| &reply.status).map(Placement::from).unwrap_or_default();
         live.replication = check_reply(replication, |reply| &reply.status).unwrap_or_default();
+
         let tables = tables.unwrap_or(Err(LeaderRequestError::Timeout));
         live.missing = members.and(tablets).and(tables).err().map(|error| error.to_string());
         live
     }
 
+    fn record_tablets(&mut self, reply: pb::ShowTabletReply) {
+        for tablet in reply.tablets {
+            let id = TabletId(tablet.id);
+            if !tablet.unreachable.is_empty() {
+                self.unreachable.insert(id, tablet.unreachable);
+            }
+            self.versions.insert(id, tablet.version);
+        }
+    }
+
     /// Returns the statistics of a table's partitions.
     pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = &PartitionStats> {
         let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
-        self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, metrics)| metrics)
+        self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, stats)| stats)
     }
 }
 
@@ -116,10 +124,10 @@ type TimedRpcResult<T> =
 
 /// Extracts a successful reply, or converts a timeout, RPC failure or rejection into an error.
 fn check_reply<T>(
-    answered: TimedRpcResult<T>,
+    result: TimedRpcResult<T>,
     status: impl FnOnce(&T) -> &Option<stela_proto::common::Status>,
 ) -> Result<T, LeaderRequestError> {
-    let reply = answered.map_err(|_| LeaderRequestError::Timeout)?;
+    let reply = result.map_err(|_| LeaderRequestError::Timeout)?;
     let reply = reply.map_err(|status| LeaderRequestError::Rpc(Box::new(status)))?.into_inner();
     wire::outcome(status(&reply).as_ref()).map_err(LeaderRequestError::Rejected)?;
     Ok(reply)
@@ -135,10 +143,15 @@ async fn tables(
         let request = pb::ShowTableRequest { all_databases: true, after, ..Default::default() };
         let reply = service.show_table(Request::new(request)).await;
         let reply = check_reply(Ok(reply), |reply| &reply.status)?;
+
         for row in &reply.tables {
             let tid = TableId(row.table.as_ref().map_or(0, |table| table.tid));
             let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
-            partitions.extend(row.partitions.iter().map(|p| (key(p.pid), partition_stats(p))));
+            partitions.extend(
+                row.partitions
+                    .iter()
+                    .map(|partition| (key(partition.pid), partition_stats(partition))),
+            );
         }
         after = wire::add_tables(&mut pb::ShowTableReply::default(), reply);
     }
@@ -146,15 +159,15 @@ async fn tables(
 }
 
 fn partition_stats(partition: &pb::PartitionRow) -> PartitionStats {
-    let known = || partition.replicas.iter().filter(|replica| replica.known);
-    let longest = known().max_by_key(|replica| (replica.offset, replica.record_cnt));
+    let reported = || partition.replicas.iter().filter(|replica| replica.known);
+    let longest = reported().max_by_key(|replica| (replica.offset, replica.record_cnt));
     PartitionStats {
         serving: partition.serving,
         waits: partition.waits.clone(),
         offset: longest.map(|replica| replica.offset),
         rows: longest.map_or(0, |replica| replica.record_cnt),
-        memory: known().map(|replica| replica.memory).sum(),
-        disk: known().map(|replica| replica.disk).sum(),
+        memory: reported().map(|replica| replica.memory).sum(),
+        disk: reported().map(|replica| replica.disk).sum(),
     }
 }
 

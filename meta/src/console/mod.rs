@@ -1,11 +1,11 @@
 //! The console: a read-only page about the cluster, which every nameserver serves at `/console`.
 //!
 //! * `page/`: static files that are compiled into the binary. `tests/console/` tests them in a browser.
-//! * `cluster_view`: the JSON that the page renders, built from `partitions`, `operations` and `standbys`.
-//! * `live` and `placement`: data that only the leading nameserver has. `timeline`: past events.
+//! * [`cluster_view`]: the JSON that the page renders, built from [`partitions`], [`operations`] and [`standbys`].
+//! * [`live`] and [`placement`]: data that only the leading nameserver has. [`timeline`]: past events.
 //! * [`monitor`]: runs `stela doctor` through [`crate::diagnosis`], for the headline, the findings and the metric.
 //!   [`examination`]: the request that the doctor receives.
-//! * `cache`: a response cache shared by all open consoles.
+//! * [`cache`]: a response cache shared by all open consoles.
 //!
 //! **Invariants**
 //! * The console never modifies the cluster.
@@ -105,25 +105,28 @@ pub(crate) fn router(service: Arc<NameserverService>, monitor: HealthMonitor) ->
     let data = async move || {
         json(cache.get(Millis::now, Box::pin(build_response(&service, &monitor))).await)
     };
-    let add = |router: Router, (path, kind, text)| {
-        router.route(path, get(async move || file(kind, text)))
-    };
+
+    // Under `/console/`, the page's relative URLs must not repeat the folder.
     let index = async || file(HTML, PAGE.replace("=\"console/", "=\""));
-    let router = Router::new()
+    let mut router = Router::new()
         .route("/console/data", get(data))
         .route("/console/diagnosis", get(diagnosis))
         .route("/console/timeline", timeline)
         .route("/console/", get(index));
-    FILES.into_iter().fold(router, add)
+
+    for (path, content_type, text) in FILES {
+        router = router.route(path, get(async move || file(content_type, text)));
+    }
+    router
 }
 
 fn json(body: Bytes) -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], body)
 }
 
-fn file(kind: &'static str, text: impl IntoResponse) -> impl IntoResponse {
+fn file(content_type: &'static str, text: impl IntoResponse) -> impl IntoResponse {
     let headers = [
-        (CONTENT_TYPE, kind),
+        (CONTENT_TYPE, content_type),
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
@@ -149,10 +152,10 @@ async fn build_response(service: &NameserverService, monitor: &HealthMonitor) ->
         tokio::join!(LiveStatus::fetch(service, leader_timeout), monitor.refresh(DATA_TIMEOUT));
     let verdict = monitor.verdict(quorum_doubt(service.group()).or(live.missing.as_deref()));
 
-    let here = local_view(service.group());
-    let answer = service.group().store().read(|state| answer(state, &live, here, verdict));
-    let number = answer.partition_count();
-    (serde_json::to_vec(&answer).unwrap_or_default().into(), number)
+    let local = local_view(service.group());
+    let answer = service.group().store().read(|state| answer(state, &live, local, verdict));
+    let partition_count = answer.partition_count();
+    (serde_json::to_vec(&answer).unwrap_or_default().into(), partition_count)
 }
 
 /// Collects the information that is available without contacting another nameserver.
@@ -166,6 +169,7 @@ fn local_view(group: &Group) -> LocalView {
         endpoint,
         ..Default::default()
     };
+
     LocalView {
         now: wall_ms(),
         endpoint: group.endpoint().to_owned(),

@@ -55,16 +55,19 @@ enum Recorded<'a> {
 pub(super) fn operations(state: &State, now: u64) -> (Operations, Operations) {
     let ops = state.ops.iter().map(|(id, op)| Recorded::Op(id.0, op));
     let jobs = state.jobs.iter().map(|(id, job)| Recorded::Job(id.0, job));
-    let all: Vec<Recorded> = jobs.chain(ops).collect();
-    let with = |status| all.iter().copied().filter(move |r| r.status() == status);
-    let running = with(OpStatus::Doing).chain(with(OpStatus::Inited)).collect();
-    let mut failed: Vec<Recorded> = with(OpStatus::Failed).collect();
-    failed.sort_by_key(|r| std::cmp::Reverse(r.times().1));
-    let first = |recorded: Vec<Recorded>, limit| Operations {
-        rows: recorded.iter().take(limit).map(|r| r.show(state, now)).collect(),
+    let records: Vec<Recorded> = jobs.chain(ops).collect();
+
+    let with_status =
+        |status| records.iter().copied().filter(move |record| record.status() == status);
+    let running = with_status(OpStatus::Doing).chain(with_status(OpStatus::Inited)).collect();
+    let mut failed: Vec<Recorded> = with_status(OpStatus::Failed).collect();
+    failed.sort_by_key(|record| std::cmp::Reverse(record.times().1));
+
+    let truncate = |recorded: Vec<Recorded>, limit| Operations {
+        rows: recorded.iter().take(limit).map(|record| record.describe(state, now)).collect(),
         all: recorded.len(),
     };
-    (first(running, MAX_RUNNING), first(failed, MAX_FAILED))
+    (truncate(running, MAX_RUNNING), truncate(failed, MAX_FAILED))
 }
 
 impl Recorded<'_> {
@@ -83,13 +86,18 @@ impl Recorded<'_> {
         }
     }
 
-    fn show(self, state: &State, now: u64) -> Operation {
+    fn describe(self, state: &State, now: u64) -> Operation {
         let (start, end) = self.times();
         let since = if end == 0 { start } else { end };
         let age_s = (self.status() != OpStatus::Inited).then(|| now.saturating_sub(since));
         let endpoints = |tablets: &mut dyn Iterator<Item = TabletId>| {
-            tablets.map(|t| state.endpoint(t)).filter(|e| !e.is_empty()).take(4).collect()
+            tablets
+                .map(|tablet| state.endpoint(tablet))
+                .filter(|endpoint| !endpoint.is_empty())
+                .take(4)
+                .collect()
         };
+
         match self {
             Self::Op(id, op) => Operation {
                 id,

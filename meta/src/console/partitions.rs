@@ -50,7 +50,11 @@ impl PartitionHealth {
         let has_leader = state.is_leader_running(partition) && !partition.is_held(partition.leader);
         match has_leader && !partition.copies_unknown {
             false => Self::Leaderless,
-            true if partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet)) => {
+            true if partition
+                .replicas
+                .iter()
+                .all(|replica| is_in_sync(state, partition, replica.tablet)) =>
+            {
                 Self::FullyReplicated
             }
             true => Self::UnderReplicated,
@@ -123,24 +127,28 @@ pub(super) fn partition_health(
         return PartitionHealth::Leaderless;
     }
 
-    let runs = state.is_leader_running(partition) && !partition.copies_unknown;
-    let waits = stats.is_some_and(|f| !f.waits.is_empty());
-    if !stats.map_or(runs, |f| f.serving) {
-        return if runs && !waits {
+    let has_leader = state.is_leader_running(partition) && !partition.copies_unknown;
+    let is_blocked = stats.is_some_and(|stats| !stats.waits.is_empty());
+    if !stats.map_or(has_leader, |stats| stats.serving) {
+        return if has_leader && !is_blocked {
             PartitionHealth::Starting
         } else {
             PartitionHealth::Leaderless
         };
     }
-    let all_in_sync = partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet));
+
+    let all_in_sync =
+        partition.replicas.iter().all(|replica| is_in_sync(state, partition, replica.tablet));
     if all_in_sync { PartitionHealth::FullyReplicated } else { PartitionHealth::UnderReplicated }
 }
 
 /// Returns whether the replica is a trusted member of the in-sync set under its tablet's current incarnation.
 fn is_in_sync(state: &State, partition: &Partition, tablet: TabletId) -> bool {
-    let run = state.tablets.get(&tablet).map(|t| t.incarnation);
+    let incarnation = state.tablets.get(&tablet).map(|tablet| tablet.incarnation);
     state.is_alive(partition, tablet)
-        && partition.member(tablet).is_some_and(|m| !m.untrusted && Some(m.incarnation) == run)
+        && partition
+            .member(tablet)
+            .is_some_and(|member| !member.untrusted && Some(member.incarnation) == incarnation)
 }
 
 /// Counts the partitions of a table by health.
@@ -176,19 +184,19 @@ impl<'a> Mapper<'a> {
         let tid = table.tid;
         for (pid, partition) in self.state.partitions_of(tid).take(self.squares) {
             let stats = self.live.partitions.get(&PartitionKey { tid, pid });
-            let condition = partition_health(self.state, partition, stats);
-            map.states.push(char::from(b'0' + condition as u8));
+            let health = partition_health(self.state, partition, stats);
+            map.states.push(char::from(b'0' + health as u8));
             map.replicas.push(self.replicas(partition));
-            map.offsets.push(stats.and_then(|f| f.offset));
+            map.offsets.push(stats.and_then(|stats| stats.offset));
+
             let reason = self.reason(partition, stats);
-            if condition != PartitionHealth::FullyReplicated
-                && !reason.is_empty()
-                && self.reasons > 0
+            if health != PartitionHealth::FullyReplicated && !reason.is_empty() && self.reasons > 0
             {
                 self.reasons -= 1;
                 map.reasons.push((pid.0, reason));
             }
         }
+
         self.squares -= map.replicas.len();
         map
     }
@@ -196,23 +204,28 @@ impl<'a> Mapper<'a> {
     fn replicas(&self, partition: &Partition) -> Vec<i64> {
         // A tablet that is omitted from the response gets the index after the last one.
         let unknown = i64::try_from(self.tablets.len()).unwrap_or(i64::MAX - 1);
-        let place = |tablet| {
-            let place = self.tablets.get(&tablet).copied().unwrap_or(unknown);
-            if is_in_sync(self.state, partition, tablet) { place } else { -1 - place }
+        let encode = |tablet| {
+            let index = self.tablets.get(&tablet).copied().unwrap_or(unknown);
+            if is_in_sync(self.state, partition, tablet) { index } else { -1 - index }
         };
-        let others = partition.replicas.iter().map(|r| r.tablet).filter(|t| *t != partition.leader);
-        std::iter::once(partition.leader).chain(others).map(place).collect()
+
+        let others = partition
+            .replicas
+            .iter()
+            .map(|replica| replica.tablet)
+            .filter(|tablet| *tablet != partition.leader);
+        std::iter::once(partition.leader).chain(others).map(encode).collect()
     }
 
     fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
-        let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
-        let doubts = partition.replicas.iter().filter_map(|r| {
-            let reason = match partition.doubt(r.tablet) {
+        let waits = stats.map(|stats| stats.waits.clone()).filter(|waits| !waits.is_empty());
+        let doubts = partition.replicas.iter().filter_map(|replica| {
+            let reason = match partition.doubt(replica.tablet) {
                 Some(doubt) => doubt.text(),
-                None if r.held => "it is held back",
+                None if replica.held => "it is held back",
                 None => return None,
             };
-            Some(format!("{}: {reason}", self.state.endpoint(r.tablet)))
+            Some(format!("{}: {reason}", self.state.endpoint(replica.tablet)))
         });
         waits.into_iter().chain(doubts).collect::<Vec<_>>().join("; ")
     }

@@ -82,10 +82,14 @@ impl From<pb::ShowPlacementReply> for Placement {
             Some((tablet.endpoint.clone(), usage))
         };
         let disks = reply.tablets.iter().filter_map(disk).collect();
+
         let tablets = reply.tablets.into_iter().map(|tablet| (tablet.endpoint, tablet.locality));
         let nameservers =
             reply.nameservers.into_iter().map(|server| (server.endpoint, server.locality));
-        let servers = tablets.chain(nameservers).filter_map(|(endpoint, at)| Some((endpoint, at?)));
+        let servers = tablets
+            .chain(nameservers)
+            .filter_map(|(endpoint, locality)| Some((endpoint, locality?)));
+
         let tables = reply.tables.into_iter().map(|table| {
             let survives = table.survives();
             ((table.db, table.name), survives)

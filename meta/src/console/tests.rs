@@ -37,7 +37,8 @@ fn tablets(state: &mut State, number: u64) -> Vec<TabletId> {
 }
 
 fn create(state: &mut State, name: &str, placement: Vec<Vec<TabletId>>) {
-    let (partitions, replicas) = (placement.len(), placement[0].len());
+    let partitions = placement.len();
+    let replicas = placement[0].len();
     let table = Table::new(name, partitions.try_into().unwrap(), replicas.try_into().unwrap());
     let reply = apply(state, Command::CreateTable { table, placement });
     assert!(matches!(reply, Reply::Created(_)), "{reply:?}");
@@ -70,7 +71,8 @@ fn live(state: &State) -> LiveStatus {
 
 fn shown(state: &State, live: &LiveStatus) -> Value {
     let versions = [("n:1".to_owned(), "1.2+b".to_owned())].into();
-    let (endpoint, cluster) = ("n:2".into(), "c".into());
+    let endpoint = "n:2".into();
+    let cluster = "c".into();
     let here = LocalView { now: 61_000, endpoint, cluster, versions, ..LocalView::default() };
     serde_json::to_value(answer(state, live, here, Verdict::unknown("no doctor"))).unwrap()
 }
@@ -80,9 +82,11 @@ fn a_healthy_cluster() {
     let mut state = State::default();
     let t = tablets(&mut state, 2);
     create(&mut state, "<b>t", vec![vec![t[0], t[1]], vec![t[1], t[0]]]);
+
     let shown = shown(&state, &live(&state));
     assert_eq!(shown["standby_of"], Value::Null, "{shown}");
     assert_eq!((&shown["endpoint"], &shown["at"]), (&json!("n:2"), &json!(61_000)));
+
     let table = json!({
         "db": "", "name": "<b>t", "replicas": 2, "partitions": [2, 0, 0, 0], "rows": 16, "memory": 192, "entries": 20,
         "survives": null, "disk": 1000, "tid": 1,
@@ -128,6 +132,7 @@ fn survival_and_failure_domains_come_from_the_leader() {
         quorum_survives: pb::Survival::SurvivesHost.into(),
         ..Default::default()
     };
+
     let shown = shown(&state, &LiveStatus { placement: reply.into(), ..live(&state) });
     for (path, expected) in [
         ("/quorum_survives", json!("host")),
@@ -148,10 +153,12 @@ fn failed_tablet_leaves_partitions_under_replicated_or_leaderless() {
     create(&mut state, "copied", vec![vec![t[0], t[1]]]);
     create(&mut state, "single", vec![vec![t[0]], vec![t[1]]]);
     let mut live = live(&state);
+
     apply(&mut state, Command::Offline { tablet: t[1], incarnation: Incarnation(2), auto: true });
     let lost = live.partitions.get_mut(&PartitionKey::new(2, 1)).unwrap();
     *lost = PartitionStats { waits: "waits for a:2".into(), ..PartitionStats::default() };
     let shown = shown(&state, &live);
+
     let map = |table: usize| &shown["tables"]["rows"][table]["map"];
     assert_eq!((&map(0)["states"], &map(0)["replicas"]), (&json!("1"), &json!([[0, -2]])));
     assert_eq!((&map(1)["states"], &map(1)["replicas"]), (&json!("03"), &json!([[0], [-2]])));
@@ -184,12 +191,14 @@ fn response_size_is_bounded() {
     );
     let bytes = shown(&state, &live(&state)).to_string().len();
     assert!(bytes < 20_000, "{bytes} bytes");
+
     for n in 0..400 {
         create(&mut state, &format!("t{n}"), vec![vec![t[0]]; 20]);
     }
     let mut live = live(&state);
     let last = live.partitions.values_mut().last().unwrap();
     *last = PartitionStats { waits: "waits for a:1".into(), ..PartitionStats::default() };
+
     let shown = shown(&state, &live);
     let tables = &shown["tables"];
     assert_eq!((&tables["all"], tables["rows"].as_array().unwrap().len()), (&json!(401), 300));
