@@ -26,7 +26,7 @@ use super::{Control, SitesState};
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before the next nameserver is tried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Allows for a large catalog on a slow link. A dead connection fails sooner.
+/// Allows for a large catalog on a slow network. A dead connection fails sooner.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster counts as disconnected after this long without an exchange.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,7 +70,8 @@ impl Peer {
 
     /// Records a contact, and the cluster's state unless a newer one has overtaken it.
     fn record(&mut self, site: pb::Site, now: Millis) {
-        (self.last_contact, self.error) = (Some(now), None);
+        self.last_contact = Some(now);
+        self.error = None;
         if site.series != self.site.series || site.sequence > self.site.sequence {
             self.site = site;
         }
@@ -78,6 +79,19 @@ impl Peer {
 
     pub(super) fn generation(&self) -> Option<Generation> {
         self.site.generation.map(Into::into)
+    }
+}
+
+/// The failure of one exchange.
+struct ExchangeError {
+    refusal: Refusal,
+    /// The other cluster's leading nameserver, or an empty string if it is unknown.
+    leader: String,
+}
+
+impl From<Refusal> for ExchangeError {
+    fn from(refusal: Refusal) -> Self {
+        Self { refusal, leader: String::new() }
     }
 }
 
@@ -103,11 +117,13 @@ impl SitesState {
             primary: replication.primary().map(|primary| encode_site(generation.primary, primary)),
             ..Default::default()
         };
+
         if replication.is_standby() {
             self.describe_standby(state, replication, &mut site);
         } else if let Some(peer) =
             self.peers.get(&to).filter(|peer| peer.is_connected(Millis::now()))
         {
+            // The catalog and the routes may be large, so they are sent only if the standby lacks them.
             let published = self.primary.publish(state, replication);
             let is_known = |own, theirs| own == theirs && peer.generation() == Some(generation);
             site.catalog = (!is_known(published.catalog.hash, peer.site.catalog_hash))
@@ -120,12 +136,17 @@ impl SitesState {
 
     /// Stores another cluster's state.
     fn receive(&mut self, replication: &Replication, mut site: pb::Site) -> Result<(), Malformed> {
-        let (from, own, now) =
-            (ClusterId(site.cluster), replication.role.generation(), Millis::now());
-        let (catalog, routes) = (site.catalog.take(), site.routes.take());
+        let from = ClusterId(site.cluster);
+        let own = replication.role.generation();
+        let now = Millis::now();
+
+        // Only the primary of the current generation may supply the catalog and the routes.
+        let catalog = site.catalog.take();
+        let routes = site.routes.take();
         if from == own.primary && generation(site.generation)? == own {
             self.standby.receive(replication, catalog, routes)?;
         }
+
         let peer = self.peers.entry(from).or_default();
         if !peer.is_connected(now) {
             tracing::info!(
@@ -203,15 +224,12 @@ impl Control {
             .store()
             .read(|state| check_sender(state, &site).map(|()| state.replication()))?;
         let generation = generation(site.generation)?;
-        if replication.is_some_and(|known| known.role.generation() < generation) {
+
+        if replication.is_some_and(|replication| replication.role.generation() < generation) {
             let (_, primary) = decode_site(site.primary.clone().ok_or(Malformed("primary"))?);
             let alias = primary.alias.clone();
-            self.change_replication(vec![ReplicationChange::Observe {
-                group: site.group,
-                generation,
-                primary,
-            }])
-            .await?;
+            let change = ReplicationChange::Observe { group: site.group, generation, primary };
+            self.change_replication(vec![change]).await?;
             tracing::info!(
                 primary = alias,
                 generation.lineage.failovers,
@@ -219,9 +237,10 @@ impl Control {
                 "adopted a new generation"
             );
         }
-        let is_news = site.drained || site.catalog.is_some() || site.routes.is_some();
+
+        let needs_pass = site.drained || site.catalog.is_some() || site.routes.is_some();
         self.with_sites(|sites, _, replication| sites.receive(replication, site)).transpose()?;
-        if is_news {
+        if needs_pass {
             self.sites.pass_wakeup.notify_one();
         }
         Ok(())
@@ -233,6 +252,7 @@ impl Control {
         let is_active = self.active.borrow().is_some();
         let outcome =
             if is_active { self.receive(site).await } else { Err(Code::NotLeader.into()) };
+
         match outcome {
             Ok(()) => pb::ExchangeReply {
                 status: wire::ok(),
@@ -246,35 +266,31 @@ impl Control {
         }
     }
 
-    /// Performs one exchange. An error has the other cluster's leading nameserver, if it is known.
+    /// Performs one exchange, and measures the other cluster's clock skew with it.
     async fn exchange(
         &self,
         client: &mut SitesClient<Channel>,
         address: &str,
         to: ClusterId,
-    ) -> Result<(), (Refusal, String)> {
+    ) -> Result<(), ExchangeError> {
         let Some(site) = self.describe_for(to) else { return Ok(()) };
         let sent_ms = site.time;
+
         let reply = timeout(EXCHANGE_TIMEOUT, client.exchange(site)).await;
-        let reply = reply
-            .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")))
-            .map_err(|status| {
-                (
-                    Refusal::new(
-                        Code::RpcFailed,
-                        self.group.guard().remote_error(address, &status).to_string(),
-                    ),
-                    String::new(),
-                )
-            })?;
+        let reply = reply.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")));
+        let reply = reply.map_err(|status| {
+            let error = self.group.guard().remote_error(address, &status);
+            Refusal::new(Code::RpcFailed, error.to_string())
+        })?;
+
         let pb::ExchangeReply { status, leader, site } = reply.into_inner();
-        wire::outcome(status.as_ref()).map_err(|refusal| (refusal, leader))?;
-        let site = site.ok_or(Malformed("site")).map_err(|error| (error.into(), String::new()))?;
+        wire::outcome(status.as_ref()).map_err(|refusal| ExchangeError { refusal, leader })?;
+        let site = site.ok_or(Malformed("site")).map_err(Refusal::from)?;
 
         if let Some(skew_ms) = skew_ms(sent_ms, site.time, self.cluster_time_ms()) {
             self.sites.state.lock().peers.entry(to).or_default().clock_skew_ms = Some(skew_ms);
         }
-        self.receive(site).await.map_err(|refusal| (refusal, String::new()))
+        Ok(self.receive(site).await?)
     }
 
     /// Records and logs the failure of an exchange. An explanation from the other cluster is not replaced by the error
@@ -285,6 +301,7 @@ impl Control {
             if peer.is_connected(Millis::now()) || (refusal.code == Code::NotLeader && peer.error.is_some()) {
                 return;
             }
+
             if peer.error.replace(refusal.text.clone()).is_none() {
                 tracing::warn!(cluster = replication.membership.alias_of(to), error = %refusal, "cannot reach another cluster; will retry");
             }
@@ -295,7 +312,9 @@ impl Control {
 /// Exchanges states with one cluster until the task is aborted.
 pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
     let mut clients: BTreeMap<String, SitesClient<Channel>> = BTreeMap::new();
-    let (mut wakeup, mut position) = (control.sites.exchange_wakeup.subscribe(), 0_usize);
+    let mut wakeup = control.sites.exchange_wakeup.subscribe();
+    let mut position = 0_usize;
+
     loop {
         let addresses = control.with_sites(|sites, _, replication| {
             sites.peers.entry(to).or_default();
@@ -307,21 +326,24 @@ pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
             sleep(EXCHANGE_INTERVAL).await;
             continue;
         };
+
+        // This exchange carries all earlier changes, so only a later one shortens the pause after it.
         wakeup.mark_unchanged();
-        let known =
+        let client =
             clients.remove(address).map_or_else(|| connect(control.group.guard(), address), Ok);
-        let outcome = match known {
+        let outcome = match client {
             Ok(client) => {
-                control
-                    .exchange(clients.entry(address.clone()).or_insert(client), address, to)
-                    .await
+                let client = clients.entry(address.clone()).or_insert(client);
+                control.exchange(client, address, to).await
             }
-            Err(error) => Err((Refusal::new(Code::RpcFailed, error.to_string()), String::new())),
+            Err(error) => Err(Refusal::new(Code::RpcFailed, error.to_string()).into()),
         };
-        let Err((refusal, leader)) = outcome else {
+        let Err(ExchangeError { refusal, leader }) = outcome else {
             let _ = timeout(EXCHANGE_INTERVAL, wakeup.changed()).await;
             continue;
         };
+
+        // The next attempt goes to the leader if the reply named one, and otherwise to the next nameserver.
         control.record_failure(to, refusal);
         position = addresses.iter().position(|address| *address == leader).unwrap_or(position + 1);
         sleep(RETRY_DELAY).await;

@@ -3,11 +3,11 @@
 //! The controllers of a group exchange their states several times per second, and immediately after a change. Everything
 //! here is level-triggered and volatile, so a new controller continues any step from the metadata and the next exchange.
 //!
-//! * `exchange` sends and receives the states, which `wire` converts.
-//! * `primary` publishes the catalog, and ends switchovers, whose preconditions `obstacles` checks.
-//! * `standby` applies the catalog, and `progress` collects the reports of its tablets.
-//! * `repair` copies a table again, in either direction.
-//! * `status` describes the group for operators.
+//! * [`exchange`] sends and receives the states, which [`wire`] converts.
+//! * [`primary`] publishes the catalog, and ends switchovers, whose preconditions [`obstacles`] checks.
+//! * [`standby`] applies the catalog, and [`progress`] collects the reports of its tablets.
+//! * [`repair`] copies a table again, in either direction.
+//! * [`status`] describes the group for operators.
 
 mod exchange;
 mod obstacles;
@@ -110,6 +110,8 @@ impl Control {
         let mut sites = self.sites.state.lock();
         self.group.store().read(|state| {
             let replication = state.replication();
+
+            // Nothing that was learned in one group may be used in another.
             let group = replication.as_ref().map(|replication| replication.group);
             if sites.group != group {
                 *sites = SitesState {
@@ -191,48 +193,86 @@ impl Control {
 
     /// Proposes changes as one batch. Returns the first error.
     async fn change_replication(&self, changes: Vec<ReplicationChange>) -> Result<(), Refusal> {
-        let replies = self
-            .group
-            .propose_batch(changes.into_iter().map(Command::Replication).collect())
-            .await?
-            .reply;
+        let commands = changes.into_iter().map(Command::Replication).collect();
+        let replies = self.group.propose_batch(commands).await?.reply;
         replies.iter().find_map(|reply| reply.refusal()).map_or(Ok(()), Err)
+    }
+}
+
+/// The parts of this cluster's state that the other clusters are waiting for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Announcement {
+    Primary { role: Role, hashes: [u64; 2] },
+    Standby { role: Role, is_drained: bool },
+}
+
+impl SitesState {
+    fn announcement(&mut self, state: &State, replication: &Replication) -> Announcement {
+        let role = replication.role;
+        if replication.is_standby() {
+            Announcement::Standby { role, is_drained: self.is_drained(state, replication) }
+        } else {
+            Announcement::Primary {
+                role,
+                hashes: self.primary.publish(state, replication).hashes(),
+            }
+        }
+    }
+}
+
+/// The exchange loops, which are aborted when this is dropped.
+#[derive(Default)]
+struct Exchanges {
+    tasks: JoinSet<()>,
+    by_cluster: BTreeMap<ClusterId, AbortHandle>,
+}
+
+impl Exchanges {
+    /// Starts and aborts loops, so that each other cluster of the group has exactly one.
+    fn reconcile(&mut self, control: &Arc<Control>, replication: Option<&Replication>) {
+        let others = replication.into_iter().flat_map(|replication| {
+            replication.membership.sites.keys().filter(|id| **id != replication.role.cluster())
+        });
+        let others: Vec<ClusterId> = others.copied().collect();
+
+        for (id, task) in &self.by_cluster {
+            if !others.contains(id) {
+                task.abort();
+            }
+        }
+        self.by_cluster.retain(|id, _| others.contains(id));
+        while self.tasks.try_join_next().is_some() {}
+
+        for id in others {
+            self.by_cluster
+                .entry(id)
+                .or_insert_with(|| self.tasks.spawn(exchange::run(control.clone(), id)));
+        }
     }
 }
 
 /// Runs the passes, and one exchange loop for each other cluster, while this nameserver is the active controller.
 pub(super) async fn run(control: Arc<Control>) {
-    let (mut tasks, mut applied) = (JoinSet::new(), control.group.store().watch());
-    let mut exchanges: BTreeMap<ClusterId, AbortHandle> = BTreeMap::new();
-    let mut announced: Option<(Role, [u64; 2], bool)> = None;
+    let mut exchanges = Exchanges::default();
+    let mut applied = control.group.store().watch();
+    let mut announced = None;
+
     loop {
         let replication = control.with_sites(|_, _, replication| replication.clone());
-        let others = replication
-            .iter()
-            .flat_map(|r| r.membership.sites.keys().filter(|id| **id != r.role.cluster()));
-        let others: Vec<ClusterId> = others.copied().collect();
-        exchanges.iter().filter(|(id, _)| !others.contains(id)).for_each(|(_, task)| task.abort());
-        exchanges.retain(|id, _| others.contains(id));
-        while tasks.try_join_next().is_some() {}
-        for id in others {
-            exchanges.entry(id).or_insert_with(|| tasks.spawn(exchange::run(control.clone(), id)));
-        }
+        exchanges.reconcile(&control, replication.as_ref());
         match replication {
             Some(replication) if replication.is_standby() => standby::pass(&control).await,
             Some(_) => primary::pass(&control).await,
             None => {}
         }
-        // The other clusters are waiting for these parts of the state.
-        let awaited =
-            control.with_sites(|sites, state, replication| match replication.is_standby() {
-                true => (replication.role, [0; 2], sites.is_drained(state, replication)),
-                false => {
-                    (replication.role, sites.primary.publish(state, replication).hashes(), false)
-                }
-            });
-        if std::mem::replace(&mut announced, awaited) != awaited {
+
+        // A change that the other clusters are waiting for is sent immediately.
+        let announcement = control.with_sites(SitesState::announcement);
+        if announcement != announced {
+            announced = announcement;
             control.sites.exchange_wakeup.send_replace(());
         }
+
         tokio::time::sleep(MIN_PASS_INTERVAL).await;
         tokio::select! {
             () = tokio::time::sleep(PASS_INTERVAL) => {}

@@ -27,12 +27,13 @@ impl Control {
         self.read_state(|volatile, state| {
             let replication = state.replication().filter(|replication| replication.is_standby())?;
             let stored = stored_bytes(state, volatile.observed());
-            let full = state.quotas().find(|(db, quota)| {
+            let full_database = state.quotas().find(|(db, quota)| {
                 let is_full = quota.max_bytes != 0
                     && stored.get(db).is_some_and(|bytes| *bytes >= quota.max_bytes);
                 is_full && replication.membership.covers(db)
             });
-            match full {
+
+            match full_database {
                 Some((db, _)) => Some(format!("database {db} has reached its storage quota")),
                 None => unwritable_partition(state),
             }
@@ -55,6 +56,7 @@ fn unwritable_partition_of(state: &State, table: &Table) -> Option<String> {
     let describe = |pid: PartitionId, problem: &str| {
         Some(format!("partition {pid} of table {} {problem}", table.full_name()))
     };
+
     for (pid, partition) in state.partitions_of(table.tid) {
         if !state.is_leader_running(partition) {
             return describe(pid, "has no leader");

@@ -12,6 +12,7 @@ use stela_proto::standby as pb;
 use stela_standby::REPAIR_LEVEL;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::Mode;
+use stela_types::code::Refusal;
 use stela_types::ids::StreamId;
 
 use super::obstacles::is_dropped_and_down;
@@ -83,10 +84,9 @@ impl SitesState {
         standby: ClusterId,
     ) -> BTreeMap<StreamId, &pb::TableProgress> {
         let lineage = replication.role.generation().lineage;
-        let peer = self
-            .peers
-            .get(&standby)
-            .filter(|peer| peer.generation().is_some_and(|g| g.lineage == lineage));
+        let peer = self.peers.get(&standby).filter(|peer| {
+            peer.generation().is_some_and(|generation| generation.lineage == lineage)
+        });
         peer.iter()
             .flat_map(|peer| &peer.site.tables)
             .map(|table| (StreamId(table.stream), table))
@@ -108,6 +108,7 @@ impl SitesState {
             });
             times.min().unwrap_or(u64::MAX)
         };
+
         standbys.map(oldest).min().unwrap_or(0)
     }
 
@@ -118,8 +119,11 @@ impl SitesState {
         replication: &Replication,
         successor: ClusterId,
     ) -> Option<ReplicationChange> {
-        let (generation, now) = (replication.role.generation(), Millis::now());
+        let generation = replication.role.generation();
+        let now = Millis::now();
         let catalog_hash = self.primary.publish(state, replication).catalog.hash;
+
+        // The timeout starts when this controller first sees the switchover.
         self.primary.draining.take_if(|drain| drain.generation != generation);
         let drain = self.primary.draining.get_or_insert(Drain {
             generation,
@@ -135,11 +139,13 @@ impl SitesState {
                 && (peer.site.drained
                     || (peer.site.visible_drained && drain.skips_dropped(is_any_down, now)))
         });
+
         if is_drained {
             Some(ReplicationChange::CompleteSwitchover(generation))
+        } else if now.since(drain.started) >= DRAIN_TIMEOUT {
+            Some(ReplicationChange::AbortSwitchover(Some(generation)))
         } else {
-            (now.since(drain.started) >= DRAIN_TIMEOUT)
-                .then_some(ReplicationChange::AbortSwitchover(Some(generation)))
+            None
         }
     }
 
@@ -153,8 +159,8 @@ impl SitesState {
             .peers
             .values()
             .filter(|peer| peer.generation() == Some(replication.role.generation()));
-        let seen = standbys.map(|peer| peer.site.catalog_index).max();
-        seen.filter(|seen| *seen > state.catalog_index())
+        let standby_index = standbys.map(|peer| peer.site.catalog_index).max();
+        standby_index.filter(|standby_index| *standby_index > state.catalog_index())
     }
 
     /// Returns the changes that record new nameservers of any cluster. `own` lists those of this one.
@@ -180,12 +186,12 @@ impl SitesState {
 pub(super) async fn pass(control: &Control) {
     let nameservers = control.nameservers();
     let changes = control.with_sites(|sites, state, replication| {
-        sites.sources = sites
-            .sources
-            .take()
-            .filter(|sources| sources.routes.is_none())
-            .or_else(|| Some(Arc::default()));
+        // A primary's tablets must not keep the routes from its time as a standby.
+        if sites.sources.as_ref().is_none_or(|sources| sources.routes.is_some()) {
+            sites.sources = Some(Arc::default());
+        }
         sites.primary.complete_until_ms = sites.oldest_watermark(state, replication);
+
         let mut changes = match replication.role.mode() {
             Mode::Draining { successor } => {
                 sites.end_switchover(state, replication, successor).into_iter().collect()
@@ -194,29 +200,35 @@ pub(super) async fn pass(control: &Control) {
             Mode::Standby => return Vec::new(),
         };
 
-        let seen =
+        let standby_index =
             sites.index_before_rollback(state, replication).filter(|_| state.level >= REPAIR_LEVEL);
-        changes.extend(seen.map(ReplicationChange::AdvanceCatalog));
+        changes.extend(standby_index.map(ReplicationChange::AdvanceCatalog));
         changes.extend(sites.progress.requested_resets(state, replication));
         changes.extend(sites.finished_repairs(state, replication));
         changes
     });
+
     for change in changes.unwrap_or_default() {
-        match (control.change_replication(vec![change.clone()]).await, change) {
-            (Err(error), change) => {
-                tracing::warn!(%error, ?change, "cannot change the replication; will retry")
-            }
-            (Ok(()), ReplicationChange::CompleteSwitchover(_)) => {
-                tracing::info!("the switchover is complete; this cluster is now a standby")
-            }
-            (Ok(()), ReplicationChange::AbortSwitchover(_)) => {
-                tracing::warn!("the switchover timed out; accepting writes again")
-            }
-            (Ok(()), ReplicationChange::AdvanceCatalog(_)) => {
-                tracing::warn!("a standby knows newer metadata; this cluster was rolled back")
-            }
-            (Ok(()), _) => {}
+        let outcome = control.change_replication(vec![change.clone()]).await;
+        log_outcome(outcome, &change);
+    }
+}
+
+fn log_outcome(outcome: Result<(), Refusal>, change: &ReplicationChange) {
+    match (outcome, change) {
+        (Err(error), change) => {
+            tracing::warn!(%error, ?change, "cannot change the replication; will retry")
         }
+        (Ok(()), ReplicationChange::CompleteSwitchover(_)) => {
+            tracing::info!("the switchover is complete; this cluster is now a standby")
+        }
+        (Ok(()), ReplicationChange::AbortSwitchover(_)) => {
+            tracing::warn!("the switchover timed out; accepting writes again")
+        }
+        (Ok(()), ReplicationChange::AdvanceCatalog(_)) => {
+            tracing::warn!("a standby knows newer metadata; this cluster was rolled back")
+        }
+        (Ok(()), _) => {}
     }
 }
 

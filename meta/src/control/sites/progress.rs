@@ -38,24 +38,25 @@ impl Progress {
         tablet: TabletId,
         reports: &StandbyReports,
     ) -> bool {
-        let Some(generation) =
-            reports.generation.map(Generation::from).filter(|g| g.lineage == current.lineage)
-        else {
+        let Some(generation) = reports.generation.map(Generation::from) else { return false };
+        if generation.lineage != current.lineage {
             return false;
-        };
+        }
+
         let mut is_awaited = false;
         for report in &reports.partitions {
             let key = PartitionKey::new(report.tid, report.pid);
-            let led = state
-                .partitions
-                .get(&key)
-                .filter(|p| (p.leader, p.epoch.0) == (tablet, report.epoch));
-            let Some(rollbacks) = led.map(|partition| partition.uncleans_known()) else { continue };
+            let Some(partition) = state.partitions.get(&key) else { continue };
+            if partition.leader != tablet || partition.epoch.0 != report.epoch {
+                continue;
+            }
+
             let mut report = report.clone();
             let previous = self.get(state, current, key).map(|entry| &entry.report);
             is_awaited |= report.wants_reset
                 || report.sealed && !previous.is_some_and(|previous| previous.sealed);
             is_awaited |= report.repaired != previous.map_or(0, |previous| previous.repaired);
+
             // A new leader starts without a watermark, although it has all committed entries (X8).
             if let Some(previous) = previous {
                 if report.complete_until == 0 {
@@ -63,6 +64,8 @@ impl Progress {
                 }
                 report.filled_version = report.filled_version.max(previous.filled_version);
             }
+
+            let rollbacks = partition.uncleans_known();
             self.0.insert(key, Entry { report, generation, rollbacks, received_at: Millis::now() });
         }
         is_awaited
@@ -137,7 +140,7 @@ impl Progress {
         let time_of = |tid| {
             let reported = self
                 .of_table(state, current, tid)
-                .map(|entry| entry.map_or(0, |e| e.report.complete_until));
+                .map(|entry| entry.map_or(0, |entry| entry.report.complete_until));
             // The stored time may be later, if the primary's clock has been set back since.
             let reported = reported.min().filter(|time| *time != 0);
             (tid, reported.or(stored.get(&tid).copied()).unwrap_or(0))
@@ -147,8 +150,9 @@ impl Progress {
 
     /// Returns whether all partitions of a table have committed the seal of the current generation (X9).
     pub(super) fn is_sealed(&self, state: &State, current: Generation, tid: TableId) -> bool {
-        self.of_table(state, current, tid)
-            .all(|entry| entry.is_some_and(|e| e.report.sealed && e.generation == current))
+        self.of_table(state, current, tid).all(|entry| {
+            entry.is_some_and(|entry| entry.report.sealed && entry.generation == current)
+        })
     }
 
     pub(super) fn readiness(
@@ -161,15 +165,11 @@ impl Progress {
             true => u32::MAX,
             false => entry.report.filled_version,
         };
+        let entries = || self.of_table(state, current, tid);
+
         TableReadiness {
-            filled_version: self
-                .of_table(state, current, tid)
-                .map(|entry| entry.map_or(0, filled))
-                .min()
-                .unwrap_or(0),
-            is_saved: self
-                .of_table(state, current, tid)
-                .all(|entry| entry.is_some_and(|e| e.report.saved)),
+            filled_version: entries().map(|entry| entry.map_or(0, filled)).min().unwrap_or(0),
+            is_saved: entries().all(|entry| entry.is_some_and(|entry| entry.report.saved)),
         }
     }
 
@@ -180,7 +180,8 @@ impl Progress {
         replication: &'a Replication,
     ) -> impl Iterator<Item = ReplicationChange> + 'a {
         self.0.iter().filter_map(|(key, entry)| {
-            let (partition, epoch) = (state.partitions.get(key)?, Epoch(entry.report.epoch));
+            let partition = state.partitions.get(key)?;
+            let epoch = Epoch(entry.report.epoch);
             let is_possible = partition.epoch == epoch
                 && partition.switch.is_none()
                 && state.is_leader_running(partition);
@@ -192,33 +193,41 @@ impl Progress {
 
     /// Sums up the progress of each replicated table.
     pub(super) fn tables(&self, state: &State, current: Generation) -> Vec<TableProgress> {
-        let (times, now) = (self.complete_until(state, current), Millis::now());
+        let times = self.complete_until(state, current);
+        let now = Millis::now();
+
         let summaries = state.replicated_tables().map(|(stream, table)| {
             let complete_until = times.get(&table.tid).copied().unwrap_or(0);
             let mut sum = TableProgress { stream: stream.0, complete_until, ..Default::default() };
             for (pid, entry) in (0..).zip(self.of_table(state, current, table.tid)) {
-                sum.commits.push(entry.map_or(0, |entry| entry.report.commit));
-                if entry.is_none_or(|entry| now.since(entry.received_at) >= REPORT_TIMEOUT) {
-                    sum.unserved.push(pid);
-                }
-
-                let problem = match entry {
-                    Some(entry) if now.since(entry.received_at) >= REPORT_TIMEOUT => {
-                        "it has no serving leader on the standby"
-                    }
-                    Some(entry) => &entry.report.problem,
-                    None => "",
-                };
-                if sum.problem.is_empty() && !problem.is_empty() {
-                    sum.problem = format!("partition {pid}: {problem}");
-                }
-                let Some(Entry { report, .. }) = entry else { continue };
-                sum.entries = sum.entries.saturating_add(report.commit);
-                sum.lag_bytes = sum.lag_bytes.saturating_add(report.lag_bytes);
-                sum.entry_bytes = sum.entry_bytes.max(report.entry_bytes);
+                add_partition(&mut sum, pid, entry, now);
             }
             sum
         });
         summaries.collect()
     }
+}
+
+/// Adds a partition's last report to the progress of its table, which keeps only the first problem.
+fn add_partition(sum: &mut TableProgress, pid: u32, entry: Option<&Entry>, now: Millis) {
+    sum.commits.push(entry.map_or(0, |entry| entry.report.commit));
+    if entry.is_none_or(|entry| now.since(entry.received_at) >= REPORT_TIMEOUT) {
+        sum.unserved.push(pid);
+    }
+
+    let problem = match entry {
+        Some(entry) if now.since(entry.received_at) >= REPORT_TIMEOUT => {
+            "it has no serving leader on the standby"
+        }
+        Some(entry) => &entry.report.problem,
+        None => "",
+    };
+    if sum.problem.is_empty() && !problem.is_empty() {
+        sum.problem = format!("partition {pid}: {problem}");
+    }
+
+    let Some(Entry { report, .. }) = entry else { return };
+    sum.entries = sum.entries.saturating_add(report.commit);
+    sum.lag_bytes = sum.lag_bytes.saturating_add(report.lag_bytes);
+    sum.entry_bytes = sum.entry_bytes.max(report.entry_bytes);
 }

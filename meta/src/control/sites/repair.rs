@@ -38,6 +38,7 @@ impl Control {
             if state.partitions.values().any(|partition| partition.copies_unknown) {
                 return Err(invalid("the tablets may have newer tables and rows than the recovered metadata: run stela cluster adopt first"));
             }
+
             let from = sites.connected_source(&replication, &request.from)?;
             if replication.is_standby() {
                 return repair_standby(state, from, request);
@@ -79,9 +80,9 @@ impl SitesState {
         alias: &str,
     ) -> Result<ClusterId, Refusal> {
         let generation = replication.role.generation();
-        let found =
+        let source =
             replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
-        let Some((from, _)) = found else {
+        let Some((from, _)) = source else {
             return Err(invalid(format!(
                 "there is no other cluster {alias}: see stela replication status"
             )));
@@ -102,6 +103,7 @@ impl SitesState {
         }
     }
 
+    /// Returns the change that starts copying a table from a standby to this primary.
     fn repair_primary(
         &self,
         state: &State,
@@ -110,29 +112,8 @@ impl SitesState {
         request: &pb::RepairTable,
         place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
     ) -> Result<ReplicationChange, Refusal> {
-        let reported = self.reported_progress(replication, from);
-        let is_requested = |progress: &&&TableProgress| {
-            progress
-                .held
-                .as_ref()
-                .is_some_and(|table| table.db == request.db && table.name == request.name)
-        };
-        let source = match reported.values().find(is_requested) {
-            Some(held) => held,
-            None => {
-                let (stream, _) = replicated_table(state, request)?;
-                let missing = || {
-                    invalid(format!(
-                        "standby {} has no copy of the table: choose another standby, or restore a backup",
-                        request.from
-                    ))
-                };
-                reported
-                    .get(&stream)
-                    .filter(|progress| !progress.commits.is_empty())
-                    .ok_or_else(missing)?
-            }
-        };
+        let source = self.source_progress(state, replication, from, request)?;
+
         // The caller retries briefly, because the standby's report may predate the end of that repair.
         if source.repairing {
             let text = format!(
@@ -142,8 +123,8 @@ impl SitesState {
             return Err(Refusal::new(Code::Behind, text));
         }
 
-        let held = source.held.as_ref().map(Table::try_from).transpose()?;
-        let partitions = requested_partitions(request, source.commits.len(), held.is_some())?;
+        let held_table = source.held.as_ref().map(Table::try_from).transpose()?;
+        let partitions = requested_partitions(request, source.commits.len(), held_table.is_some())?;
         if let Some(pid) = partitions.iter().find(|pid| source.unserved.contains(&pid.0)) {
             let text = format!(
                 "partition {pid} has no serving leader on {}: run stela doctor there, or name the other partitions",
@@ -153,13 +134,45 @@ impl SitesState {
         }
 
         let stream = StreamId(source.stream);
-        let restored = held.map(|held| restored_table(state, stream, &held, place)).transpose()?;
+        let restored = held_table
+            .map(|held_table| restored_table(state, stream, &held_table, place))
+            .transpose()?;
+
         // Under its own TTL, the primary may have expired rows without its log having diverged.
         let repair = new_repair(from, partitions, source.has_other_ttl);
         let own_version = state.table_of_stream(stream).map_or(u32::MAX, Table::filled_version);
         let repair =
             Repair { filled_version: Some(own_version.min(source.filled_version)), ..repair };
         Ok(ReplicationChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
+    }
+
+    /// Returns a standby's progress on the requested table. Held tables are matched by name first, because the primary
+    /// may lack them.
+    fn source_progress(
+        &self,
+        state: &State,
+        replication: &Replication,
+        from: ClusterId,
+        request: &pb::RepairTable,
+    ) -> Result<&TableProgress, Refusal> {
+        let reported = self.reported_progress(replication, from);
+        for &progress in reported.values() {
+            if let Some(table) = &progress.held
+                && table.db == request.db
+                && table.name == request.name
+            {
+                return Ok(progress);
+            }
+        }
+
+        let (stream, _) = replicated_table(state, request)?;
+        match reported.get(&stream) {
+            Some(&progress) if !progress.commits.is_empty() => Ok(progress),
+            _ => Err(invalid(format!(
+                "standby {} has no copy of the table: choose another standby, or restore a backup",
+                request.from
+            ))),
+        }
     }
 
     /// Returns the changes that record the partitions whose leaders have finished their repair.
@@ -171,6 +184,8 @@ impl SitesState {
         let mut changes = Vec::new();
         for (stream, repair) in state.divergence().repairs {
             let Repair { id, mut partitions, .. } = repair;
+
+            // If the table no longer exists, all of its partitions count as finished.
             if let Some(table) = state.table_of_stream(stream) {
                 partitions.retain(|pid| {
                     let key = PartitionKey { tid: table.tid, pid: *pid };
@@ -179,6 +194,7 @@ impl SitesState {
                     report.is_some_and(|report| report.repaired == id)
                 });
             }
+
             if !partitions.is_empty() {
                 changes.push(ReplicationChange::EndRepair { id, partitions });
             }
@@ -201,6 +217,7 @@ impl SitesState {
                 let problem = report.map_or("it has no serving leader", |report| &report.problem);
                 (!problem.is_empty()).then(|| format!("partition {pid}: {problem}"))
             });
+
             Some(pb::RepairRow {
                 db: table.db.clone(),
                 name: table.name.clone(),
@@ -234,10 +251,10 @@ fn replicated_table<'a>(
     state: &'a State,
     request: &pb::RepairTable,
 ) -> Result<(StreamId, &'a Table), Refusal> {
-    let found =
+    let table =
         state.table(&request.db, &request.name).and_then(|table| Some((table.stream?, table)));
     let text = "there is no such replicated table: stela replication status --tables lists them";
-    found.ok_or_else(|| Refusal::new(Code::TableNotFound, text))
+    table.ok_or_else(|| Refusal::new(Code::TableNotFound, text))
 }
 
 /// Returns the partitions that a request names, or all `count` of them. A held table is repaired only as a whole.
@@ -254,6 +271,7 @@ fn requested_partitions(
             "the clusters disagree on the table's definition: repair the entire table",
         ));
     }
+
     match request.partitions.iter().find(|pid| **pid as usize >= count) {
         Some(pid) => {
             Err(invalid(format!("the table has no partition {pid}: give a number below {count}")))
@@ -284,23 +302,27 @@ fn repair_standby(
 fn restored_table(
     state: &State,
     stream: StreamId,
-    held: &Table,
+    held_table: &Table,
     place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
 ) -> Result<RestoredTable, Refusal> {
-    if state.table(&held.db, &held.name).is_some_and(|other| other.stream != Some(stream)) {
-        let name = &held.name;
+    if state
+        .table(&held_table.db, &held_table.name)
+        .is_some_and(|other| other.stream != Some(stream))
+    {
+        let name = &held_table.name;
         let text = format!(
             "this cluster has another table named {name}: rename it first, with the commands 'drop {name}' and 'undrop {name} NEW_NAME'"
         );
         return Err(Refusal::new(Code::TableExists, text));
     }
-    if let Some(own) = state.table_of_stream(stream) {
+
+    if let Some(own_table) = state.table_of_stream(stream) {
         let text = "the clusters have made incompatible changes to the table's columns or indexes: repair the standby from the primary, and then merge its saved rows with stela lost insert --table";
-        let table = mirror::restored(held, own).ok_or_else(|| invalid(text))?;
+        let table = mirror::restored(held_table, own_table).ok_or_else(|| invalid(text))?;
         return Ok(RestoredTable { table, placement: Vec::new() });
     }
 
-    let table = mirror::new_copy(state, held, u32::MAX);
+    let table = mirror::new_copy(state, held_table, u32::MAX);
     let placement = place(&table).ok_or_else(|| {
         invalid(format!(
             "this cluster needs {} healthy tablets to create the table: start its tablets",
@@ -325,6 +347,7 @@ fn cancel(
             "the table is not being repaired in this cluster: stela replication status lists the repairs",
         ));
     };
+
     if repair.is_forced && !replication.is_standby() {
         return Err(invalid(
             "the standby would then expire the rows that this repair restores: let the repair finish, or remove the standby",

@@ -53,7 +53,9 @@ impl StandbyState {
     ) -> Result<(), Malformed> {
         let generation = replication.role.generation();
         if let Some(message) = catalog {
-            let (hash, catalog) = (message.hash, decode_catalog(message, generation)?);
+            let hash = message.hash;
+            let catalog = decode_catalog(message, generation)?;
+
             // The standby has consented to one scope, which the primary must not widen.
             let agreed = &replication.membership;
             let has_same_scope = catalog.membership.users == agreed.users
@@ -63,14 +65,18 @@ impl StandbyState {
             {
                 return Err(Malformed("catalog.membership"));
             }
-            if Some(catalog.version)
-                >= self.catalog.as_ref().map(|(known, _)| known.version).max(replication.mirrored)
-            {
+
+            let newest_version = self.catalog.as_ref().map(|(stored, _)| stored.version);
+            if Some(catalog.version) >= newest_version.max(replication.mirrored) {
                 self.catalog = Some((catalog, hash));
             }
         }
-        let known = self.routes.as_ref().map(|(generation, routes)| (*generation, routes.index));
-        if let Some(routes) = routes.filter(|routes| Some((generation, routes.index)) >= known) {
+
+        let newest_routes =
+            self.routes.as_ref().map(|(generation, routes)| (*generation, routes.index));
+        if let Some(routes) =
+            routes.filter(|routes| Some((generation, routes.index)) >= newest_routes)
+        {
             self.routes = Some((generation, routes));
         }
         Ok(())
@@ -82,7 +88,7 @@ impl StandbyState {
     }
 
     fn routes(&self, generation: Generation) -> Option<&pb::Routes> {
-        self.routes.as_ref().filter(|(of, _)| *of == generation).map(|(_, routes)| routes)
+        self.routes.as_ref().filter(|(stored, _)| *stored == generation).map(|(_, routes)| routes)
     }
 
     /// Returns the index below which the catalogs or the routes of the current generation are ignored.
@@ -131,6 +137,7 @@ impl SitesState {
         site.visible_drained = self.has_drained(state, generation, |table| table.hidden.is_none());
         site.problem = self.standby.error.clone().unwrap_or_default();
         site.catalog_index = self.standby.highest_index(replication);
+
         site.tables = self.progress.tables(state, generation);
         self.describe_divergence(state, generation, &mut site.tables);
         site.tables.extend(self.standby.missing_tables.iter().map(|(stream, problem)| {
@@ -145,7 +152,7 @@ impl SitesState {
         generation: Generation,
         tables: &mut [pb::TableProgress],
     ) {
-        let held = state.catalog_record().held;
+        let conflicts = state.catalog_record().held;
         let repairs = state.divergence().repairs;
         let diverged = self.progress.diverged_partitions(state, generation);
         let catalog = self.standby.catalog(generation).map(|(catalog, _)| catalog);
@@ -153,7 +160,8 @@ impl SitesState {
         for (progress, (stream, table)) in tables.iter_mut().zip(state.replicated_tables()) {
             progress.filled_version = table.filled_version();
             progress.repairing = repairs.contains_key(&stream);
-            if let Some(conflict) = held.get(&stream) {
+
+            if let Some(conflict) = conflicts.get(&stream) {
                 let source = catalog.and_then(|catalog| catalog.tables.get(&stream));
                 progress.has_other_ttl = *conflict == Conflict::Ttl
                     || source.is_some_and(|source| mirror::has_other_ttl(source, table));
@@ -208,17 +216,21 @@ impl SitesState {
     fn adopt_plan(&mut self, state: &State, generation: Generation, hash: u64, plan: &MirrorPlan) {
         self.standby.applied_hash = plan.is_current.then_some(hash);
         self.standby.missing_tables.clone_from(&plan.problems);
+
         let Some(mut routes) =
             self.standby.routes(generation).and_then(|routes| routes.routes.clone())
         else {
             return;
         };
         routes.tables.retain(|route| plan.followed.contains(&StreamId(route.stream)));
+
         let sources = heartbeat::Sources {
             routes: Some(routes),
             abandoned: plan.abandoned.iter().map(|stream| stream.0).collect(),
             paused: state.divergence().partitions.keys().map(|stream| stream.0).collect(),
         };
+
+        // Heartbeat streams compare the pointer, so an equal value must not replace it.
         if self.sources.as_deref() != Some(&sources) {
             self.sources = Some(Arc::new(sources));
         }
@@ -235,11 +247,13 @@ impl SitesState {
             return None;
         }
         self.standby.next_watermarks_at = now.plus(WATERMARK_INTERVAL);
+
         self.progress.prune(state);
         let mut times = self.progress.complete_until(state, generation);
         times.retain(|_, time| *time != 0);
         let tables =
             times.iter().map(|(tid, time)| (*tid, (*time, state.rollbacks(*tid)))).collect();
+
         let has_advanced = times != state.watermarks(generation.lineage);
         has_advanced.then_some(ReplicationChange::RecordWatermarks(Watermarks {
             lineage: generation.lineage,
@@ -267,15 +281,14 @@ fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
         let (catalog, hash) = sites.standby.catalog(generation)?;
         let readiness = |tid: TableId| sites.progress.readiness(state, generation, tid);
         let place = |table: &Table| volatile.place_table(state, table);
-        let (plan, version, hash) =
-            (mirror::plan(state, catalog, readiness, place, wall_ms()), catalog.version, *hash);
+
+        let plan = mirror::plan(state, catalog, readiness, place, wall_ms());
+        let version = catalog.version;
+        let hash = *hash;
         sites.adopt_plan(state, generation, hash, &plan);
-        Some(
-            plan.changes
-                .into_iter()
-                .map(|change| ReplicationChange::Mirror(version, Box::new(change)))
-                .collect(),
-        )
+
+        let changes = plan.changes.into_iter();
+        Some(changes.map(|change| ReplicationChange::Mirror(version, Box::new(change))).collect())
     })
 }
 
@@ -290,16 +303,20 @@ pub(super) async fn pass(control: &Control) {
         changes.extend(sites.finished_repairs(state, replication));
         changes
     });
+
     for batch in own_changes.unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
         if let Err(error) = control.change_replication(batch.to_vec()).await {
             tracing::debug!(%error, "the progress of the partitions was not recorded");
         }
     }
+
     let mut error = None;
     for batch in plan_mirror(control).unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
         let outcome = control.change_replication(batch.to_vec()).await;
         error = error.or(outcome.err().filter(|refusal| refusal.code != Code::StaleEpoch));
     }
+
+    // The error is kept for the status, and logged only when it changes.
     let error =
         error.map(|refusal| format!("the standby cannot apply a change of the primary: {refusal}"));
     let previous = std::mem::replace(&mut control.sites.state.lock().standby.error, error.clone());

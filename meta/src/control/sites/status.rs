@@ -15,6 +15,7 @@ use stela_types::schema::Table;
 use stela_types::wire;
 
 use super::{Control, SitesState};
+use crate::control::volatile_state::VolatileState;
 
 /// The entries that a standby has last received are taken as typical of those that it lacks for this long.
 const ENTRY_SIZE_MAX_AGE_MS: u64 = 2000;
@@ -27,56 +28,31 @@ struct TableSize {
     bytes: u64,
 }
 
+impl TableSize {
+    /// Sums the last reports of a table's leaders.
+    fn of(volatile: &VolatileState, state: &State, tid: TableId) -> Self {
+        let reports = state.partitions_of(tid).filter_map(|(pid, partition)| {
+            volatile.report_of(state, PartitionKey { tid, pid }, partition.leader)
+        });
+        reports.fold(Self::default(), |sum, report| Self {
+            entries: sum.entries.saturating_add(report.commit.0),
+            bytes: sum.bytes.saturating_add(report.disk),
+        })
+    }
+}
+
 impl Control {
     /// Returns the state of replication between clusters, with the tables of all databases.
     pub(crate) fn replication_status(&self) -> pb::ShowReplicationReply {
         let (time, leader_mode, sizes) = self.read_state(|volatile, state| {
-            let size_of = |tid| {
-                let reports = state.partitions_of(tid).filter_map(|(pid, p)| {
-                    volatile.report_of(state, PartitionKey { tid, pid }, p.leader)
-                });
-                reports.fold(TableSize::default(), |sum, report| TableSize {
-                    entries: sum.entries.saturating_add(report.commit.0),
-                    bytes: sum.bytes.saturating_add(report.disk),
-                })
-            };
-            let sizes = state.replicated_tables().map(|(_, table)| (table.tid, size_of(table.tid)));
-            (
-                volatile.clocks.time(wall_ms(), Millis::now()),
-                state.is_leader_mode(),
-                sizes.collect(),
-            )
+            let tids = state.replicated_tables().map(|(_, table)| table.tid);
+            let sizes = tids.map(|tid| (tid, TableSize::of(volatile, state, tid))).collect();
+            let time = volatile.clocks.time(wall_ms(), Millis::now());
+            (time, state.is_leader_mode(), sizes)
         });
+
         let status = self.with_sites(|sites, state, replication| {
-            let (role, membership) = (replication.role, &replication.membership);
-            let time =
-                time.saturating_add_signed(sites.clock_skew_ms(state, role.generation().primary));
-            let mut clusters: Vec<_> = membership
-                .sites
-                .keys()
-                .map(|id| sites.row(state, replication, *id, &sizes, time))
-                .collect();
-            clusters.sort_by(|a, b| a.alias.cmp(&b.alias));
-            let (mode, successor) = match role.mode() {
-                Mode::Primary => (ReplicationMode::Primary, String::new()),
-                Mode::Draining { successor } => {
-                    (ReplicationMode::Draining, membership.alias_of(successor))
-                }
-                Mode::Standby => (ReplicationMode::Standby, String::new()),
-            };
-            pb::ShowReplicationReply {
-                mode: mode.into(),
-                generation: Some(role.generation().into()),
-                databases: membership.databases.iter().cloned().collect(),
-                users: membership.users,
-                clusters,
-                successor,
-                unlisted: sites.unlisted_standbys(replication),
-                time,
-                repairs: sites.repair_rows(state, replication),
-                canceled_repairs: super::repair::canceled_repair_rows(state),
-                ..Default::default()
-            }
+            sites.group_status(state, replication, &sizes, time)
         });
         pb::ShowReplicationReply {
             status: wire::ok(),
@@ -88,6 +64,47 @@ impl Control {
 }
 
 impl SitesState {
+    /// Describes the group and its clusters. `own_time` is this cluster's time in milliseconds.
+    fn group_status(
+        &self,
+        state: &State,
+        replication: &Replication,
+        sizes: &BTreeMap<TableId, TableSize>,
+        own_time: u64,
+    ) -> pb::ShowReplicationReply {
+        let role = replication.role;
+        let membership = &replication.membership;
+
+        // Lag is measured by the primary's clock.
+        let time =
+            own_time.saturating_add_signed(self.clock_skew_ms(state, role.generation().primary));
+        let row = |id: &ClusterId| self.row(state, replication, *id, sizes, time);
+        let mut clusters: Vec<_> = membership.sites.keys().map(row).collect();
+        clusters.sort_by(|a, b| a.alias.cmp(&b.alias));
+
+        let (mode, successor) = match role.mode() {
+            Mode::Primary => (ReplicationMode::Primary, String::new()),
+            Mode::Draining { successor } => {
+                (ReplicationMode::Draining, membership.alias_of(successor))
+            }
+            Mode::Standby => (ReplicationMode::Standby, String::new()),
+        };
+
+        pb::ShowReplicationReply {
+            mode: mode.into(),
+            generation: Some(role.generation().into()),
+            databases: membership.databases.iter().cloned().collect(),
+            users: membership.users,
+            clusters,
+            successor,
+            unlisted: self.unlisted_standbys(replication),
+            time,
+            repairs: self.repair_rows(state, replication),
+            canceled_repairs: super::repair::canceled_repair_rows(state),
+            ..Default::default()
+        }
+    }
+
     fn unlisted_standbys(&self, replication: &Replication) -> Vec<String> {
         let connected = self.peers.iter().filter(|(_, peer)| peer.is_connected(Millis::now()));
         let unlisted = connected.filter(|(id, _)| !replication.membership.sites.contains_key(id));
@@ -129,9 +146,11 @@ impl SitesState {
         sizes: &BTreeMap<TableId, TableSize>,
         time: u64,
     ) -> pb::SiteRow {
-        let (generation, now) = (replication.role.generation(), Millis::now());
+        let generation = replication.role.generation();
+        let now = Millis::now();
         let site = replication.membership.sites.get(&id).cloned().unwrap_or_default();
-        let (is_self, is_primary) = (id == replication.role.cluster(), id == generation.primary);
+        let is_self = id == replication.role.cluster();
+        let is_primary = id == generation.primary;
         let mut row = pb::SiteRow {
             nameservers: site.addresses(),
             alias: site.alias,
@@ -141,47 +160,31 @@ impl SitesState {
             clock_skew_ms: self.clock_skew_ms(state, id),
             ..Default::default()
         };
+
         if let Some(peer) = self.peers.get(&id) {
-            (row.connected, row.follows) =
-                (peer.is_connected(now), peer.generation() == Some(generation));
+            row.connected = peer.is_connected(now);
+            row.follows = peer.generation() == Some(generation);
             row.age_ms = u64::try_from(peer.age(now).as_millis()).unwrap_or(u64::MAX);
             let unreachable = || peer.error.clone().unwrap_or_else(|| "no answer".to_owned());
             row.problem = if row.connected { peer.site.problem.clone() } else { unreachable() };
         }
+
         if replication.is_standby() {
-            let own: BTreeSet<StreamId> =
+            let own_streams: BTreeSet<StreamId> =
                 state.replicated_tables().map(|(stream, _)| stream).collect();
-            row.has_more_tables =
-                self.reported_progress(replication, id).keys().any(|stream| !own.contains(stream));
+            row.has_more_tables = self
+                .reported_progress(replication, id)
+                .keys()
+                .any(|stream| !own_streams.contains(stream));
         }
         if is_self {
-            (row.connected, row.follows) = (true, true);
+            row.connected = true;
+            row.follows = true;
         }
+
+        // A standby lists its own tables, and a primary those of each standby.
         if is_self && !is_primary {
-            let mut own = Site::default();
-            self.describe_standby(state, replication, &mut own);
-            let progress = own.tables.iter().map(|table| (StreamId(table.stream), table)).collect();
-            // The catalog also has the tables that this standby has not created yet.
-            let mut tables: BTreeMap<_, _> = state.replicated_tables().collect();
-            tables.extend(
-                self.standby
-                    .catalog(generation)
-                    .iter()
-                    .flat_map(|(catalog, _)| &catalog.tables)
-                    .map(|(id, table)| (*id, table)),
-            );
-            let streams = tables.iter().filter(|(_, table)| table.hidden.is_none());
-            let streams = streams
-                .map(|(id, table)| ((table.db.as_str(), table.name.as_str()), *id))
-                .collect();
-            add_tables(
-                &mut row,
-                tables.into_iter().map(|(id, table)| (id, table, TableSize::default())),
-                &progress,
-                time,
-            );
-            self.add_standbys_ahead(replication, &streams, &mut row);
-            row.problem = own.problem;
+            self.add_own_tables(state, replication, time, &mut row);
         } else if !is_primary && !replication.is_standby() {
             let size = |table: &Table| sizes.get(&table.tid).copied().unwrap_or_default();
             let tables = state.replicated_tables().map(|(id, table)| (id, table, size(table)));
@@ -191,6 +194,33 @@ impl SitesState {
             }
         }
         row
+    }
+
+    /// Adds this standby's tables and its problem to its own row.
+    fn add_own_tables(
+        &self,
+        state: &State,
+        replication: &Replication,
+        time: u64,
+        row: &mut pb::SiteRow,
+    ) {
+        let mut site = Site::default();
+        self.describe_standby(state, replication, &mut site);
+        let progress = site.tables.iter().map(|table| (StreamId(table.stream), table)).collect();
+
+        // The catalog also has the tables that this standby has not created yet.
+        let mut tables: BTreeMap<_, _> = state.replicated_tables().collect();
+        if let Some((catalog, _)) = self.standby.catalog(replication.role.generation()) {
+            tables.extend(catalog.tables.iter().map(|(id, table)| (*id, table)));
+        }
+        let visible = tables.iter().filter(|(_, table)| table.hidden.is_none());
+        let streams =
+            visible.map(|(id, table)| ((table.db.as_str(), table.name.as_str()), *id)).collect();
+
+        let tables = tables.into_iter().map(|(id, table)| (id, table, TableSize::default()));
+        add_tables(row, tables, &progress, time);
+        self.add_standbys_ahead(replication, &streams, row);
+        row.problem = site.problem;
     }
 }
 
@@ -227,7 +257,8 @@ fn add_tables<'a>(
         }
 
         // The standby's own estimate stops growing while it cannot reach the primary.
-        let (recent, average) = (u64::from(progress.entry_bytes), size.bytes / size.entries.max(1));
+        let recent = u64::from(progress.entry_bytes);
+        let average = size.bytes / size.entries.max(1);
         let is_current = time.saturating_sub(progress.complete_until) < ENTRY_SIZE_MAX_AGE_MS;
         let entry_bytes = if is_current && recent != 0 { recent } else { recent.max(average) };
         let missing_bytes = match progress.complete_until {

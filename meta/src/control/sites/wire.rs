@@ -17,7 +17,9 @@ use stela_types::wire::Malformed;
 
 /// Returns the role that is sent to tablets and clients.
 pub(crate) fn role(replication: &Replication) -> common::ReplicationRole {
-    let (role, membership) = (replication.role, &replication.membership);
+    let role = replication.role;
+    let membership = &replication.membership;
+
     common::ReplicationRole {
         group: replication.group,
         cluster: role.cluster().0,
@@ -65,23 +67,25 @@ fn hash(encoded: &[u8]) -> u64 {
 }
 
 pub(super) fn encode_catalog(catalog: &Catalog) -> pb::Catalog {
+    let table_defaults = if catalog.table_defaults.is_empty() {
+        String::new()
+    } else {
+        serde_json::to_string(&catalog.table_defaults).unwrap_or_default()
+    };
+    let users = catalog.users.as_ref().and_then(|users| serde_json::to_string(users).ok());
+
     let content = pb::Catalog {
         membership: Some(encode_membership(&catalog.membership)),
         databases: catalog.databases.iter().cloned().collect(),
-        table_defaults: Some(&catalog.table_defaults)
-            .filter(|defaults| !defaults.is_empty())
-            .and_then(|defaults| serde_json::to_string(defaults).ok())
-            .unwrap_or_default(),
+        table_defaults,
         tables: catalog.tables.values().map(Into::into).collect(),
-        users: catalog
-            .users
-            .as_ref()
-            .and_then(|users| serde_json::to_string(users).ok())
-            .unwrap_or_default(),
+        users: users.unwrap_or_default(),
         revisions: catalog.revisions.ids().to_vec(),
         repairing: catalog.repairing.iter().map(|stream| stream.0).collect(),
         ..Default::default()
     };
+
+    // The hash excludes the index, so that it changes only with the content.
     pb::Catalog { index: catalog.version.index, hash: hash(&content.encode_to_vec()), ..content }
 }
 
@@ -93,13 +97,18 @@ pub(super) fn decode_catalog(
     let decode_table = |table: &common::Table| {
         let table = Table::try_from(table)?;
         let is_valid = table.check().is_ok() && membership.covers(&table.db);
-        Ok((table.stream.filter(|_| is_valid).ok_or(Malformed("catalog.tables"))?, table))
+        match table.stream {
+            Some(stream) if is_valid => Ok((stream, table)),
+            _ => Err(Malformed("catalog.tables")),
+        }
     };
+
     let users = membership.users.then(|| serde_json::from_str(&message.users));
     let table_defaults = match message.table_defaults.as_str() {
         "" => BTreeMap::new(),
         json => serde_json::from_str(json).map_err(|_| Malformed("catalog.table_defaults"))?,
     };
+
     Ok(Catalog {
         version: CatalogVersion { generation, index: message.index },
         databases: message.databases.into_iter().filter(|db| membership.covers(db)).collect(),
@@ -114,13 +123,15 @@ pub(super) fn decode_catalog(
 
 /// Returns the leaders of a primary's replicated partitions.
 pub(super) fn encode_routes(state: &State) -> pb::Routes {
+    // Each leader is sent as a position in the list of endpoints.
     let positions: BTreeMap<_, u32> = state.tablets.keys().copied().zip(0..).collect();
     let route = |(stream, table): (StreamId, &Table)| {
         let leaders = state
             .partitions_of(table.tid)
-            .map(|(_, p)| positions.get(&p.leader).copied().unwrap_or(u32::MAX));
+            .map(|(_, partition)| positions.get(&partition.leader).copied().unwrap_or(u32::MAX));
         common::SourceRoute { stream: stream.0, leaders: leaders.collect() }
     };
+
     let routes = common::SourceRoutes {
         endpoints: state.tablets.values().map(|tablet| tablet.endpoint.clone()).collect(),
         tables: state.replicated_tables().map(route).collect(),
