@@ -69,10 +69,13 @@ pub async fn serve_stream(
         Ok(session) => session,
         Err(refusal) => return send_final(&sender, control.closing_message(&refusal)).await,
     };
-    let (tablet, run, stream) = (session.tablet, session.run, session.stream);
+
+    let HeartbeatSession { tablet, incarnation, stream, .. } = session;
     let outcome = session.serve(first, heartbeats, &sender).await;
+
+    // The stream may have ended because the process has exited, which a probe detects before the lease expires (R18).
     if control.volatile.lock().detector.on_stream_closed(tablet, stream) {
-        control.probe_suspect(tablet, run);
+        control.probe_suspect(tablet, incarnation);
         control.planner_wakeup.send_replace(());
     }
     if let Err(refusal) = outcome {
@@ -92,8 +95,8 @@ async fn send_error(sender: &HeartbeatSender, status: tonic::Status) {
 
 /// Waits until the tablet has read all messages, so that large ones do not pile up.
 async fn wait_until_drained(sender: &HeartbeatSender, deadline: Instant) -> Result<(), Refusal> {
-    let all = sender.reserve_many(sender.max_capacity());
-    match tokio::time::timeout_at(deadline, all).await {
+    let entire_queue = sender.reserve_many(sender.max_capacity());
+    match tokio::time::timeout_at(deadline, entire_queue).await {
         Ok(Ok(_)) => Ok(()),
         // The tablet has disconnected, and the caller ends the stream.
         Ok(Err(_)) => std::future::pending().await,
@@ -119,20 +122,26 @@ impl VolatileState {
         first: &pb::HeartbeatUp,
         now: Millis,
     ) -> Result<(), Refusal> {
-        let (tablet, run) = (TabletId(first.tablet), Incarnation(first.incarnation));
-        if state.tablets.get(&tablet).is_none_or(|t| t.incarnation != run || t.is_displaced()) {
+        let tablet = TabletId(first.tablet);
+        let incarnation = Incarnation(first.incarnation);
+        if !is_registered(state, tablet, incarnation) {
             return Err(Refusal::new(
                 Code::StaleEpoch,
-                format!("tablet {tablet} is not registered as run {run}"),
+                format!("tablet {tablet} is not registered as run {incarnation}"),
             ));
         }
-        let known = Level::of_message(first.level);
-        if known < state.level {
+
+        let supported_level = Level::of_message(first.level);
+        if supported_level < state.level {
             // The tablet learns the reason when it registers again.
-            return Err(Refusal::new(Code::StaleEpoch, too_old_message(state.level, known)));
+            return Err(Refusal::new(
+                Code::StaleEpoch,
+                too_old_message(state.level, supported_level),
+            ));
         }
-        self.record_version(tablet, run, known, &first.version);
-        self.detector.on_stream_opened(tablet, run, stream, now);
+
+        self.record_version(tablet, incarnation, supported_level, &first.version);
+        self.detector.on_stream_opened(tablet, incarnation, stream, now);
         Ok(())
     }
 
@@ -144,39 +153,52 @@ impl VolatileState {
         &mut self,
         state: &State,
         stream: StreamId,
-        up: &pb::HeartbeatUp,
+        heartbeat: &pb::HeartbeatUp,
         now: Millis,
     ) -> Result<bool, Refusal> {
-        let (tablet, run) = (TabletId(up.tablet), Incarnation(up.incarnation));
-        if state.tablets.get(&tablet).is_none_or(|t| t.incarnation != run || t.is_displaced()) {
+        let tablet = TabletId(heartbeat.tablet);
+        let incarnation = Incarnation(heartbeat.incarnation);
+        if !is_registered(state, tablet, incarnation) {
             return Err(Refusal::new(
                 Code::StaleEpoch,
                 "another run of this tablet has registered",
             ));
         }
-        self.detector.on_update_acked(tablet, run, up.known_index);
-        self.detector.on_update_progress(tablet, run, up.progress, now);
-        if up.ask_lease {
+
+        self.detector.on_update_acked(tablet, incarnation, heartbeat.known_index);
+        self.detector.on_update_progress(tablet, incarnation, heartbeat.progress, now);
+
+        // A tablet that requests no lease counts as silent (R23).
+        if heartbeat.ask_lease {
             self.detector.on_heartbeat(tablet, stream, now);
         }
-        let affects_suspicion = self.suspicions.on_heartbeat(up, now);
-        let informed = self.record_applied_index(tablet, run, up.known_index);
-        self.record_dropped(state, tablet, up.dropped.iter().map(|tid| TableId(*tid)));
-        let removed = up.removed.iter();
-        let removed = removed.map(|r| (PartitionKey::new(r.tid, r.pid), Version(r.removal)));
+        let affects_suspicion = self.suspicions.on_heartbeat(heartbeat, now);
+
+        let has_awaited_index =
+            self.record_applied_index(tablet, incarnation, heartbeat.known_index);
+        self.record_dropped(state, tablet, heartbeat.dropped.iter().map(|tid| TableId(*tid)));
+        let removed = heartbeat.removed.iter();
+        let removed = removed
+            .map(|replica| (PartitionKey::new(replica.tid, replica.pid), Version(replica.removal)));
         self.record_removed(state, tablet, removed);
-        self.logs.record_position(tablet, run, Position(up.log_synced));
-        let decisive = self.report(state, tablet, up.reports.iter().map(|r| report(run, r)));
-        let locality = up.locality.as_ref().map(Locality::try_from).transpose()?;
+        self.logs.record_position(tablet, incarnation, Position(heartbeat.log_synced));
+        let has_decisive_report = self.report(
+            state,
+            tablet,
+            heartbeat.reports.iter().map(|replica| report(incarnation, replica)),
+        );
+
+        let locality = heartbeat.locality.as_ref().map(Locality::try_from).transpose()?;
         let has_moved =
-            locality.is_some_and(|locality| self.record_locality(tablet, run, locality));
-        let is_impaired = self.record_usage(up, now);
-        let has_new_phase = self.record_phase(up);
-        self.record_links(up, now);
-        self.op_timeouts.record_snapshots(up);
+            locality.is_some_and(|locality| self.record_locality(tablet, incarnation, locality));
+        let is_impaired = self.record_usage(heartbeat, now);
+        let has_new_phase = self.record_phase(heartbeat);
+        self.record_links(heartbeat, now);
+        self.op_timeouts.record_snapshots(heartbeat);
+
         Ok(self.logs.pending_command(state, now).is_some()
-            || decisive
-            || informed
+            || has_decisive_report
+            || has_awaited_index
             || has_moved
             || is_impaired
             || has_new_phase
@@ -187,15 +209,23 @@ impl VolatileState {
     /// have another leader.
     #[must_use]
     pub fn drains_of(&self, tablet: TabletId) -> Vec<pb::Drain> {
-        let drains = self.drains().filter(|d| d.leader == tablet).take(MAX_DRAINS);
-        let order = |d: Drain| pb::Drain {
-            tid: d.key.tid.0,
-            pid: d.key.pid.0,
-            epoch: d.epoch.0,
+        let drains = self.drains().filter(|drain| drain.leader == tablet).take(MAX_DRAINS);
+        let encode = |drain: Drain| pb::Drain {
+            tid: drain.key.tid.0,
+            pid: drain.key.pid.0,
+            epoch: drain.epoch.0,
             deadline_ms: DRAIN_DEADLINE_MS,
         };
-        drains.map(order).collect()
+        drains.map(encode).collect()
     }
+}
+
+/// Returns whether this is the tablet's registered incarnation, and the tablet has not been displaced.
+fn is_registered(state: &State, id: TabletId, incarnation: Incarnation) -> bool {
+    state
+        .tablets
+        .get(&id)
+        .is_some_and(|tablet| tablet.incarnation == incarnation && !tablet.is_displaced())
 }
 
 /// The open heartbeat stream of a registered incarnation.
@@ -203,7 +233,7 @@ struct HeartbeatSession {
     control: Arc<Control>,
     active: ActiveController,
     tablet: TabletId,
-    run: Incarnation,
+    incarnation: Incarnation,
     stream: StreamId,
     updates: UpdateTracker,
     /// When the last message was sent.
@@ -227,31 +257,32 @@ impl HeartbeatSession {
     fn open(control: &Arc<Control>, first: &pb::HeartbeatUp) -> Result<Self, Refusal> {
         control.check_cluster_name(&first.cluster)?;
         let endpoint = control.endpoint_of(TabletId(first.tablet));
+
         // A term of 0 means that the tablet has received nothing from this group, or runs an older version.
         if first.known_term != 0 {
             control.group.record_tablet_witness(first.known_term, first.known_index, &endpoint);
         }
+
         let active = control.active.borrow().ok_or(Code::NotLeader)?;
-        let (tablet, run) = (TabletId(first.tablet), Incarnation(first.incarnation));
+        let tablet = TabletId(first.tablet);
+        let incarnation = Incarnation(first.incarnation);
         let stream = control.next_stream();
         control.update_volatile(|volatile, state| {
             volatile.open(state, stream, first, Millis::now())
         })?;
         tracing::info!(%tablet, endpoint, "heartbeat stream opened");
-        let tracker = UpdateTracker::new(tablet, first.known_index, Level::of_message(first.level));
-        let (control, reported) = (control.clone(), Instant::now());
-        let (nameservers, access) = (Vec::new(), String::new());
+
         Ok(Self {
-            control,
+            control: control.clone(),
             active,
             tablet,
-            run,
+            incarnation,
             stream,
-            updates: tracker,
-            last_sent: reported,
+            updates: UpdateTracker::new(tablet, first.known_index, Level::of_message(first.level)),
+            last_sent: Instant::now(),
             pending_lease_request: None,
-            nameservers,
-            access,
+            nameservers: Vec::new(),
+            access: String::new(),
             quotas: None,
             role: None,
             sources: None,
@@ -268,33 +299,37 @@ impl HeartbeatSession {
         let control = self.control.clone();
         let mut applied = control.group.store().watch();
         let mut active = control.active();
-        let mut orders = control.drain_wakeup.subscribe();
+        let mut drain_wakeup = control.drain_wakeup.subscribe();
         self.check_controller(*active.borrow_and_update())?;
+
+        // Each heartbeat starts a linearizable read, which must succeed before its lease is granted (R17).
         let mut reads = FuturesOrdered::new();
-        let read = |up: &pb::HeartbeatUp| {
-            let (group, sent) = (control.group.clone(), up.ask_lease.then_some(up.sent));
+        let start_read = |heartbeat: &pb::HeartbeatUp| {
+            let group = control.group.clone();
+            let sent = heartbeat.ask_lease.then_some(heartbeat.sent);
             async move { (sent, group.confirm().await.is_ok()) }
         };
         self.handle_heartbeat(&first)?;
-        reads.push_back(read(&first));
+        reads.push_back(start_read(&first));
+
         // Decisions about the tablet are sent before its first lease.
-        let news = self.next_update();
-        self.send(sender, news, None).await?;
+        self.send_next_update(sender).await?;
         control.planner_wakeup.send_replace(());
+
         loop {
             let has_more = self.updates.has_more();
             tokio::select! {
-                up = heartbeats.next(), if reads.len() < MAX_PENDING_HEARTBEATS => {
-                    let up = match up {
-                        Some(Ok(up)) => up,
+                heartbeat = heartbeats.next(), if reads.len() < MAX_PENDING_HEARTBEATS => {
+                    let heartbeat = match heartbeat {
+                        Some(Ok(heartbeat)) => heartbeat,
                         Some(Err(malformed)) => {
                             send_error(sender, malformed).await;
                             return Ok(());
                         }
                         None => return Ok(()),
                     };
-                    self.handle_heartbeat(&up)?;
-                    reads.push_back(read(&up));
+                    self.handle_heartbeat(&heartbeat)?;
+                    reads.push_back(start_read(&heartbeat));
                 }
                 Some((sent, confirmed)) = reads.next(), if !reads.is_empty() => {
                     if confirmed {
@@ -304,26 +339,15 @@ impl HeartbeatSession {
                         }
                     }
                 }
-                read = wait_until_drained(sender, self.last_sent + UPDATE_APPLY_TIMEOUT), if has_more => {
-                    read?;
-                    let news = self.next_update();
-                    self.send(sender, news, None).await?;
-                    if !self.updates.has_more() && self.pending_lease_request.is_some() {
-                        self.answer(sender).await?;
-                    }
+                drained = wait_until_drained(sender, self.last_sent + UPDATE_APPLY_TIMEOUT), if has_more => {
+                    drained?;
+                    self.continue_update(sender).await?;
                 }
-                Ok(()) = applied.changed(), if !has_more => {
-                    let news = self.next_update();
-                    // Writes are paused until the tablets learn of a switchover's next step.
-                    if !news.is_empty() || self.current_role() != self.role {
-                        self.send(sender, news, None).await?;
-                    }
-                }
-                Ok(()) = orders.changed(), if !has_more => {
-                    orders.borrow_and_update();
+                Ok(()) = applied.changed(), if !has_more => self.send_changes(sender).await?,
+                Ok(()) = drain_wakeup.changed(), if !has_more => {
+                    drain_wakeup.borrow_and_update();
                     if !self.drains().is_empty() {
-                        let news = self.next_update();
-                        self.send(sender, news, None).await?;
+                        self.send_next_update(sender).await?;
                     }
                 }
                 _ = active.changed() => self.check_controller(*active.borrow_and_update())?,
@@ -332,36 +356,65 @@ impl HeartbeatSession {
         }
     }
 
-    /// Checks that the controller role under which the stream was opened is still active.
-    fn check_controller(&self, now: Option<ActiveController>) -> Result<(), Refusal> {
-        if now == Some(self.active) { Ok(()) } else { Err(Code::NotLeader.into()) }
+    /// Sends the next update without a lease, even if it is empty.
+    async fn send_next_update(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
+        let update = self.next_update();
+        self.send(sender, update, None).await
     }
 
-    fn handle_heartbeat(&self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
-        if (up.tablet, up.incarnation) != (self.tablet.0, self.run.0) {
+    /// Sends the next message of a multi-message update. A pending lease request is answered after the last one.
+    async fn continue_update(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
+        self.send_next_update(sender).await?;
+        if !self.updates.has_more() && self.pending_lease_request.is_some() {
+            self.answer(sender).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends newly applied metadata if it concerns the tablet.
+    async fn send_changes(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
+        let update = self.next_update();
+        // Writes are paused until the tablets learn of a switchover's next step.
+        if !update.is_empty() || self.current_role() != self.role {
+            self.send(sender, update, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the controller role under which the stream was opened is still active.
+    fn check_controller(&self, current: Option<ActiveController>) -> Result<(), Refusal> {
+        if current == Some(self.active) { Ok(()) } else { Err(Code::NotLeader.into()) }
+    }
+
+    fn handle_heartbeat(&self, heartbeat: &pb::HeartbeatUp) -> Result<(), Refusal> {
+        if (heartbeat.tablet, heartbeat.incarnation) != (self.tablet.0, self.incarnation.0) {
             return Err(Refusal::new(
                 Code::Malformed,
                 "all heartbeats on a stream must come from the same tablet incarnation",
             ));
         }
+
         let now = Millis::now();
-        let hear = |volatile: &mut VolatileState, state: &State| {
-            if up.wall != 0 {
-                volatile.clocks.record_sample(self.tablet, up.wall, wall_ms(), now);
+        let record = |volatile: &mut VolatileState, state: &State| {
+            if heartbeat.wall != 0 {
+                volatile.clocks.record_sample(self.tablet, heartbeat.wall, wall_ms(), now);
             }
 
-            let ahead = volatile.clocks.skew_to_report(self.tablet, now);
-            volatile.handle_heartbeat(state, self.stream, up, now).map(|decisive| (decisive, ahead))
+            let skew = volatile.clocks.skew_to_report(self.tablet, now);
+            volatile
+                .handle_heartbeat(state, self.stream, heartbeat, now)
+                .map(|is_decisive| (is_decisive, skew))
         };
-        let (decisive, ahead) = self.control.update_volatile(hear)?;
-        if let Some(reports) = &up.standby {
+        let (is_decisive, skew) = self.control.update_volatile(record)?;
+
+        if let Some(reports) = &heartbeat.standby {
             self.control.record_standby_reports(self.tablet, reports);
         }
-        if let Some(ahead_ms) = ahead {
+        if let Some(ahead_ms) = skew {
             let endpoint = self.control.endpoint_of(self.tablet);
             tracing::warn!(%endpoint, ahead_ms, "a tablet's clock is skewed; it is not used for row expiry");
         }
-        if decisive {
+        if is_decisive {
             // A planned leader switch is waiting for this report, and the partition accepts no writes until then (R12).
             self.control.planner_wakeup.send_replace(());
         }
@@ -389,17 +442,19 @@ impl HeartbeatSession {
         let volatile = self.control.volatile.lock();
         let is_active = *self.control.active.borrow() == Some(self.active);
         let now = Millis::now();
+
         store.read(|state| {
-            let lease = volatile.lease(state, self.tablet, self.run, now).filter(|_| is_active);
+            let lease =
+                volatile.lease(state, self.tablet, self.incarnation, now).filter(|_| is_active);
             (self.updates.next_update(state, store.changed_since(self.updates.upto())), lease)
         })
     }
 
     /// Replies to a heartbeat with the next update, and with the lease if no further update follows.
     async fn answer(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
-        let (news, lease) = self.next_update_with_lease();
-        let lease_request = if news.more { None } else { self.pending_lease_request.take() };
-        self.send(sender, news, lease_request.zip(lease)).await
+        let (update, lease) = self.next_update_with_lease();
+        let lease_request = if update.more { None } else { self.pending_lease_request.take() };
+        self.send(sender, update, lease_request.zip(lease)).await
     }
 
     async fn send(
@@ -410,48 +465,55 @@ impl HeartbeatSession {
     ) -> Result<(), Refusal> {
         if !update.is_empty() {
             let mut volatile = self.control.volatile.lock();
-            volatile.detector.on_update_sent(self.tablet, self.run, update.index, Millis::now());
+            volatile.detector.on_update_sent(
+                self.tablet,
+                self.incarnation,
+                update.index,
+                Millis::now(),
+            );
         }
         self.last_sent = Instant::now();
-        let members = self.control.group.members().into_iter();
-        let members: Vec<String> = members.map(|(_, endpoint)| endpoint).collect();
-        let nameservers = if members == self.nameservers { Vec::new() } else { members.clone() };
-        self.nameservers = members;
-        let now = self.control.group.store().read(|state| {
-            let set = state.config.get(ACCESS);
-            let same = set.map_or("{}", |setting| setting.value.as_str()) == self.access;
-            (!same).then(|| set.map_or_else(|| "{}".to_owned(), |setting| setting.value.clone()))
-        });
-        let access = now.unwrap_or_default();
-        if !access.is_empty() {
-            self.access.clone_from(&access);
+
+        let message = self.build_message(update, lease);
+        match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(message))).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(slow_reader_error()),
         }
-        let quotas = self.control.volatile.lock().quotas.grants(self.tablet);
-        let quotas = quotas.filter(|grants| self.quotas.as_ref() != Some(grants));
-        if quotas.is_some() {
-            self.quotas.clone_from(&quotas);
-        }
+    }
+
+    /// Builds a message from an update, a lease and the settings that the tablet has not been sent yet.
+    fn build_message(
+        &mut self,
+        update: TabletUpdate,
+        lease: Option<(u64, Duration)>,
+    ) -> pb::HeartbeatDown {
+        let nameservers = self.take_changed_nameservers();
+        let access = self.take_changed_access();
+        let quotas = self.take_changed_quotas();
+
         let pending = |phase| self.control.volatile.lock().pending_partitions(self.tablet, phase);
         let lifecycle = pb::Lifecycle {
             replicas_to_join: pending(Phase::Joining),
             leaders_to_hand_over: pending(Phase::Stopping),
         };
+
         self.role = self.current_role();
         let (sources, standbys_complete_until) = self.control.sites.for_tablets();
         let sources =
             sources.filter(|new| !self.sources.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, new)));
         self.sources = sources.clone().or(self.sources.take());
-        // The next statement holds the lock of the volatile state, which must be taken after that of the sites.
+
+        // The final expression holds the lock of the volatile state, which must be taken after that of the sites.
         let repairs = self.control.repair_orders();
-        let (lease_sent, length) = lease.unwrap_or_default();
-        let down = pb::HeartbeatDown {
+        let (lease_sent, lease_duration) = lease.unwrap_or_default();
+        pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
             index: update.index,
             views: update.views,
             drops: update.drops,
             tablets: update.tablets,
             lease_sent,
-            lease_ms: u32::try_from(length.as_millis()).unwrap_or(u32::MAX),
+            lease_ms: u32::try_from(lease_duration.as_millis()).unwrap_or(u32::MAX),
             status: wire::ok(),
             hint: String::new(),
             drains: self.drains(),
@@ -469,11 +531,40 @@ impl HeartbeatSession {
             sources: sources.as_deref().cloned(),
             standbys_complete_until,
             repairs,
-        };
-        match tokio::time::timeout(STREAM_TIMEOUT, sender.send(Ok(down))).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(slow_reader_error()),
         }
+    }
+
+    /// Returns the nameservers and marks them as sent. The list is empty if the tablet has them already.
+    fn take_changed_nameservers(&mut self) -> Vec<String> {
+        let nameservers = self.control.nameservers();
+        if nameservers == self.nameservers {
+            return Vec::new();
+        }
+        self.nameservers.clone_from(&nameservers);
+        nameservers
+    }
+
+    /// Returns the access policy and marks it as sent. The string is empty if the tablet has it already.
+    fn take_changed_access(&mut self) -> String {
+        let access = self.control.group.store().read(|state| {
+            let policy = state.config.get(ACCESS).map_or("{}", |setting| setting.value.as_str());
+            if policy == self.access { String::new() } else { policy.to_owned() }
+        });
+
+        if !access.is_empty() {
+            self.access.clone_from(&access);
+        }
+        access
+    }
+
+    /// Returns the quota grants and marks them as sent, unless the tablet has them already.
+    fn take_changed_quotas(&mut self) -> Option<pb::QuotaGrants> {
+        let quotas = self.control.volatile.lock().quotas.grants(self.tablet);
+        let quotas = quotas.filter(|grants| self.quotas.as_ref() != Some(grants));
+        if quotas.is_some() {
+            self.quotas.clone_from(&quotas);
+        }
+        quotas
     }
 }
 
@@ -488,14 +579,15 @@ impl Control {
     ///
     /// # Errors
     /// Returns `WrongCluster` if the cluster names differ.
-    pub fn check_cluster_name(&self, asked: &str) -> Result<(), Refusal> {
-        let ours = self.group.cluster();
-        if asked == ours {
+    pub fn check_cluster_name(&self, name: &str) -> Result<(), Refusal> {
+        let cluster = self.group.cluster();
+        if name == cluster {
             return Ok(());
         }
-        let own = self.group.endpoint();
+
+        let endpoint = self.group.endpoint();
         let text = format!(
-            "nameserver {own} is of cluster '{ours}', not of '{asked}'; correct --nameservers or --cluster"
+            "nameserver {endpoint} is of cluster '{cluster}', not of '{name}'; correct --nameservers or --cluster"
         );
         Err(Refusal::new(Code::WrongCluster, text))
     }
@@ -503,51 +595,54 @@ impl Control {
 
 /// Returns the error message for a tablet whose version is too old.
 #[must_use]
-pub fn too_old_message(in_force: Level, known: Level) -> String {
+pub fn too_old_message(active: Level, supported: Level) -> String {
     format!(
-        "format level {in_force} is active in the cluster, and this tablet's version knows up to {known}; start a newer version of it"
+        "format level {active} is active in the cluster, and this tablet's version knows up to {supported}; start a newer version of it"
     )
 }
 
 /// Converts a replica's report for the planner.
-fn report(run: Incarnation, r: &pb::ReplicaReport) -> (PartitionKey, Report) {
+fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKey, Report) {
     let report = Report {
-        incarnation: run,
-        epoch: Epoch(r.epoch),
-        leading: r.leading,
-        serving: r.serving,
-        waits_for_others: r.waits_for_others,
-        quarantined: r.quarantined && !r.set_aside,
-        set_aside: r.set_aside,
-        loading: r.loading,
-        surrendered: Epoch(r.surrendered),
-        last_epoch: Epoch(r.last_epoch),
-        offset: Offset(r.offset),
-        commit: Offset(r.commit),
-        commit_epoch: Epoch(r.commit_epoch),
-        unproven: r.unproven,
-        start: (r.leading && r.serving).then_some(r.epoch_start).flatten().map(Offset),
-        eligible_version: Version(r.eligible_version),
-        records: r.record_cnt,
-        keys: r.key_cnt,
-        memory: r.memory,
-        disk: r.disk,
-        data_bytes: r.data_bytes,
+        incarnation,
+        epoch: Epoch(replica.epoch),
+        leading: replica.leading,
+        serving: replica.serving,
+        waits_for_others: replica.waits_for_others,
+        quarantined: replica.quarantined && !replica.set_aside,
+        set_aside: replica.set_aside,
+        loading: replica.loading,
+        surrendered: Epoch(replica.surrendered),
+        last_epoch: Epoch(replica.last_epoch),
+        offset: Offset(replica.offset),
+        commit: Offset(replica.commit),
+        commit_epoch: Epoch(replica.commit_epoch),
+        unproven: replica.unproven,
+        start: (replica.leading && replica.serving)
+            .then_some(replica.epoch_start)
+            .flatten()
+            .map(Offset),
+        eligible_version: Version(replica.eligible_version),
+        records: replica.record_cnt,
+        keys: replica.key_cnt,
+        memory: replica.memory,
+        disk: replica.disk,
+        data_bytes: replica.data_bytes,
     };
-    (PartitionKey::new(r.tid, r.pid), report)
+    (PartitionKey::new(replica.tid, replica.pid), report)
 }
 
 /// Converts a replica's inventory entry in a registration into a report.
 #[must_use]
-pub fn inventory(run: Incarnation, i: &pb::Inventory) -> (PartitionKey, Report) {
+pub fn inventory(incarnation: Incarnation, entry: &pb::Inventory) -> (PartitionKey, Report) {
     let report = Report {
-        incarnation: run,
-        last_epoch: Epoch(i.last_epoch),
-        offset: Offset(i.last_offset),
-        quarantined: i.damaged || i.loading,
-        loading: i.loading,
+        incarnation,
+        last_epoch: Epoch(entry.last_epoch),
+        offset: Offset(entry.last_offset),
+        quarantined: entry.damaged || entry.loading,
+        loading: entry.loading,
         unproven: true,
         ..Report::default()
     };
-    (PartitionKey::new(i.tid, i.pid), report)
+    (PartitionKey::new(entry.tid, entry.pid), report)
 }

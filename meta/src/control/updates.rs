@@ -87,13 +87,13 @@ impl TabletUpdate {
 }
 
 impl UpdateTracker {
-    /// Creates a tracker for a tablet that has acknowledged everything up to index `known` and supports format level
+    /// Creates a tracker for a tablet that has acknowledged everything up to `acked_index` and supports format level
     /// `level`.
     #[must_use]
-    pub fn new(tablet: TabletId, known: u64, level: Level) -> Self {
+    pub fn new(tablet: TabletId, acked_index: u64, level: Level) -> Self {
         Self {
             tablet,
-            upto: known,
+            upto: acked_index,
             unsent: BTreeSet::new(),
             defined: (level >= MULTI_MESSAGE_LEVEL).then(BTreeSet::new),
             views: BTreeMap::new(),
@@ -127,6 +127,8 @@ impl UpdateTracker {
             }
         }
         self.upto = state.applied.max(self.upto);
+
+        // A tablet that does not accept a split update gets everything in one message.
         let mut update = TabletUpdate { index: self.upto, ..TabletUpdate::default() };
         let mut examined = 0;
         while let Some(key) = self.unsent.pop_first() {
@@ -138,6 +140,7 @@ impl UpdateTracker {
                 break;
             }
         }
+
         update.more = self.has_more();
         update
     }
@@ -173,21 +176,7 @@ impl UpdateTracker {
             Key::Table(tid) => self.add_table(state, tid, update),
             Key::Tombstone(tid) => self.add_tombstone(state, tid, update),
             Key::Removal(key) => self.add_removal(state, key, update),
-            Key::Tablet(id) => {
-                let Some(t) = state.tablets.get(&id) else { return };
-                // The tablet's synced log position changes constantly without changing its version, and is of no
-                // interest to other tablets.
-                if self.tablets.insert(id, t.version) == Some(t.version) {
-                    return;
-                }
-                let address = common::TabletAddress {
-                    id: id.0,
-                    endpoint: t.endpoint.clone(),
-                    incarnation: t.incarnation.0,
-                    healthy: t.healthy,
-                };
-                update.add(|n| &mut n.tablets, address);
-            }
+            Key::Tablet(id) => self.add_tablet(state, id, update),
             Key::Meta
             | Key::Database(_)
             | Key::Op(_)
@@ -196,6 +185,25 @@ impl UpdateTracker {
             | Key::Session(_)
             | Key::Event(_) => {}
         }
+    }
+
+    /// Adds a tablet's address if this version of it was not sent yet.
+    fn add_tablet(&mut self, state: &State, id: TabletId, update: &mut TabletUpdate) {
+        let Some(tablet) = state.tablets.get(&id) else { return };
+
+        // The tablet's synced log position changes constantly without changing its version, and is of no interest to
+        // other tablets.
+        if self.tablets.insert(id, tablet.version) == Some(tablet.version) {
+            return;
+        }
+
+        let address = common::TabletAddress {
+            id: id.0,
+            endpoint: tablet.endpoint.clone(),
+            incarnation: tablet.incarnation.0,
+            healthy: tablet.healthy,
+        };
+        update.add(|update| &mut update.tablets, address);
     }
 
     /// Adds a partition if the tablet has a replica of it and was not sent this version.
@@ -210,10 +218,12 @@ impl UpdateTracker {
         {
             return;
         }
-        let repeated = self.defined.is_none().then(|| table.into());
+
+        let inline_table = self.defined.is_none().then(|| table.into());
         self.add_definition(table, update);
         let partition = state.view(key).as_ref().map(Into::into);
-        update.add(|n| &mut n.views, pb::PartitionView { table: repeated, partition });
+        update
+            .add(|update| &mut update.views, pb::PartitionView { table: inline_table, partition });
     }
 
     /// Adds a changed table definition, which applies to all of the table's partitions. A tablet at the first format
@@ -221,11 +231,15 @@ impl UpdateTracker {
     fn add_table(&mut self, state: &State, tid: TableId, update: &mut TabletUpdate) {
         let Some(table) = state.tables.get(&tid) else { return };
         if self.defined.is_some() {
-            if state.partitions_of(tid).any(|(_, p)| p.replica(self.tablet).is_some()) {
+            if state
+                .partitions_of(tid)
+                .any(|(_, partition)| partition.replica(self.tablet).is_some())
+            {
                 self.add_definition(table, update);
             }
             return;
         }
+
         let keys: Vec<PartitionKey> =
             state.partitions_of(tid).map(|(pid, _)| PartitionKey { tid, pid }).collect();
         for key in keys {
@@ -237,24 +251,26 @@ impl UpdateTracker {
     /// Adds a table definition if the tablet accepts definitions separately and was not sent this one yet.
     fn add_definition(&mut self, table: &Table, update: &mut TabletUpdate) {
         if self.defined.as_mut().is_some_and(|defined| defined.insert(table.tid)) {
-            update.add(|n| &mut n.tables, table.into());
+            update.add(|update| &mut update.tables, table.into());
         }
     }
 
     fn add_tombstone(&mut self, state: &State, tid: TableId, update: &mut TabletUpdate) {
-        let waits = state.tombstones.get(&tid).filter(|t| t.waiting.contains(&self.tablet));
-        if let Some(tombstone) = waits.filter(|_| self.drops.insert(tid)) {
+        let Some(tombstone) = state.tombstones.get(&tid) else { return };
+        if tombstone.waiting.contains(&self.tablet) && self.drops.insert(tid) {
             let created_index = tombstone.created_index;
             let dropped = pb::Dropped { tid: tid.0, created_index, ..Default::default() };
-            update.add(|n| &mut n.drops, dropped);
+            update.add(|update| &mut update.drops, dropped);
         }
     }
 
     fn add_removal(&mut self, state: &State, key: PartitionKey, update: &mut TabletUpdate) {
-        let removal = state.removals.get(&key).and_then(|gone| gone.get(&self.tablet));
+        let removal = state.removals.get(&key).and_then(|removals| removals.get(&self.tablet));
         let Some(removal) = removal else { return };
-        let led = state.partitions.get(&key).map(|p| (p.leader, p.epoch));
-        let (leader, epoch) = led.unwrap_or_default();
+
+        let leadership =
+            state.partitions.get(&key).map(|partition| (partition.leader, partition.epoch));
+        let (leader, epoch) = leadership.unwrap_or_default();
         let current = (removal.version, epoch);
         if self.removals.insert(key, current) != Some(current) {
             let dropped = pb::Dropped {
@@ -265,7 +281,7 @@ impl UpdateTracker {
                 leader: leader.0,
                 epoch: epoch.0,
             };
-            update.add(|n| &mut n.drops, dropped);
+            update.add(|update| &mut update.drops, dropped);
         }
     }
 }
@@ -465,7 +481,8 @@ mod tests {
         let mut meta = Meta::default();
         let [a, b, c] = [("a:1", 1), ("b:1", 2), ("c:1", 3)].map(|(e, run)| meta.register(e, run));
         let tid = meta.create("t", &[&[a, b, c]]);
-        let (key, table) = (PartitionKey::new(tid, 0), TableRef::Id(tid.into()));
+        let key = PartitionKey::new(tid, 0);
+        let table = TableRef::Id(tid.into());
         let mut tracker = UpdateTracker::new(c, meta.state.applied, MULTI_MESSAGE_LEVEL);
         let endpoint = "c:1".to_owned();
         meta.apply(Command::Order(Order::DelReplica { table, pids: vec![0], endpoint }));
@@ -526,7 +543,8 @@ mod tests {
         assert_eq!(taken(&parts), taken(std::slice::from_ref(&whole)));
         assert!(message(whole).encoded_len() > 10 * TARGET_MESSAGE_BYTES);
         for news in parts {
-            let (counted, size) = (news.bytes, message(news).encoded_len());
+            let counted = news.bytes;
+            let size = message(news).encoded_len();
             assert!(size <= counted + 20, "{size} bytes, counted as {counted}");
             assert!(size < 2 * TARGET_MESSAGE_BYTES, "{size} bytes");
         }
@@ -540,7 +558,8 @@ mod tests {
         let mut round = 0;
         let parts = parts(&mut meta, &mut tracker, |meta| {
             round += 1;
-            let (db, key) = (String::new(), PartitionKey::new(round, 0));
+            let db = String::new();
+            let key = PartitionKey::new(round, 0);
             let changes = OptionChanges { ack: Some(Ack::Leader), ..Default::default() };
             let name = format!("t{round}");
             meta.apply(Command::SetTable { db: db.clone(), name, changes });
