@@ -72,8 +72,8 @@ pub fn last_success_ms(state: &State) -> u64 {
 }
 
 /// Returns whether a backup is due at `now`, which is Unix time in ms.
-fn is_due(schedule: &Schedule, last: u64, now: u64) -> bool {
-    now >= last.saturating_add(schedule.every_s.saturating_mul(1000))
+fn is_due(schedule: &Schedule, last_success: u64, now: u64) -> bool {
+    now >= last_success.saturating_add(schedule.every_s.saturating_mul(1000))
 }
 
 fn read_json_setting<T: DeserializeOwned>(state: &State, key: &str) -> Option<T> {
@@ -96,10 +96,10 @@ pub fn last_verified(state: &State) -> Option<LastVerifiedBackup> {
 /// Returns `None` if neither exists.
 #[must_use]
 pub fn age(state: &State, now: u64) -> Option<u64> {
-    let set = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
+    let scheduled_at = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
     // The backup of a lagging standby is as old as its rows, however recently it was made.
     let complete_until = last_success_ms(state).min(newest_ms(state).unwrap_or(0));
-    let since = [complete_until, set].into_iter().find(|at| *at != 0)?;
+    let since = [complete_until, scheduled_at].into_iter().find(|time| *time != 0)?;
     Some(now.saturating_sub(since) / 1000)
 }
 
@@ -107,41 +107,59 @@ pub fn age(state: &State, now: u64) -> Option<u64> {
 #[must_use]
 pub fn newest_ms(state: &State) -> Option<u64> {
     // Earlier versions recorded only scheduled backups.
-    let newest = last_backup(state).map_or_else(|| last_success_ms(state), |made| made.time);
+    let newest = last_backup(state).map_or_else(|| last_success_ms(state), |backup| backup.time);
     (newest != 0).then_some(newest)
 }
 
 pub(super) async fn run_schedule(control: Arc<Control>) {
     let control = &control;
     let mut backoff = RETRY_BACKOFF;
-    let mut failed: Option<(Schedule, Instant)> = None;
+    let mut last_failure: Option<(Schedule, Instant)> = None;
+
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (schedule, last) =
+        let (schedule, last_success) =
             control.group.store().read(|state| (schedule(state), last_success_ms(state)));
-        let Some(schedule) = schedule.filter(|schedule| is_due(schedule, last, wall_ms())) else {
+        let Some(schedule) = schedule.filter(|schedule| is_due(schedule, last_success, wall_ms()))
+        else {
             continue;
         };
-        match &failed {
+
+        match &last_failure {
             // The retry delay applies only while the schedule is unchanged.
-            Some((same, again)) if *same == schedule && Instant::now() < *again => continue,
-            Some((same, _)) if *same != schedule => backoff.reset(),
+            Some((failed_schedule, retry_at))
+                if *failed_schedule == schedule && Instant::now() < *retry_at =>
+            {
+                continue;
+            }
+            Some((failed_schedule, _)) if *failed_schedule != schedule => backoff.reset(),
             _ => {}
         }
+
         match Box::pin(create_backup(control, &schedule)).await {
             Ok(time) => {
                 backoff.reset();
-                let (key, value, by) = (BACKUP_LAST.into(), time.to_string(), String::new());
-                propose(control, Command::SetConfig { key, value, by }).await;
+                let command = Command::SetConfig {
+                    key: BACKUP_LAST.into(),
+                    value: time.to_string(),
+                    by: String::new(),
+                };
+                propose(control, command).await;
                 record_status(control, &schedule, OpStatus::Done, String::new(), String::new())
                     .await;
             }
-            Err(e) => {
+            Err(error) => {
                 let retry_delay = backoff.next_delay();
-                tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "a scheduled backup failed");
-                record_status(control, &schedule, OpStatus::Failed, String::new(), e.to_string())
-                    .await;
-                failed = Some((schedule, Instant::now() + retry_delay));
+                tracing::error!(%error, to = schedule.to, again_s = retry_delay.as_secs(), "a scheduled backup failed");
+                record_status(
+                    control,
+                    &schedule,
+                    OpStatus::Failed,
+                    String::new(),
+                    error.to_string(),
+                )
+                .await;
+                last_failure = Some((schedule, Instant::now() + retry_delay));
             }
         }
     }
@@ -150,30 +168,37 @@ pub(super) async fn run_schedule(control: Arc<Control>) {
 /// Periodically verifies the newest backup with a test restore.
 pub(super) async fn run_test_restores(control: Arc<Control>) {
     let mut backoff = RETRY_BACKOFF;
-    let mut succeeded = 0;
+    let mut succeeded_at = 0;
+
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (schedule, tested, last) = control.group.store().read(|state| {
+        let (schedule, tested_at, last_success) = control.group.store().read(|state| {
             (
                 schedule(state),
-                last_verified(state).map_or(0, |proven| proven.at),
+                last_verified(state).map_or(0, |verified| verified.at),
                 last_success_ms(state),
             )
         });
-        let Some((schedule, every)) = schedule.and_then(|s| s.rehearse_s.map(|every| (s, every)))
-        else {
-            continue;
-        };
+        let Some(schedule) = schedule else { continue };
+        let Some(interval_s) = schedule.rehearse_s else { continue };
+
         // The last success may not have been recorded in the metadata.
-        let tested = tested.max(succeeded);
-        if last == 0 || wall_ms() < tested.saturating_add(every.saturating_mul(1000)) {
+        let tested_at = tested_at.max(succeeded_at);
+        if last_success == 0
+            || wall_ms() < tested_at.saturating_add(interval_s.saturating_mul(1000))
+        {
             continue;
         }
+
         match Box::pin(test_restore_newest(&control, &schedule)).await {
-            Ok(found) => {
+            Ok(summary) => {
                 backoff.reset();
-                succeeded = wall_ms();
-                tracing::info!(found.partitions, found.rows, "the newest backup can be restored");
+                succeeded_at = wall_ms();
+                tracing::info!(
+                    found.partitions = summary.partitions,
+                    found.rows = summary.rows,
+                    "the newest backup can be restored"
+                );
             }
             Err(e) => {
                 let retry_delay = backoff.next_delay();
@@ -225,18 +250,20 @@ async fn record_status(
 async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
     let (client, location) = open(control, schedule).await?;
     let auth_enabled = control.group.store().read(|state| state.access().on);
-    let wanted = BackupOptions {
+    let options = BackupOptions {
         log: schedule.log,
         scheduled: true,
         without_passwords: auth_enabled && schedule.by_admin != Some(true),
         ..BackupOptions::default()
     };
-    let done = Mutex::new(BackupProgress::default());
-    let show = |progress| *done.lock() = progress;
-    let made = Box::pin(create::create(&client, &location, &wanted, &show));
+
+    // The progress is recorded in the metadata for as long as the backup runs.
+    let latest_progress = Mutex::new(BackupProgress::default());
+    let on_progress = |progress| *latest_progress.lock() = progress;
+    let creation = Box::pin(create::create(&client, &location, &options, &on_progress));
     let report_progress = async {
         loop {
-            let BackupProgress { done, partitions, .. } = *done.lock();
+            let BackupProgress { done, partitions, .. } = *latest_progress.lock();
             record_status(
                 control,
                 schedule,
@@ -248,26 +275,13 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
+
     let started_at = Instant::now();
     let backup = tokio::select! {
-        made = made => made?,
+        result = creation => result?,
         () = report_progress => unreachable!("it continues until the backup is complete"),
     };
-
-    // A backup that lacks a table must not displace the older ones that have it.
-    if let Some(warning) = backup
-        .visible_tables()
-        .filter(|saved| saved.complete_until == Some(0))
-        .find_map(TableBackup::lag_warning)
-    {
-        return Err(Error::Rejected(format!(
-            "in backup {}, {warning}: see stela replication status",
-            backup.name
-        )));
-    }
-    for warning in backup.lag_warnings() {
-        tracing::warn!(name = backup.name, warning, "a scheduled backup lacks recent writes");
-    }
+    check_lag(&backup)?;
 
     tracing::info!(
         name = backup.name,
@@ -275,12 +289,31 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
         ms = started_at.elapsed().as_millis(),
         "a scheduled backup was made"
     );
+
     if schedule.keep > 0
         && let Err(e) = prune(&location, &backup, schedule.keep).await
     {
         tracing::warn!(error = %e, to = schedule.to, "failed to delete old backups");
     }
     Ok(backup.time)
+}
+
+/// Logs the tables whose backup lacks recent writes, and fails if the backup lacks a table altogether. Such a backup
+/// must not displace the older ones that have the table.
+fn check_lag(backup: &Backup) -> Result<(), Error> {
+    let mut missing_tables =
+        backup.visible_tables().filter(|table| table.complete_until == Some(0));
+    if let Some(warning) = missing_tables.find_map(TableBackup::lag_warning) {
+        return Err(Error::Rejected(format!(
+            "in backup {}, {warning}: see stela replication status",
+            backup.name
+        )));
+    }
+
+    for warning in backup.lag_warnings() {
+        tracing::warn!(name = backup.name, warning, "a scheduled backup lacks recent writes");
+    }
+    Ok(())
 }
 
 /// Deletes the scheduled backups that exceed the retention count.

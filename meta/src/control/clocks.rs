@@ -53,10 +53,11 @@ impl Clocks {
 
     /// Returns how far the median clock is ahead of this nameserver's, in ms.
     fn median_offset(&self, now: Millis) -> i64 {
-        let present = self.tablets.values().filter(|c| now.since(c.sampled_at) <= MAX_SAMPLE_AGE);
-        let mut ahead: Vec<i64> = present.map(|c| c.ahead).chain([0]).collect();
-        ahead.sort_unstable();
-        ahead[(ahead.len() - 1) / 2]
+        let recent =
+            self.tablets.values().filter(|clock| now.since(clock.sampled_at) <= MAX_SAMPLE_AGE);
+        let mut offsets: Vec<i64> = recent.map(|clock| clock.ahead).chain([0]).collect();
+        offsets.sort_unstable();
+        offsets[(offsets.len() - 1) / 2]
     }
 
     /// Returns how far a tablet's clock is ahead of the cluster time in ms, if the skew should be logged now.
@@ -64,6 +65,7 @@ impl Clocks {
         let median = self.median_offset(now);
         let clock = self.tablets.get_mut(&tablet)?;
         let ahead = clock.ahead.saturating_sub(median);
+
         let should_warn =
             ahead.unsigned_abs() > SKEW_WARNING_THRESHOLD_MS && clock.next_warning_at <= now;
         if should_warn {

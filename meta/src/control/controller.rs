@@ -45,18 +45,19 @@ pub(super) async fn run(control: Arc<Control>) {
     let stop = control.group.stop();
     let mut leadership = control.group.leadership();
     let mut previous_leader = None;
+
     loop {
-        let leads_here = |known: &Leadership| {
-            if !known.here && known.leader.is_some() {
-                previous_leader.clone_from(&known.leader);
+        let leads_here = |current: &Leadership| {
+            if !current.here && current.leader.is_some() {
+                previous_leader.clone_from(&current.leader);
             }
-            known.here
+            current.here
         };
-        let led = tokio::select! {
+        let elected_term = tokio::select! {
             () = stop.cancelled() => return,
-            led = leadership.wait_for(leads_here) => led.map(|l| l.term),
+            elected_term = leadership.wait_for(leads_here) => elected_term.map(|current| current.term),
         };
-        let Ok(term) = led else { return };
+        let Ok(term) = elected_term else { return };
 
         let cause = timeline::takeover_cause(&control.group, previous_leader.as_deref());
         previous_leader = Some(control.group.endpoint().to_owned());
@@ -65,6 +66,7 @@ pub(super) async fn run(control: Arc<Control>) {
             () = wait_until_deposed(&mut leadership, term) => {}
             OutcomeUnknown = run_as_controller(&control, &cause) => {}
         }
+
         control.active.send_replace(None);
         control.reset_volatile_state();
     }
@@ -72,7 +74,7 @@ pub(super) async fn run(control: Arc<Control>) {
 
 async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>, term: u64) {
     // An error means that the process is stopping.
-    let _ = leadership.wait_for(|l| !l.here || l.term != term).await;
+    let _ = leadership.wait_for(|current| !current.here || current.term != term).await;
 }
 
 async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknown {
@@ -81,6 +83,7 @@ async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknow
     control.reset_volatile_state();
     control.active.send_replace(Some(ActiveController { epoch }));
     tracing::info!(epoch, "became controller");
+
     // Background tasks are aborted when the role ends, and never delay a tick.
     let mut background = JoinSet::new();
     background.spawn(backups::run_schedule(control.clone()));
@@ -88,9 +91,10 @@ async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknow
     background.spawn(super::sites::run(control.clone()));
     background.spawn(super::handover::run(control.clone()));
     background.spawn(timeline::watch_nameservers(control.clone()));
+
     tokio::select! {
         () = tick_loop(control) => OutcomeUnknown,
-        unsettled = planning_loop(control) => unsettled,
+        outcome_unknown = planning_loop(control) => outcome_unknown,
         () = level::raise_level_loop(control) => OutcomeUnknown,
         () = reachability::probe_loop(control) => OutcomeUnknown,
     }
@@ -110,6 +114,7 @@ async fn take_over(control: &Control, cause: &str) -> u64 {
             },
             Err(e) => tracing::warn!(error = %e, "cannot take over as controller yet"),
         }
+
         // This nameserver has lost leadership or its quorum. The caller detects that and cancels this loop.
         tokio::time::sleep(TICK_INTERVAL).await;
     }
@@ -132,8 +137,9 @@ async fn tick_loop(control: &Arc<Control>) {
                 volatile.take_leaderless_warnings(now),
             )
         };
-        for (tablet, run) in suspects {
-            control.probe_suspect(tablet, run);
+
+        for (tablet, incarnation) in suspects {
+            control.probe_suspect(tablet, incarnation);
         }
         if let Some(missing) = missing {
             control.cross_check_silent_tablets(missing);
@@ -147,19 +153,23 @@ async fn tick_loop(control: &Arc<Control>) {
 
 /// Runs a planning pass whenever a tablet reports a change, a timeout expires, or relevant metadata changes.
 async fn planning_loop(control: &Arc<Control>) -> OutcomeUnknown {
-    let (mut wakeup, mut applied) =
-        (control.planner_wakeup.subscribe(), control.group.store().watch());
+    let mut wakeup = control.planner_wakeup.subscribe();
+    let mut applied = control.group.store().watch();
     let mut checked_index = *applied.borrow_and_update();
+
     loop {
-        let planned = match run_pass(control).await {
-            Ok(planned) => planned,
-            Err(unsettled) => return unsettled,
+        let planning_time = match run_pass(control).await {
+            Ok(planning_time) => planning_time,
+            Err(outcome_unknown) => return outcome_unknown,
         };
         execute::execute(control);
+
         // With thousands of partitions a pass takes milliseconds, so a burst of events is coalesced into one pass.
-        if planned > THROTTLE_THRESHOLD {
-            tokio::time::sleep((planned * THROTTLE_FACTOR).min(MAX_THROTTLE_DELAY)).await;
+        if planning_time > THROTTLE_THRESHOLD {
+            tokio::time::sleep((planning_time * THROTTLE_FACTOR).min(MAX_THROTTLE_DELAY)).await;
         }
+
+        // Metadata that does not affect planning starts no new pass.
         loop {
             tokio::select! {
                 _ = wakeup.changed() => break,
@@ -180,16 +190,18 @@ fn has_relevant_changes(control: &Control, since: u64) -> bool {
         control.update_volatile(|volatile, state| volatile.prune(state));
         return true;
     };
+
     control.update_volatile(|volatile, state| {
-        let gone = |key: &Key| match key {
+        let is_deletion = |key: &Key| match key {
             Key::Table(tid) => !state.tables.contains_key(tid),
             Key::Tombstone(_) | Key::Removal(_) => true,
             _ => false,
         };
-        if keys.iter().any(gone) {
+        if keys.iter().any(is_deletion) {
             volatile.prune(state);
         }
     });
+
     keys.iter().any(|key| {
         matches!(
             key,
@@ -212,13 +224,16 @@ async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
         let has_commands = volatile.begin_pass(state, wall_ms(), Millis::now());
         (has_commands, volatile.drains().next().is_some())
     });
-    let planned = started_at.elapsed();
+    let planning_time = started_at.elapsed();
+
     if has_drains {
         control.drain_wakeup.send_replace(());
     }
     if !has_commands || control.group.confirm().await.is_err() {
-        return Ok(planned);
+        return Ok(planning_time);
     }
+
+    // The leases that conflict with the commands stay denied until the outcome of the proposal is known (R17).
     let commands = control.update_volatile(|volatile, state| {
         let commands = volatile.confirm_pass(state, Millis::now());
         for (partition, leader) in volatile.passed_over(state, &commands) {
@@ -230,7 +245,7 @@ async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
     if result.is_ok() {
         control.volatile.lock().allow_leases();
     }
-    result.map(|()| planned)
+    result.map(|()| planning_time)
 }
 
 /// Proposes the commands in order, in as few entries as possible. Commands that were definitely not proposed are left
@@ -273,8 +288,9 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
                 tracing::debug!(index, ?command, %refusal, "command rejected because the state changed after it was planned")
             }
             (Command::Offline { tablet, .. }, None) => {
-                let run = control.incarnation_of(*tablet);
-                let reason = timeline::silence_cause(&control.volatile.lock(), *tablet, run);
+                let incarnation = control.incarnation_of(*tablet);
+                let reason =
+                    timeline::silence_cause(&control.volatile.lock(), *tablet, incarnation);
                 tracing::warn!(index, %tablet, endpoint = control.endpoint_of(*tablet), why = reason, "tablet is offline");
             }
             (Command::Online { tablet, .. }, None) => {
@@ -285,8 +301,8 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
                 let leader = control.endpoint_of(*leader);
                 tracing::warn!(index, partition = %key, leader, shown, "elected; its last writes may be lost");
             }
-            (Command::Elect(e), None) => {
-                tracing::info!(index, partition = %e.key, leader = control.endpoint_of(e.leader), "elected");
+            (Command::Elect(elect), None) => {
+                tracing::info!(index, partition = %elect.key, leader = control.endpoint_of(elect.leader), "elected");
             }
             (Command::EndOp { op, status: OpStatus::Failed, why: reason }, None) => {
                 tracing::warn!(index, %op, why = reason, "an operation has failed");

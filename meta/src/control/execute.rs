@@ -47,6 +47,14 @@ enum Call {
     FillIndex(u32),
 }
 
+/// A running operation, and the call that performs it.
+struct RequiredCall {
+    op: OpId,
+    key: PartitionKey,
+    endpoint: String,
+    call: Call,
+}
+
 /// The reason why a call to a tablet failed.
 #[derive(Debug, thiserror::Error)]
 enum CallError {
@@ -62,52 +70,59 @@ enum CallError {
 
 /// Starts the required calls that are not already in flight.
 pub(super) fn execute(control: &Arc<Control>) {
-    for (op, key, endpoint, call) in control.group.store().read(required_calls) {
-        if !control.calls.0.lock().insert(op) {
-            continue;
+    for required in control.group.store().read(required_calls) {
+        if control.calls.0.lock().insert(required.op) {
+            tokio::spawn(perform_call(control.clone(), required));
         }
-        let control = control.clone();
-        tokio::spawn(async move {
-            let kind = match call {
-                Call::MakeSnapshot => OpKind::MakeSnapshot,
-                Call::FillIndex(_) => OpKind::AddIndex,
-            };
-            let place = |place: &str| failpoint::pass(|| Some(format!("{}.{place}", kind.word())));
-            place("call.before");
-            let cluster_id = control.group.store().read(|state| state.cluster_id().to_owned());
-            let made = call_tablet(&endpoint, &cluster_id, key, &call).await;
-            place("call.after");
-            let (status, reason) = match made {
-                Ok(()) => (OpStatus::Done, String::new()),
-                Err(reason) if kind == OpKind::AddIndex => {
-                    // Retry with whichever tablet then leads, until the operation is cancelled.
-                    tracing::info!(%op, %key, why = %reason, "an index is not filled yet");
-                    tokio::time::sleep(BACKFILL_RETRY_DELAY).await;
-                    control.calls.0.lock().remove(&op);
-                    control.planner_wakeup.send_replace(());
-                    return;
-                }
-                Err(reason) => (OpStatus::Failed, reason.to_string()),
-            };
-            let ended = Command::EndOp { op, status, why: reason };
-            // If this is not proposed, or its outcome is unknown, the next pass calls again.
-            let steps = failpoints::pass(&control.group, [&ended], When::Before);
-            let ended = control.group.propose_batch(vec![ended]).await;
-            failpoints::pass_again(&steps, When::After);
-            if let Err(error) = ended {
-                tracing::warn!(%op, %error, "the end of an operation was not recorded");
-            }
-            control.calls.0.lock().remove(&op);
-        });
     }
 }
 
-fn required_calls(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
-    let current = state.partitions.iter().filter_map(|(key, p)| {
-        let (id, op) = state.current_op(p)?;
+/// Calls the tablet and records the outcome of the operation.
+async fn perform_call(control: Arc<Control>, required: RequiredCall) {
+    let RequiredCall { op, key, endpoint, call } = required;
+    let kind = match call {
+        Call::MakeSnapshot => OpKind::MakeSnapshot,
+        Call::FillIndex(_) => OpKind::AddIndex,
+    };
+    let pass_failpoint = |step: &str| failpoint::pass(|| Some(format!("{}.{step}", kind.word())));
+
+    pass_failpoint("call.before");
+    let cluster_id = control.group.store().read(|state| state.cluster_id().to_owned());
+    let outcome = call_tablet(&endpoint, &cluster_id, key, &call).await;
+    pass_failpoint("call.after");
+
+    let (status, reason) = match outcome {
+        Ok(()) => (OpStatus::Done, String::new()),
+        Err(reason) if kind == OpKind::AddIndex => {
+            // Retry with whichever tablet then leads, until the operation is cancelled.
+            tracing::info!(%op, %key, why = %reason, "an index is not filled yet");
+            tokio::time::sleep(BACKFILL_RETRY_DELAY).await;
+            control.calls.0.lock().remove(&op);
+            control.planner_wakeup.send_replace(());
+            return;
+        }
+        Err(reason) => (OpStatus::Failed, reason.to_string()),
+    };
+
+    // If this is not proposed, or its outcome is unknown, the next pass calls again.
+    let command = Command::EndOp { op, status, why: reason };
+    let steps = failpoints::pass(&control.group, [&command], When::Before);
+    let proposal = control.group.propose_batch(vec![command]).await;
+    failpoints::pass_again(&steps, When::After);
+    if let Err(error) = proposal {
+        tracing::warn!(%op, %error, "the end of an operation was not recorded");
+    }
+    control.calls.0.lock().remove(&op);
+}
+
+fn required_calls(state: &State) -> Vec<RequiredCall> {
+    let calls = state.partitions.iter().filter_map(|(key, partition)| {
+        let (id, op) = state.current_op(partition)?;
         let (call, tablet) = match op.kind {
             OpKind::MakeSnapshot => (Call::MakeSnapshot, op.tablet),
-            OpKind::AddIndex => (Call::FillIndex(state.tables.get(&key.tid)?.version()), p.leader),
+            OpKind::AddIndex => {
+                (Call::FillIndex(state.tables.get(&key.tid)?.version()), partition.leader)
+            }
             OpKind::ChangeLeader
             | OpKind::OfflineReplica
             | OpKind::ReAddReplica
@@ -119,9 +134,14 @@ fn required_calls(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
             | OpKind::UpdatePartitionStatus
             | OpKind::Backup => return None,
         };
-        (op.status == OpStatus::Doing).then(|| (id, *key, state.endpoint(tablet), call))
+        (op.status == OpStatus::Doing).then(|| RequiredCall {
+            op: id,
+            key: *key,
+            endpoint: state.endpoint(tablet),
+            call,
+        })
     });
-    current.collect()
+    calls.collect()
 }
 
 async fn call_tablet(
@@ -136,24 +156,28 @@ async fn call_tablet(
         Call::FillIndex(_) => BACKFILL_TIMEOUT,
     };
     let address = address.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
+
     // The keep-alive aborts a call to a tablet that has disappeared.
     let address = address
         .http2_keep_alive_interval(KEEP_ALIVE_TIMEOUT)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let channel = secure::connect(&address).await.map(|channel| channel.for_cluster(cluster_id));
-    let tablet = TabletClient::new(
-        channel.map_err(|_| CallError::Unreachable { endpoint: endpoint.to_owned() })?,
-    );
+
+    let channel = secure::connect(&address)
+        .await
+        .map_err(|_| CallError::Unreachable { endpoint: endpoint.to_owned() })?;
+    let tablet = TabletClient::new(channel.for_cluster(cluster_id));
     let status = send_request(tablet, key, call).await.map_err(CallError::Rpc)?;
     wire::outcome(status.as_ref()).map_err(CallError::Rejected)
 }
 
 async fn send_request(
     mut tablet: TabletClient<Channel>,
-    PartitionKey { tid, pid }: PartitionKey,
+    key: PartitionKey,
     call: &Call,
 ) -> Result<Option<Status>, tonic::Status> {
-    let (tid, pid) = (tid.0, pid.0);
+    let tid = key.tid.0;
+    let pid = key.pid.0;
+
     Ok(match call {
         Call::MakeSnapshot => {
             tablet.make_snapshot(pb::MakeSnapshotRequest { tid, pid }).await?.into_inner().status

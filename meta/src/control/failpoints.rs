@@ -28,7 +28,7 @@ pub(crate) fn pass<'a>(
         failpoint::pass(|| {
             let name = group.store().read(|state| step_name(state, command))?;
             names.push(name.clone());
-            Some(format!("{name}.{}", word(when)))
+            Some(format!("{name}.{}", suffix(when)))
         });
     }
     names
@@ -37,11 +37,11 @@ pub(crate) fn pass<'a>(
 /// Evaluates failpoints by the names returned earlier, because their operations may no longer be in the state.
 pub(crate) fn pass_again(names: &[String], when: When) {
     for name in names {
-        failpoint::pass(|| Some(format!("{name}.{}", word(when))));
+        failpoint::pass(|| Some(format!("{name}.{}", suffix(when))));
     }
 }
 
-fn word(when: When) -> &'static str {
+fn suffix(when: When) -> &'static str {
     match when {
         When::Before => "before",
         When::After => "after",
@@ -73,8 +73,10 @@ fn step_name(state: &State, command: &Command) -> Option<String> {
         Command::ChangeInSync(ChangeInSync { key, in_sync, .. }) => {
             let partition = state.partitions.get(key)?;
             let (_, op) = state.current_op(partition)?;
-            (in_sync.len() > partition.in_sync.len())
-                .then(|| format!("{}.in-sync", op.kind.word()))?
+            if in_sync.len() <= partition.in_sync.len() {
+                return None;
+            }
+            format!("{}.in-sync", op.kind.word())
         }
         _ => return None,
     })

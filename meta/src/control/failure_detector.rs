@@ -47,8 +47,13 @@ impl Timing {
     /// dropped tables are disabled.
     #[must_use]
     pub const fn new(lease: u64, heartbeat: u64) -> Self {
-        let [silence, replace_after, drop_keep] = [Duration::ZERO; 3];
-        Self { lease: ms(lease), heartbeat: ms(heartbeat), silence, replace_after, drop_keep }
+        Self {
+            lease: ms(lease),
+            heartbeat: ms(heartbeat),
+            silence: Duration::ZERO,
+            replace_after: Duration::ZERO,
+            drop_keep: Duration::ZERO,
+        }
     }
 
     /// Returns the lease duration as the granting nameserver counts it, which includes a 10% margin.
@@ -58,7 +63,7 @@ impl Timing {
     }
 
     /// Returns how recent a tablet's last heartbeat must be for the tablet to be given a role.
-    fn liveness_window(&self) -> Duration {
+    fn max_heartbeat_age(&self) -> Duration {
         self.lease / 2
     }
 }
@@ -87,6 +92,13 @@ struct Contact {
 }
 
 impl Contact {
+    /// Makes `stream` the current one, which discards the evidence that the process has exited.
+    fn attach_stream(&mut self, stream: StreamId) {
+        self.stream = Some(stream);
+        self.ended = false;
+        self.refused = false;
+    }
+
     /// Returns whether the tablet must be probed, because its stream ended or it did not open one in time.
     fn is_suspect(&self, now: Millis, open_timeout: Duration) -> bool {
         self.stream.is_none() && (self.ended || now.since(self.last_heartbeat) > open_timeout)
@@ -131,17 +143,22 @@ impl FailureDetector {
     pub fn tick(&mut self, now: Millis) -> bool {
         let gap = now.since(self.last_tick);
         self.last_tick = now;
+
         // A slightly late tick does not count as a pause, however short the lease is.
         let gap = if gap > 2 * TICK_INTERVAL { gap } else { Duration::ZERO };
-        let long = gap > self.timing.lease / 2;
-        if long {
+        let is_long_pause = gap > self.timing.lease / 2;
+        if is_long_pause {
             self.observing_since = now;
         }
+
+        // Probe results from before a pause are discarded (R18).
         if gap > self.timing.heartbeat {
             self.resumed_at = now;
-            self.contacts.values_mut().for_each(|c| c.refused = false);
+            for contact in self.contacts.values_mut() {
+                contact.refused = false;
+            }
         }
-        long
+        is_long_pause
     }
 
     /// Records a registration, which counts as a heartbeat and replaces the previous incarnation.
@@ -158,7 +175,7 @@ impl FailureDetector {
         now: Millis,
     ) {
         let contact = self.contact(tablet, incarnation, now);
-        (contact.stream, contact.ended, contact.refused) = (Some(stream), false, false);
+        contact.attach_stream(stream);
         if !contact.is_stuck(now) {
             contact.last_heartbeat = now;
         }
@@ -180,7 +197,7 @@ impl FailureDetector {
     /// Records that an incarnation has applied all updates up to `index`.
     pub fn on_update_acked(&mut self, tablet: TabletId, incarnation: Incarnation, index: u64) {
         if let Some(contact) = self.existing_contact(tablet, incarnation)
-            && contact.unacked_update.is_some_and(|(told, _)| told <= index)
+            && contact.unacked_update.is_some_and(|(sent_index, _)| sent_index <= index)
         {
             contact.unacked_update = None;
         }
@@ -206,7 +223,7 @@ impl FailureDetector {
     /// Returns whether a tablet has failed to acknowledge an update in time.
     #[must_use]
     pub fn is_stuck(&self, tablet: TabletId, now: Millis) -> bool {
-        self.contacts.get(&tablet).is_some_and(|c| c.is_stuck(now))
+        self.contacts.get(&tablet).is_some_and(|contact| contact.is_stuck(now))
     }
 
     /// Records a heartbeat of the registered incarnation. If no stream is open, `stream` becomes the current one,
@@ -214,7 +231,7 @@ impl FailureDetector {
     pub fn on_heartbeat(&mut self, tablet: TabletId, stream: StreamId, now: Millis) {
         let Some(contact) = self.contacts.get_mut(&tablet) else { return };
         if contact.stream.is_none() {
-            (contact.stream, contact.ended, contact.refused) = (Some(stream), false, false);
+            contact.attach_stream(stream);
         }
         if contact.stream == Some(stream) && !contact.is_stuck(now) {
             contact.last_heartbeat = now;
@@ -224,7 +241,8 @@ impl FailureDetector {
     /// Records the end of a stream. Returns whether it was the tablet's current stream, in which case the tablet must
     /// be probed.
     pub fn on_stream_closed(&mut self, tablet: TabletId, stream: StreamId) -> bool {
-        let Some(contact) = self.contacts.get_mut(&tablet).filter(|c| c.stream == Some(stream))
+        let Some(contact) =
+            self.contacts.get_mut(&tablet).filter(|contact| contact.stream == Some(stream))
         else {
             return false;
         };
@@ -244,10 +262,12 @@ impl FailureDetector {
         if started_at < self.resumed_at {
             return;
         }
+
         let open_timeout = self.timing.heartbeat * 2;
-        let ticked = self.last_tick;
-        let suspect =
-            |c: &&mut Contact| c.incarnation == incarnation && c.is_suspect(ticked, open_timeout);
+        let last_tick = self.last_tick;
+        let suspect = |contact: &&mut Contact| {
+            contact.incarnation == incarnation && contact.is_suspect(last_tick, open_timeout)
+        };
         if let Some(contact) = self.contacts.get_mut(&tablet).filter(suspect) {
             contact.refused = true;
         }
@@ -258,9 +278,9 @@ impl FailureDetector {
     /// are excluded.
     #[must_use]
     pub fn suspects(&self) -> Vec<(TabletId, Incarnation)> {
-        let suspect = |(id, c): (&TabletId, &Contact)| {
-            let suspect = c.is_suspect(self.last_tick, self.timing.heartbeat * 2);
-            (suspect && !c.refused).then_some((*id, c.incarnation))
+        let suspect = |(id, contact): (&TabletId, &Contact)| {
+            let suspect = contact.is_suspect(self.last_tick, self.timing.heartbeat * 2);
+            (suspect && !contact.refused).then_some((*id, contact.incarnation))
         };
         self.contacts.iter().filter_map(suspect).collect()
     }
@@ -269,9 +289,9 @@ impl FailureDetector {
     /// lease to send a heartbeat, regardless of which nameserver handled the registration and even if the reply was
     /// lost. For earlier registrations, the time counts from when this nameserver became controller.
     pub fn track_registered(&mut self, state: &State, now: Millis) {
-        let known = if self.initialized { now } else { self.observing_since };
+        let tracked_since = if self.initialized { now } else { self.observing_since };
         for (id, tablet) in &state.tablets {
-            self.contact(*id, tablet.incarnation, known);
+            self.contact(*id, tablet.incarnation, tracked_since);
         }
         self.initialized = true;
     }
@@ -294,16 +314,19 @@ impl FailureDetector {
         incarnation: Incarnation,
         now: Millis,
     ) -> TabletLiveness {
-        let contact = self.contacts.get(&tablet).filter(|c| c.incarnation == incarnation);
-        let received =
-            contact.map_or(self.observing_since, |c| c.last_heartbeat.max(self.observing_since));
-        let silence = contact.map_or(Duration::MAX, |c| now.since(c.last_heartbeat));
+        let contact =
+            self.contacts.get(&tablet).filter(|contact| contact.incarnation == incarnation);
+        let silent_since = contact.map_or(self.observing_since, |contact| {
+            contact.last_heartbeat.max(self.observing_since)
+        });
+        let silence = contact.map_or(Duration::MAX, |contact| now.since(contact.last_heartbeat));
+
         TabletLiveness {
             incarnation,
-            alive: contact.is_some_and(|c| c.stream.is_some())
-                && silence <= self.timing.liveness_window(),
-            silent: now.since(received) > self.timing.lease_with_margin(),
-            refused: contact.is_some_and(|c| c.refused),
+            alive: contact.is_some_and(|contact| contact.stream.is_some())
+                && silence <= self.timing.max_heartbeat_age(),
+            silent: now.since(silent_since) > self.timing.lease_with_margin(),
+            refused: contact.is_some_and(|contact| contact.refused),
             suspected: false,
             lease_holders: contact
                 .map_or(LeaseHolders::Any, |contact| self.lease_holders(contact, now)),
@@ -329,7 +352,7 @@ impl FailureDetector {
         tablet: TabletId,
         incarnation: Incarnation,
     ) -> Option<&mut Contact> {
-        self.contacts.get_mut(&tablet).filter(|c| c.incarnation == incarnation)
+        self.contacts.get_mut(&tablet).filter(|contact| contact.incarnation == incarnation)
     }
 
     /// Returns or creates the state of an incarnation, replacing that of any other incarnation.
@@ -344,6 +367,7 @@ impl FailureDetector {
             unacked_update: None,
             progress: 0,
         };
+
         let contact = self.contacts.entry(tablet).or_insert(fresh);
         if contact.incarnation != incarnation {
             *contact = Contact { predecessor_heartbeat: contact.last_heartbeat, ..fresh };

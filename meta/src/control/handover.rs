@@ -63,6 +63,8 @@ pub(super) async fn run(control: Arc<Control>) {
             tokio::time::sleep(IDLE_ROUND_INTERVAL).await;
             continue;
         };
+
+        // A handover needs a better connected peer in two consecutive rounds, and an expired backoff.
         if !std::mem::replace(&mut was_outdone, true)
             || !control.handovers.lock().try_start(Millis::now())
         {
@@ -92,13 +94,13 @@ async fn better_connected_peer(
     silent: &BTreeSet<TabletId>,
 ) -> Option<String> {
     let group = &control.group;
-    let (own, peers) =
+    let (reached_here, peers) =
         tokio::join!(group.probe_tablets(silent, usize::MAX), group.reached_by_each_peer(silent));
 
     // A firewall may block only the connections that tablets open. That is a likelier cause than a fault in most
     // tablets.
-    let own = if silent.len() > heard.len() { BTreeSet::new() } else { own };
-    if peers.iter().all(|(_, reached)| reached.is_subset(&own)) {
+    let reached_here = if silent.len() > heard.len() { BTreeSet::new() } else { reached_here };
+    if peers.iter().all(|(_, reached)| reached.is_subset(&reached_here)) {
         return None;
     }
 
@@ -112,7 +114,8 @@ async fn better_connected_peer(
     // A tablet that has just started or resumed answers probes a moment before its first heartbeat arrives.
     let (heard_now, _) =
         control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
-    (total > heard.union(&own).chain(&heard_now).collect::<BTreeSet<_>>().len()).then_some(endpoint)
+    let own_total = heard.union(&reached_here).chain(&heard_now).collect::<BTreeSet<_>>().len();
+    (total > own_total).then_some(endpoint)
 }
 
 #[cfg(test)]

@@ -43,6 +43,9 @@ impl IsolationTimeouts {
         now: Millis,
     ) -> Option<Millis> {
         let isolated = plan::isolated_partitions(state, observed);
+
+        // The count of turns lasts until the partition meets its minimums again, but an interruption restarts the
+        // timeout.
         self.0.retain(|key, isolation| {
             isolation.since.take_if(|_| isolated.binary_search(key).is_err());
             state.partitions.get(key).is_some_and(|partition| {

@@ -31,7 +31,7 @@ const MAX_SERVE_TIMEOUT: Duration = Duration::from_secs(32);
 /// Tracks the leaders that are not serving yet.
 #[derive(Debug, Default)]
 pub struct LeaderTimeouts {
-    open: BTreeMap<PartitionKey, ServeAttempt>,
+    attempts: BTreeMap<PartitionKey, ServeAttempt>,
     turns: u64,
 }
 
@@ -57,9 +57,9 @@ impl LeaderTimeouts {
     pub fn watch(&mut self, state: &State, observed: &mut Observed, now: Millis) -> Option<Millis> {
         observed.passed_over.retain(|(key, _), _| state.partitions.contains_key(key));
         observed.stalled.clear();
-        let mut open = BTreeMap::new();
-        let mut next_deadline: Option<Millis> = None;
-        let (mut serving, mut starting) = (Vec::new(), Vec::new());
+
+        let mut serving = Vec::new();
+        let mut starting = Vec::new();
         for (key, partition, report) in observed.with_leaders(state) {
             match leader_stage(state, observed, partition, report) {
                 LeaderStage::Serving if observed.passed_over.is_empty() => {}
@@ -71,19 +71,25 @@ impl LeaderTimeouts {
         for replica in serving {
             observed.passed_over.remove(&replica);
         }
+
+        // An attempt keeps its start time for as long as the leader of the same epoch is starting.
+        let mut attempts = BTreeMap::new();
+        let mut next_deadline: Option<Millis> = None;
         for (key, partition) in starting {
             let since = now.plus(creation_allowance(state, key, partition));
-            let known = self.open.get(&key).filter(|t| t.epoch == partition.epoch);
-            let trial = *known.unwrap_or(&ServeAttempt { epoch: partition.epoch, since });
-            open.insert(key, trial);
-            match self.check_deadline(key, partition, trial, observed, now) {
-                Some(until) => next_deadline = Some(next_deadline.map_or(until, |d| d.min(until))),
-                None => {
-                    observed.stalled.insert((key, partition.epoch));
-                }
+            let ongoing =
+                self.attempts.get(&key).filter(|attempt| attempt.epoch == partition.epoch);
+            let attempt = *ongoing.unwrap_or(&ServeAttempt { epoch: partition.epoch, since });
+            attempts.insert(key, attempt);
+
+            if let Some(deadline) = self.check_deadline(key, partition, attempt, observed, now) {
+                next_deadline = Some(next_deadline.map_or(deadline, |next| next.min(deadline)));
+            } else {
+                observed.stalled.insert((key, partition.epoch));
             }
         }
-        self.open = open;
+
+        self.attempts = attempts;
         next_deadline
     }
 
@@ -92,27 +98,35 @@ impl LeaderTimeouts {
         &mut self,
         key: PartitionKey,
         partition: &Partition,
-        trial: ServeAttempt,
+        attempt: ServeAttempt,
         observed: &mut Observed,
         now: Millis,
     ) -> Option<Millis> {
         let leader = (key, partition.leader);
-        let run = partition.leader_incarnation;
-        let before = observed.passed_over.get(&leader).filter(|p| p.incarnation == run).copied();
-        let before = before.unwrap_or_default();
+        let incarnation = partition.leader_incarnation;
+        let previous = observed
+            .passed_over
+            .get(&leader)
+            .filter(|mark| mark.incarnation == incarnation)
+            .copied();
+        let previous = previous.unwrap_or_default();
+
         // A timeout in this same epoch does not extend the deadline.
-        let turns = before.times - u32::from(before.epoch == trial.epoch && before.times > 0);
+        let turns =
+            previous.times - u32::from(previous.epoch == attempt.epoch && previous.times > 0);
         let timeout = Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(turns);
-        let until = trial.since.plus(timeout);
-        if now < until {
-            return Some(until);
+        let deadline = attempt.since.plus(timeout);
+        if now < deadline {
+            return Some(deadline);
         }
-        if before.epoch != trial.epoch {
+
+        // A leader is passed over only once per epoch.
+        if previous.epoch != attempt.epoch {
             self.turns += 1;
-            let times = before.times + 1;
+            let times = previous.times + 1;
             let turn = self.turns;
-            let passed = PassedOver { incarnation: run, epoch: trial.epoch, turn, times };
-            observed.passed_over.insert(leader, passed);
+            let mark = PassedOver { incarnation, epoch: attempt.epoch, turn, times };
+            observed.passed_over.insert(leader, mark);
         }
         None
     }
@@ -133,15 +147,23 @@ fn leader_stage(
     partition: &Partition,
     report: Option<&Report>,
 ) -> LeaderStage {
-    let (leader, run) = (partition.leader, partition.leader_incarnation);
-    let alive = observed.tablets.get(&leader).is_some_and(|s| s.alive && s.incarnation == run);
+    let leader = partition.leader;
+    let incarnation = partition.leader_incarnation;
+    let alive = observed
+        .tablets
+        .get(&leader)
+        .is_some_and(|liveness| liveness.alive && liveness.incarnation == incarnation);
     if !alive || !state.is_healthy(leader) {
         return LeaderStage::Blocked;
     }
-    let report = report.filter(|r| r.incarnation == run && r.epoch == partition.epoch);
+
+    let report = report
+        .filter(|report| report.incarnation == incarnation && report.epoch == partition.epoch);
     match report {
         Some(report) if report.serving => LeaderStage::Serving,
-        Some(r) if r.waits_for_others || r.surrendered == partition.epoch => LeaderStage::Blocked,
+        Some(report) if report.waits_for_others || report.surrendered == partition.epoch => {
+            LeaderStage::Blocked
+        }
         _ => LeaderStage::Starting,
     }
 }
@@ -185,7 +207,9 @@ mod tests {
 
     #[test]
     fn r23_a_leader_has_two_seconds_to_serve() {
-        let (state, mut o, mut timeouts) = (state(), observed(), LeaderTimeouts::default());
+        let state = state();
+        let mut o = observed();
+        let mut timeouts = LeaderTimeouts::default();
         assert_eq!(timeouts.watch(&state, &mut o, Millis(100)), Some(Millis(2100)));
         assert!(!stalled(&mut timeouts, &state, &mut o, 2099));
         assert!(stalled(&mut timeouts, &state, &mut o, 2100));
@@ -211,7 +235,9 @@ mod tests {
 
     #[test]
     fn r23_waiting_for_others_and_silence_do_not_count() {
-        let (state, mut o, mut timeouts) = (state(), observed(), LeaderTimeouts::default());
+        let state = state();
+        let mut o = observed();
+        let mut timeouts = LeaderTimeouts::default();
         let leader = (KEY, TabletId(1));
         timeouts.watch(&state, &mut o, Millis(0));
         o.replicas.insert(leader, Report { waits_for_others: true, ..report(1) });
@@ -238,7 +264,9 @@ mod tests {
 
     #[test]
     fn r23_timeout_doubles_with_each_attempt() {
-        let (mut state, mut o, mut timeouts) = (state(), observed(), LeaderTimeouts::default());
+        let mut state = state();
+        let mut o = observed();
+        let mut timeouts = LeaderTimeouts::default();
         let mut now = 0;
         for (turn, timeout) in [2000, 4000, 8000, 16_000, 32_000, 32_000].into_iter().enumerate() {
             state.partitions.get_mut(&KEY).unwrap().epoch = Epoch(1 + turn as u64);

@@ -66,11 +66,11 @@ impl Process {
             _ if !self.needed => None,
             _ if self.holds => Some(format!("{role} {endpoint} holds it back")),
             None => Some(format!("{role} {endpoint} does not answer")),
-            Some(known) if known < next && *role == CLUSTER_ROLE => {
+            Some(supported) if supported < next && *role == CLUSTER_ROLE => {
                 Some(format!("cluster {endpoint} is not ready for level {next}"))
             }
-            Some(known) if known < next => {
-                Some(format!("{role} {endpoint} runs a version that knows up to level {known}"))
+            Some(supported) if supported < next => {
+                Some(format!("{role} {endpoint} runs a version that knows up to level {supported}"))
             }
             Some(_) => None,
         }
@@ -92,11 +92,12 @@ impl LevelCensus {
     pub fn describe_blockers(&self) -> String {
         let next = Level(self.level.0 + 1);
         let mut objections: Vec<_> =
-            self.processes.iter().filter_map(|p| p.blocking_reason(next)).collect();
-        let more = objections.len().saturating_sub(MAX_LISTED_BLOCKERS);
-        if more > 0 {
+            self.processes.iter().filter_map(|process| process.blocking_reason(next)).collect();
+
+        let unlisted = objections.len().saturating_sub(MAX_LISTED_BLOCKERS);
+        if unlisted > 0 {
             objections.truncate(MAX_LISTED_BLOCKERS);
-            objections.push(format!("and {more} more"));
+            objections.push(format!("and {unlisted} more"));
         }
         objections.join("; ")
     }
@@ -104,13 +105,14 @@ impl LevelCensus {
     /// Returns the highest level that every process supports, if it is above the active level.
     #[must_use]
     pub fn next(&self) -> Option<Level> {
-        let needed = || self.processes.iter().filter(|p| p.needed);
-        if needed().any(|p| p.holds) {
+        let needed = || self.processes.iter().filter(|process| process.needed);
+        if needed().any(|process| process.holds) {
             return None;
         }
+
         // A process that has not reported is assumed to support only the active level.
-        let known = needed().map(|p| p.known.unwrap_or(self.level)).min()?;
-        (known > self.level).then_some(known)
+        let supported = needed().map(|process| process.known.unwrap_or(self.level)).min()?;
+        (supported > self.level).then_some(supported)
     }
 
     /// Stops offline tablets and unreachable clusters from blocking the level, for an operator who chooses to ignore them.
@@ -125,8 +127,9 @@ impl LevelCensus {
 
 /// Lists the tablets, using the metadata and their heartbeats.
 fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
-    let replicas = state.partitions.values().flat_map(|p| &p.replicas);
-    let used: BTreeSet<TabletId> = replicas.map(|r| r.tablet).collect();
+    let replicas = state.partitions.values().flat_map(|partition| &partition.replicas);
+    let with_replicas: BTreeSet<TabletId> = replicas.map(|replica| replica.tablet).collect();
+
     let process = |(id, tablet): (&TabletId, &stela_meta_state::state::Tablet)| Process {
         role: "tablet",
         endpoint: tablet.endpoint.clone(),
@@ -134,9 +137,10 @@ fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
             .level_of(*id, tablet.incarnation)
             .or_else(|| (!tablet.level.is_first()).then_some(tablet.level)),
         holds: false,
-        needed: tablet.healthy || used.contains(id),
+        needed: tablet.healthy || with_replicas.contains(id),
         offline: !tablet.healthy,
     };
+
     let mut tablets: Vec<Process> = state.tablets.iter().map(process).collect();
     tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     tablets
@@ -162,11 +166,12 @@ impl Control {
         let nameservers = self.group.levels().into_iter().map(|(endpoint, reported)| Process {
             role: "nameserver",
             endpoint,
-            known: reported.map(|s| s.known),
-            holds: reported.is_some_and(|s| s.holds),
+            known: reported.map(|support| support.known),
+            holds: reported.is_some_and(|support| support.holds),
             needed: true,
             offline: false,
         });
+
         let mut processes: Vec<_> = nameservers.collect();
         self.read_state(|volatile, state| {
             processes.extend(tablets(volatile, state));
@@ -223,12 +228,15 @@ impl Control {
     }
 
     async fn set_level(&self, level: Level) -> Result<Committed, Refusal> {
-        let held = || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
-        let _no_hold = self.group.lock_if_not_held().await.ok_or_else(held)?;
+        let held_back_error =
+            || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
+        let _no_hold = self.group.lock_if_not_held().await.ok_or_else(held_back_error)?;
+
         let mut commands = vec![Command::SetLevel { level }];
         commands.extend(self.missing_cluster_id(level));
         commands.extend(self.initial_min_insync(level));
         let Committed { reply: replies, index } = self.group.propose_batch(commands).await?;
+
         let reply = replies.into_iter().next().ok_or(Code::UnknownOutcome)?;
         match reply.refusal() {
             Some(refusal) => Err(refusal),
@@ -250,10 +258,13 @@ pub(super) async fn raise_level_loop(control: &Arc<Control>) {
             control.group.set_level_blockers(String::new());
             continue;
         }
+
         let census = control.census();
         control.group.set_level_blockers(census.describe_blockers());
+
+        // The delay restarts whenever the attainable level changes.
         ready = census.next().map(|level| match ready {
-            Some((before, since)) if before == level => (level, since),
+            Some((previous, since)) if previous == level => (level, since),
             _ => (level, Instant::now()),
         });
         if let Some((level, since)) = ready

@@ -54,9 +54,9 @@ impl ManualElections {
     ///
     /// # Errors
     /// Returns `NotLeader` if the election was discarded with the controller role.
-    pub fn step(&mut self, key: PartitionKey, old: OldLeaderState) -> Result<(), Refusal> {
-        let known = self.0.get_mut(&key).ok_or(Code::NotLeader)?;
-        *known = old;
+    pub fn step(&mut self, key: PartitionKey, old_leader: OldLeaderState) -> Result<(), Refusal> {
+        let current = self.0.get_mut(&key).ok_or(Code::NotLeader)?;
+        *current = old_leader;
         Ok(())
     }
 
@@ -69,12 +69,12 @@ impl ManualElections {
     /// Returns whether a manual election requires withholding the tablet's lease.
     #[must_use]
     pub fn denies_lease(&self, tablet: TabletId) -> bool {
-        self.0.values().any(|old| *old == OldLeaderState::Replaced(tablet))
+        self.0.values().any(|old_leader| *old_leader == OldLeaderState::Replaced(tablet))
     }
 
     /// Returns the leaders that must surrender.
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
-        self.0.iter().filter_map(|(key, old)| match *old {
+        self.0.iter().filter_map(|(key, old_leader)| match *old_leader {
             OldLeaderState::Surrenders(leader, epoch) => Some(Drain { key: *key, leader, epoch }),
             OldLeaderState::Leads | OldLeaderState::Replaced(_) => None,
         })

@@ -25,9 +25,9 @@ const MIN_SILENT_TABLETS: usize = 3;
 /// The interval between cross-checks with another nameserver.
 const CROSS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns whether `missing` of `all` tablets are so many that this nameserver may be at fault.
-pub(super) fn is_mass_failure(missing: usize, all: usize) -> bool {
-    missing >= MIN_SILENT_TABLETS && missing * 2 > all
+/// Returns whether `missing` of `total` tablets are so many that this nameserver may be at fault.
+pub(super) fn is_mass_failure(missing: usize, total: usize) -> bool {
+    missing >= MIN_SILENT_TABLETS && missing * 2 > total
 }
 
 /// Decides whether silent tablets may be declared offline yet.
@@ -55,34 +55,47 @@ impl MassFailure {
         lease: Duration,
         now: Millis,
     ) {
-        let healthy = |id: &TabletId| state.tablets.get(id).is_some_and(|t| t.healthy);
+        let healthy = |id: &TabletId| state.tablets.get(id).is_some_and(|tablet| tablet.healthy);
         let missing: BTreeSet<TabletId> = seen
             .iter()
-            .filter(|(id, seen)| healthy(id) && !seen.alive && !seen.refused)
+            .filter(|(id, liveness)| healthy(id) && !liveness.alive && !liveness.refused)
             .map(|(id, _)| *id)
             .collect();
-        let all = state.tablets.values().filter(|t| t.healthy).count();
-        let any_timed_out = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
-        let mass = is_mass_failure(missing.len(), all);
-        if mass || self.suspicion.is_some() {
-            seen.values_mut().for_each(|s| s.suspected = false);
+        let total = state.tablets.values().filter(|tablet| tablet.healthy).count();
+        let any_timed_out =
+            missing.iter().any(|id| seen.get(id).is_some_and(|liveness| liveness.silent));
+        let is_widespread = is_mass_failure(missing.len(), total);
+
+        if is_widespread || self.suspicion.is_some() {
+            for liveness in seen.values_mut() {
+                liveness.suspected = false;
+            }
         }
-        let suspected =
-            if self.suspicion.is_some() { mass || any_timed_out } else { mass && any_timed_out };
+
+        // A suspicion needs both signs to start but only one to last, so it also covers the last tablets to return.
+        let suspected = if self.suspicion.is_some() {
+            is_widespread || any_timed_out
+        } else {
+            is_widespread && any_timed_out
+        };
         if !suspected {
             self.suspicion = None;
             return;
         }
-        let doubt = self.suspicion.get_or_insert_with(|| Suspicion {
+
+        // Failover waits for a confirmation, but no longer than one lease.
+        let suspicion = self.suspicion.get_or_insert_with(|| Suspicion {
             since: now,
             missing: BTreeSet::new(),
             last_cross_check: None,
             confirmed: false,
         });
-        doubt.missing = missing;
-        doubt.confirmed |= now.since(doubt.since) > lease;
-        if !doubt.confirmed {
-            seen.values_mut().for_each(|s| s.silent = false);
+        suspicion.missing = missing;
+        suspicion.confirmed |= now.since(suspicion.since) > lease;
+        if !suspicion.confirmed {
+            for liveness in seen.values_mut() {
+                liveness.silent = false;
+            }
         }
     }
 
@@ -93,19 +106,22 @@ impl MassFailure {
 
     /// Returns the tablets to cross-check with another nameserver, if a check is due.
     pub fn next_cross_check(&mut self, now: Millis) -> Option<BTreeSet<TabletId>> {
-        let doubt = self.suspicion.as_mut().filter(|d| !d.confirmed)?;
-        if doubt.last_cross_check.is_some_and(|at| now.since(at) < CROSS_CHECK_INTERVAL) {
+        let suspicion = self.suspicion.as_mut().filter(|suspicion| !suspicion.confirmed)?;
+        if suspicion
+            .last_cross_check
+            .is_some_and(|checked_at| now.since(checked_at) < CROSS_CHECK_INTERVAL)
+        {
             return None;
         }
-        doubt.last_cross_check = Some(now);
-        Some(doubt.missing.clone())
+        suspicion.last_cross_check = Some(now);
+        Some(suspicion.missing.clone())
     }
 
     /// Records that another nameserver cannot reach any of these tablets either, and that a quorum has confirmed this
     /// nameserver's leadership.
-    pub fn confirm_unreachable(&mut self, asked: &BTreeSet<TabletId>) {
-        if let Some(doubt) = &mut self.suspicion {
-            doubt.confirmed |= doubt.missing.is_subset(asked);
+    pub fn confirm_unreachable(&mut self, unreachable: &BTreeSet<TabletId>) {
+        if let Some(suspicion) = &mut self.suspicion {
+            suspicion.confirmed |= suspicion.missing.is_subset(unreachable);
         }
     }
 }

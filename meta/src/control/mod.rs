@@ -3,26 +3,27 @@
 //!
 //! ```text
 //! tablet ==heartbeats==> stream --beats, reports--> VolatileState --observed--> plan --commands--> group
-//!        <=news, lease== (R17: only after a confirm)   ^---probe (R18)                     |
+//!        <=update, lease= (R17: only after a confirm)  ^---probe (R18)                     |
 //!                          ^----------------------- applied ------------------------------+
 //! ```
 //!
-//! * `controller`: acquiring and losing the controller role, and the planning passes.
+//! * [`controller`]: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
-//! * [`backups`]: scheduled backups. `sites`: replication between clusters.
-//! * [`manual_election`]: manual elections requested by operators. `handover`: giving the role to a nameserver that
+//! * [`backups`]: scheduled backups. [`sites`]: replication between clusters.
+//! * [`manual_election`]: manual elections requested by operators. [`handover`]: giving the role to a nameserver that
 //!   reaches more tablets (R19b).
-//! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
+//! * [`execute`]: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
 //!   [`suspicion`]: tablets that their peers also find silent (R18b).
 //!   [`reachability`]: tablets that accept no connections. [`mass_failure`]: whether the tablets or this nameserver
 //!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
 //!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
 //!   the time as an input.
-//! * `isolation`: leaders that do not reach the minimums of their tables (R49). `op_timeouts`: overdue operations.
-//!   `health_history`: how long tablets have been offline.
-//! * `tablet_usage` and `recent_operations`: the inputs of the placement policy. [`quotas`]: the usage of databases.
-//! * `timeline`: the causes of commands and the status of the nameservers, for the cluster's timeline.
+//! * [`isolation`]: leaders that do not reach the minimums of their tables (R49). [`op_timeouts`]: overdue operations.
+//!   [`health_history`]: how long tablets have been offline.
+//! * [`tablet_usage`] and [`recent_operations`]: the inputs of the placement policy.
+//! * [`quotas`]: the usage of databases.
+//! * [`timeline`]: the causes of commands and the status of the nameservers, for the cluster's timeline.
 //!
 //! **Invariants**
 //! * This nameserver declares tablets offline, sends decisions and grants leases only while it is the *active
@@ -122,7 +123,7 @@ impl Control {
             replace_after: ms(config.replace_after_ms),
             drop_keep: ms(config.drop_keep_ms),
         };
-        let this = Arc::new(Self {
+        let control = Arc::new(Self {
             group,
             timing,
             volatile: Mutex::new(VolatileState::new(timing, Millis::now())),
@@ -135,10 +136,11 @@ impl Control {
             handovers: Mutex::default(),
             streams: AtomicU64::new(0),
         });
-        tokio::spawn(controller::run(this.clone()));
-        let quorum_watch = Box::pin(timeline::watch_quorum(this.group.clone()));
-        tokio::spawn(this.group.stop().run_until_cancelled_owned(quorum_watch));
-        this
+
+        tokio::spawn(controller::run(control.clone()));
+        let quorum_watch = Box::pin(timeline::watch_quorum(control.group.clone()));
+        tokio::spawn(control.group.stop().run_until_cancelled_owned(quorum_watch));
+        control
     }
 
     /// Subscribes to the controller role. The value is `None` while this nameserver is not the active controller.
@@ -151,15 +153,15 @@ impl Control {
     pub fn registered(
         &self,
         tablet: TabletId,
-        run: Incarnation,
+        incarnation: Incarnation,
         locality: Locality,
         inventory: impl IntoIterator<Item = (PartitionKey, Report)>,
     ) {
         self.update_volatile(|volatile, state| {
             // A later incarnation may have registered in the meantime.
-            if state.tablets.get(&tablet).is_some_and(|t| t.incarnation == run) {
-                volatile.detector.registered(tablet, run, Millis::now());
-                volatile.record_locality(tablet, run, locality);
+            if state.tablets.get(&tablet).is_some_and(|tablet| tablet.incarnation == incarnation) {
+                volatile.detector.registered(tablet, incarnation, Millis::now());
+                volatile.record_locality(tablet, incarnation, locality);
                 volatile.report(state, tablet, inventory);
             }
         });
@@ -185,8 +187,8 @@ impl Control {
     }
 
     /// Reads the volatile state and the replicated state together.
-    pub fn read_state<T>(&self, look: impl FnOnce(&VolatileState, &State) -> T) -> T {
-        self.update_volatile(|volatile, state| look(volatile, state))
+    pub fn read_state<T>(&self, read: impl FnOnce(&VolatileState, &State) -> T) -> T {
+        self.update_volatile(|volatile, state| read(volatile, state))
     }
 
     /// Probes the tablets that a leader wants to remove from an in-sync set. If one has died, that must be recorded
@@ -199,21 +201,25 @@ impl Control {
         if self.active.borrow().is_none() {
             return;
         }
-        let settled = removed.iter().copied().filter_map(|tablet| {
-            let (endpoint, run) = self.healthy_tablet(tablet)?;
+
+        let probes = removed.iter().copied().filter_map(|tablet| {
+            let (endpoint, incarnation) = self.healthy_tablet(tablet)?;
             Some(async move {
                 let probe_timeout =
                     if isolates_leader { REMOVAL_PROBE_TIMEOUT } else { QUICK_PROBE_TIMEOUT };
-                let result =
-                    tokio::time::timeout(probe_timeout, self.probes.get_or_probe(endpoint, run))
-                        .await;
+                let result = tokio::time::timeout(
+                    probe_timeout,
+                    self.probes.get_or_probe(endpoint, incarnation),
+                )
+                .await;
                 if result == Ok(probe::ProbeResult::Gone) {
                     self.await_offline(tablet).await;
                 }
             })
         });
-        let settled = futures::future::join_all(settled);
-        if tokio::time::timeout(REMOVAL_PROBE_TIMEOUT, settled).await.is_err() {
+
+        let probes = futures::future::join_all(probes);
+        if tokio::time::timeout(REMOVAL_PROBE_TIMEOUT, probes).await.is_err() {
             tracing::debug!(?removed, "timed out probing tablets that a leader wants to remove");
         }
     }
@@ -225,17 +231,19 @@ impl Control {
         &self,
         endpoint: &str,
         dir_uuid: &str,
-        run: Incarnation,
+        incarnation: Incarnation,
     ) -> Option<String> {
         let others: BTreeSet<(String, Incarnation)> = self.group.store().read(|state| {
-            let known = [state.registered(endpoint, dir_uuid), state.tablet(endpoint)];
-            let others = known.into_iter().flatten().map(|(_, tablet)| tablet);
-            let others = others.filter(|t| t.healthy && t.incarnation != run);
-            others.map(|t| (t.endpoint.clone(), t.incarnation)).collect()
+            let candidates = [state.registered(endpoint, dir_uuid), state.tablet(endpoint)];
+            let others = candidates.into_iter().flatten().map(|(_, tablet)| tablet);
+            let others =
+                others.filter(|tablet| tablet.healthy && tablet.incarnation != incarnation);
+            others.map(|tablet| (tablet.endpoint.clone(), tablet.incarnation)).collect()
         });
+
         let deadline = tokio::time::Instant::now() + SHUTDOWN_GRACE_PERIOD;
-        for (endpoint, known) in others {
-            while probe::probe(&endpoint, known).await == probe::ProbeResult::Alive {
+        for (endpoint, other_incarnation) in others {
+            while probe::probe(&endpoint, other_incarnation).await == probe::ProbeResult::Alive {
                 if tokio::time::Instant::now() >= deadline {
                     return Some(endpoint);
                 }
@@ -254,8 +262,8 @@ impl Control {
     /// Returns the endpoint and incarnation of a tablet if it is recorded as healthy.
     fn healthy_tablet(&self, tablet: TabletId) -> Option<(String, Incarnation)> {
         self.group.store().read(|state| {
-            let it = state.tablets.get(&tablet).filter(|t| t.healthy)?;
-            Some((it.endpoint.clone(), it.incarnation))
+            let tablet = state.tablets.get(&tablet).filter(|tablet| tablet.healthy)?;
+            Some((tablet.endpoint.clone(), tablet.incarnation))
         })
     }
 
@@ -265,23 +273,24 @@ impl Control {
     }
 
     fn incarnation_of(&self, tablet: TabletId) -> Incarnation {
-        let run = |state: &State| state.tablets.get(&tablet).map(|t| t.incarnation);
-        self.group.store().read(run).unwrap_or_default()
+        let incarnation =
+            |state: &State| state.tablets.get(&tablet).map(|tablet| tablet.incarnation);
+        self.group.store().read(incarnation).unwrap_or_default()
     }
 
     fn endpoint_of(&self, tablet: TabletId) -> String {
         self.group.store().read(|state| {
-            state.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default()
+            state.tablets.get(&tablet).map(|tablet| tablet.endpoint.clone()).unwrap_or_default()
         })
     }
 
     pub(crate) fn update_volatile<T>(
         &self,
-        note: impl FnOnce(&mut VolatileState, &State) -> T,
+        update: impl FnOnce(&mut VolatileState, &State) -> T,
     ) -> T {
         // Lock order: first the volatile state, then the replicated state.
         let mut volatile = self.volatile.lock();
-        self.group.store().read(|state| note(&mut volatile, state))
+        self.group.store().read(|state| update(&mut volatile, state))
     }
 
     fn next_stream(&self) -> StreamId {
@@ -289,17 +298,18 @@ impl Control {
     }
 
     /// Immediately probes an incarnation whose stream has ended, unless it is already recorded as offline (R18).
-    fn probe_suspect(self: &Arc<Self>, tablet: TabletId, run: Incarnation) {
-        let Some((endpoint, _)) =
-            self.healthy_tablet(tablet).filter(|(_, registered)| *registered == run)
-        else {
+    fn probe_suspect(self: &Arc<Self>, tablet: TabletId, incarnation: Incarnation) {
+        let Some((endpoint, registered)) = self.healthy_tablet(tablet) else { return };
+        if registered != incarnation {
             return;
-        };
-        let (this, started_at) = (self.clone(), Millis::now());
+        }
+
+        let control = self.clone();
+        let started_at = Millis::now();
         tokio::spawn(async move {
-            if probe::probe(&endpoint, run).await == probe::ProbeResult::Gone {
-                this.volatile.lock().detector.on_probe_refused(tablet, run, started_at);
-                this.planner_wakeup.send_replace(());
+            if probe::probe(&endpoint, incarnation).await == probe::ProbeResult::Gone {
+                control.volatile.lock().detector.on_probe_refused(tablet, incarnation, started_at);
+                control.planner_wakeup.send_replace(());
             }
         });
     }
@@ -307,17 +317,17 @@ impl Control {
     /// Determines whether the tablets are down or this nameserver is partitioned from them (R19). Confirms leadership
     /// with a quorum, then asks one other nameserver whether it can reach any of the tablets.
     fn cross_check_silent_tablets(self: &Arc<Self>, missing: BTreeSet<TabletId>) {
-        let this = self.clone();
+        let control = self.clone();
         tokio::spawn(async move {
             tracing::warn!(
                 tablets = missing.len(),
                 "many tablets are silent; checking with another nameserver"
             );
-            if this.group.confirm().await.is_ok()
-                && this.group.reached_by_another(&missing).await == Some(false)
+            if control.group.confirm().await.is_ok()
+                && control.group.reached_by_another(&missing).await == Some(false)
             {
-                this.volatile.lock().mass_failure.confirm_unreachable(&missing);
-                this.planner_wakeup.send_replace(());
+                control.volatile.lock().mass_failure.confirm_unreachable(&missing);
+                control.planner_wakeup.send_replace(());
             }
         });
     }

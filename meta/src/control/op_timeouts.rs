@@ -55,7 +55,7 @@ impl OpTimeouts {
         observed: &mut Observed,
         now: Millis,
     ) -> Option<Millis> {
-        let mut before = std::mem::take(&mut self.running);
+        let mut previously_running = std::mem::take(&mut self.running);
         let mut deadlines = Vec::new();
         observed.overdue.clear();
 
@@ -63,12 +63,12 @@ impl OpTimeouts {
         {
             // A transfer that keeps starting over makes no progress.
             let current = self.progress_of(op, observed);
-            let (known, since) = before.remove(&id).unwrap_or((current, now));
+            let (previous, since) = previously_running.remove(&id).unwrap_or((current, now));
             let furthest = Progress {
-                offset: known.offset.max(current.offset),
-                snapshot_bytes: known.snapshot_bytes.max(current.snapshot_bytes),
+                offset: previous.offset.max(current.offset),
+                snapshot_bytes: previous.snapshot_bytes.max(current.snapshot_bytes),
             };
-            let since = if furthest == known { since } else { now };
+            let since = if furthest == previous { since } else { now };
             self.running.insert(id, (furthest, since));
 
             let deadline = since.plus(timeout_of(op.kind));

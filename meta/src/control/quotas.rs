@@ -11,7 +11,7 @@ use stela_proto::heartbeat as pb;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::quota::Quota;
 
-/// The shares of all idle tablets add up to at most the write rate divided by this number. They admit a tablet's first
+/// The shares of all idle tablets add up to at most the write rate divided by this number. They cover a tablet's first
 /// writes, until it has reported its demand.
 const IDLE_SHARE_DIVISOR: u64 = 20;
 
@@ -35,7 +35,7 @@ struct Account {
 impl Quotas {
     pub(super) fn record_demands(&mut self, tablet: TabletId, demands: &[pb::WriteDemand]) {
         let has_quota =
-            |db: &String| self.accounts.as_ref().is_some_and(|all| all.contains_key(db));
+            |db: &String| self.accounts.as_ref().is_some_and(|accounts| accounts.contains_key(db));
         let demands = demands.iter().filter(|demand| has_quota(&demand.db));
         let demands = demands.map(|demand| (demand.db.clone(), demand.bytes_per_second)).collect();
         self.demands.insert(tablet, demands);
@@ -44,23 +44,28 @@ impl Quotas {
     /// Recomputes the accounts from the latest reports.
     pub(super) fn update(&mut self, state: &State, observed: &Observed) {
         self.demands.retain(|tablet, _| state.is_healthy(*tablet));
+
+        // A database's write rate is divided among the tablets that lead its partitions.
         let mut leaders: BTreeMap<&str, BTreeSet<TabletId>> =
             state.quotas().map(|(db, _)| (db, BTreeSet::new())).collect();
         for table in state.tables.values().filter(|table| table.hidden.is_none()) {
             if let Some(leaders) = leaders.get_mut(table.db.as_str()) {
-                leaders.extend(state.partitions_of(table.tid).map(|(_, p)| p.leader));
+                leaders
+                    .extend(state.partitions_of(table.tid).map(|(_, partition)| partition.leader));
             }
         }
+
         let stored = stored_bytes(state, observed);
         let accounts = state.quotas().map(|(db, quota)| {
             let demand = |tablet: TabletId| self.demands.get(&tablet)?.get(db).copied();
-            let demands =
-                leaders.get(db).into_iter().flatten().map(|t| (demand(*t).unwrap_or(0), *t));
+            let demands = leaders
+                .get(db)
+                .into_iter()
+                .flatten()
+                .map(|tablet| (demand(*tablet).unwrap_or(0), *tablet));
             let shares = divide_rate(quota.write_bytes_per_second, demands.collect());
-            (
-                db.to_owned(),
-                Account { quota, stored_bytes: stored.get(db).copied().unwrap_or(0), shares },
-            )
+            let stored_bytes = stored.get(db).copied().unwrap_or(0);
+            (db.to_owned(), Account { quota, stored_bytes, shares })
         });
         self.accounts = Some(accounts.collect());
     }
@@ -70,6 +75,7 @@ impl Quotas {
     pub fn grants(&self, tablet: TabletId) -> Option<pb::QuotaGrants> {
         let grants = self.accounts.as_ref()?.iter().map(|(db, account)| {
             let Quota { max_bytes, write_bytes_per_second: rate } = account.quota;
+
             // A tablet that has just taken over a partition starts with an even share.
             let even_share = rate / account.shares.len().max(1) as u64;
             let share = account.shares.get(&tablet).copied().unwrap_or(even_share);
@@ -92,10 +98,12 @@ pub(crate) fn stored_bytes<'a>(state: &'a State, observed: &Observed) -> BTreeMa
         let Some(total) = stored.get_mut(table.db.as_str()) else { continue };
         for (pid, partition) in state.partitions_of(table.tid) {
             let key = PartitionKey { tid: table.tid, pid };
-            let reports =
-                partition.in_sync.iter().filter_map(|m| observed.replicas.get(&(key, m.tablet)));
-            *total =
-                total.saturating_add(reports.map(|report| report.data_bytes).max().unwrap_or(0));
+            let reports = partition
+                .in_sync
+                .iter()
+                .filter_map(|member| observed.replicas.get(&(key, member.tablet)));
+            let largest = reports.map(|report| report.data_bytes).max().unwrap_or(0);
+            *total = total.saturating_add(largest);
         }
     }
     stored
@@ -105,14 +113,20 @@ pub(crate) fn stored_bytes<'a>(state: &'a State, observed: &Observed) -> BTreeMa
 /// evenly, so that demands can grow.
 fn divide_rate(rate: u64, mut demands: Vec<(u64, TabletId)>) -> BTreeMap<TabletId, u64> {
     let count = demands.len().max(1) as u64;
+
+    // The smallest demands are served first, so that what they leave goes to the larger ones.
     demands.sort_unstable();
-    let (mut remaining, mut shares) = (rate, BTreeMap::new());
+    let mut remaining = rate;
+    let mut shares = BTreeMap::new();
     for ((demand, tablet), unserved) in demands.into_iter().zip((1..=count).rev()) {
         let share = demand.max(rate / IDLE_SHARE_DIVISOR / count).min(remaining / unserved);
         remaining -= share;
         shares.insert(tablet, share);
     }
-    shares.values_mut().for_each(|share| *share += remaining / count);
+
+    for share in shares.values_mut() {
+        *share += remaining / count;
+    }
     shares
 }
 

@@ -17,9 +17,11 @@ use futures::StreamExt as _;
 use futures::stream;
 use stela_common::clock::Millis;
 use stela_meta_state::observed::TabletLiveness;
+use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
 use super::Control;
+use super::volatile_state::VolatileState;
 use crate::probe::{self, ProbeResult};
 
 /// The interval between two rounds of probes.
@@ -40,7 +42,7 @@ pub struct Reachability(BTreeMap<TabletId, PortStatus>);
 
 #[derive(Debug)]
 struct PortStatus {
-    run: Incarnation,
+    incarnation: Incarnation,
     /// The time when the last probe finished.
     last_probed: Millis,
     /// The time since which probes have failed, and whether connections are refused.
@@ -65,14 +67,15 @@ impl Reachability {
     pub fn probe_priority(
         &self,
         tablet: TabletId,
-        run: Incarnation,
+        incarnation: Incarnation,
         now: Millis,
     ) -> Option<Millis> {
-        match self.0.get(&tablet).filter(|port| port.run == run) {
+        match self.0.get(&tablet).filter(|port| port.incarnation == incarnation) {
             None => Some(Millis(0)),
             Some(port) => {
-                let due = port.failing.is_some() || now.since(port.last_probed) >= REPROBE_INTERVAL;
-                due.then_some(port.last_probed)
+                let is_due =
+                    port.failing.is_some() || now.since(port.last_probed) >= REPROBE_INTERVAL;
+                is_due.then_some(port.last_probed)
             }
         }
     }
@@ -81,31 +84,36 @@ impl Reachability {
     pub fn record_probe(
         &mut self,
         tablet: TabletId,
-        run: Incarnation,
-        found: ProbeResult,
+        incarnation: Incarnation,
+        result: ProbeResult,
         now: Millis,
     ) {
-        let new = || PortStatus {
-            run,
+        let new_status = || PortStatus {
+            incarnation,
             last_probed: now,
             failing: None,
             confirmed: false,
             tls_problem: None,
         };
-        let port = self.0.entry(tablet).or_insert_with(new);
-        if port.run != run {
-            *port = new();
+        let port = self.0.entry(tablet).or_insert_with(new_status);
+        if port.incarnation != incarnation {
+            *port = new_status();
         }
+
         port.last_probed = now;
-        if found != ProbeResult::Inconclusive {
+        if result != ProbeResult::Inconclusive {
             port.tls_problem = None;
         }
-        if found == ProbeResult::Alive {
-            (port.failing, port.confirmed) = (None, false);
+        if result == ProbeResult::Alive {
+            port.failing = None;
+            port.confirmed = false;
             return;
         }
-        let refuses = found == ProbeResult::Gone;
-        let since = port.failing.filter(|(_, before)| *before == refuses).map_or(now, |(at, _)| at);
+
+        // Each kind of failure has its own timeout, so the time restarts when the kind changes.
+        let refuses = result == ProbeResult::Gone;
+        let since =
+            port.failing.filter(|(_, refused)| *refused == refuses).map_or(now, |(since, _)| since);
         port.failing = Some((since, refuses));
     }
 
@@ -128,8 +136,8 @@ impl Reachability {
         if self.0.values().all(|port| port.failing.is_some()) {
             return BTreeSet::new();
         }
-        let open = self.0.iter().filter(|(_, port)| !port.confirmed && port.is_suspect(now));
-        open.map(|(tablet, _)| *tablet).collect()
+        let suspects = self.0.iter().filter(|(_, port)| !port.confirmed && port.is_suspect(now));
+        suspects.map(|(tablet, _)| *tablet).collect()
     }
 
     /// Records that no other nameserver can reach the tablet either.
@@ -141,9 +149,14 @@ impl Reachability {
 
     /// Marks the unreachable tablets as silent.
     pub fn mark_unreachable(&self, seen: &mut BTreeMap<TabletId, TabletLiveness>) {
-        for (tablet, seen) in seen {
-            if self.0.get(tablet).is_some_and(|p| p.confirmed && p.run == seen.incarnation) {
-                (seen.alive, seen.silent) = (false, true);
+        for (tablet, liveness) in seen {
+            if self
+                .0
+                .get(tablet)
+                .is_some_and(|port| port.confirmed && port.incarnation == liveness.incarnation)
+            {
+                liveness.alive = false;
+                liveness.silent = true;
             }
         }
     }
@@ -151,8 +164,8 @@ impl Reachability {
     /// Returns the reason why this nameserver cannot connect to the incarnation, or `None` if no failure is
     /// established.
     #[must_use]
-    pub fn failure_reason(&self, tablet: TabletId, run: Incarnation) -> Option<String> {
-        let port = self.0.get(&tablet).filter(|port| port.run == run)?;
+    pub fn failure_reason(&self, tablet: TabletId, incarnation: Incarnation) -> Option<String> {
+        let port = self.0.get(&tablet).filter(|port| port.incarnation == incarnation)?;
         if !port.confirmed && !port.is_suspect(port.last_probed) {
             return None;
         }
@@ -160,11 +173,11 @@ impl Reachability {
             return Some(problem.clone());
         }
 
-        let what = match port.failing {
+        let symptom = match port.failing {
             Some((_, true)) => "the port refuses connections, or another server answers there",
             _ => "the port does not answer",
         };
-        Some(format!("{what}: check its --endpoint and --listen, and the firewall"))
+        Some(format!("{symptom}: check its --endpoint and --listen, and the firewall"))
     }
 }
 
@@ -172,43 +185,68 @@ impl Reachability {
 pub(super) async fn probe_loop(control: &Arc<Control>) {
     loop {
         tokio::time::sleep(PROBE_ROUND_INTERVAL).await;
-        let due = control.update_volatile(|volatile, state| {
-            let now = Millis::now();
-            let alive: BTreeMap<_, _> = state
-                .tablets
-                .iter()
-                .filter(|(id, t)| volatile.detector.liveness_of(**id, t.incarnation, now).alive)
-                .map(|(id, t)| (*id, (t.endpoint.clone(), t.incarnation)))
-                .collect();
-            volatile.reachability.retain(&alive.keys().copied().collect());
-            let due = alive.into_iter().filter_map(|(id, (endpoint, run))| {
-                Some((volatile.reachability.probe_priority(id, run, now)?, id, endpoint, run))
-            });
-            let mut due: Vec<_> = due.collect();
-            due.sort_unstable();
-            due.truncate(MAX_PROBES_PER_ROUND);
-            due
-        });
-        let handshakes = due.into_iter().map(|(_, tablet, endpoint, run)| async move {
-            (tablet, run, probe::diagnose(&endpoint, run).await)
-        });
-        let mut handshakes = stream::iter(handshakes).buffer_unordered(MAX_PROBES_PER_ROUND);
-        while let Some((tablet, run, (found, tls_problem))) = handshakes.next().await {
-            let mut volatile = control.volatile.lock();
-            volatile.reachability.record_probe(tablet, run, found, Millis::now());
-            if let Some(problem) = tls_problem {
-                volatile.reachability.record_tls_problem(tablet, problem);
-            }
+        let targets = control.update_volatile(select_targets);
+        probe_targets(control, targets).await;
+        cross_check_suspects(control).await;
+    }
+}
+
+/// A tablet incarnation that is due for a probe.
+struct ProbeTarget {
+    last_probed: Millis,
+    tablet: TabletId,
+    endpoint: String,
+    incarnation: Incarnation,
+}
+
+/// Selects the live tablets that have waited longest for a probe, and forgets the tablets that are not alive.
+fn select_targets(volatile: &mut VolatileState, state: &State) -> Vec<ProbeTarget> {
+    let now = Millis::now();
+    let alive = state.tablets.keys().copied().filter(|id| volatile.is_alive(state, *id, now));
+    let alive: BTreeSet<TabletId> = alive.collect();
+    volatile.reachability.retain(&alive);
+
+    let mut targets = Vec::new();
+    for (&id, tablet) in state.tablets.iter().filter(|(id, _)| alive.contains(id)) {
+        let incarnation = tablet.incarnation;
+        if let Some(last_probed) = volatile.reachability.probe_priority(id, incarnation, now) {
+            let endpoint = tablet.endpoint.clone();
+            targets.push(ProbeTarget { last_probed, tablet: id, endpoint, incarnation });
         }
-        let suspects = control.volatile.lock().reachability.tablets_to_cross_check(Millis::now());
-        for tablet in suspects {
-            let alone = control.group.members().len() == 1;
-            if alone || control.group.reached_by_another(&[tablet].into()).await == Some(false) {
-                control.volatile.lock().reachability.confirm(tablet);
-                let endpoint = control.endpoint_of(tablet);
-                tracing::warn!(%tablet, endpoint, "tablet sends heartbeats but accepts no connections");
-                control.planner_wakeup.send_replace(());
-            }
+    }
+
+    targets.sort_unstable_by_key(|target| (target.last_probed, target.tablet));
+    targets.truncate(MAX_PROBES_PER_ROUND);
+    targets
+}
+
+/// Probes the targets concurrently, and records each result as it arrives.
+async fn probe_targets(control: &Control, targets: Vec<ProbeTarget>) {
+    let handshakes = targets.into_iter().map(|target| async move {
+        let diagnosis = probe::diagnose(&target.endpoint, target.incarnation).await;
+        (target.tablet, target.incarnation, diagnosis)
+    });
+
+    let mut handshakes = stream::iter(handshakes).buffer_unordered(MAX_PROBES_PER_ROUND);
+    while let Some((tablet, incarnation, (result, tls_problem))) = handshakes.next().await {
+        let mut volatile = control.volatile.lock();
+        volatile.reachability.record_probe(tablet, incarnation, result, Millis::now());
+        if let Some(problem) = tls_problem {
+            volatile.reachability.record_tls_problem(tablet, problem);
+        }
+    }
+}
+
+/// Confirms the failure of each suspect that another nameserver cannot reach either. A sole nameserver decides alone.
+async fn cross_check_suspects(control: &Control) {
+    let suspects = control.volatile.lock().reachability.tablets_to_cross_check(Millis::now());
+    for tablet in suspects {
+        let is_alone = control.group.members().len() == 1;
+        if is_alone || control.group.reached_by_another(&[tablet].into()).await == Some(false) {
+            control.volatile.lock().reachability.confirm(tablet);
+            let endpoint = control.endpoint_of(tablet);
+            tracing::warn!(%tablet, endpoint, "tablet sends heartbeats but accepts no connections");
+            control.planner_wakeup.send_replace(());
         }
     }
 }

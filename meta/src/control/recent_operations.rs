@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::observed::Observed;
-use stela_meta_state::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
+use stela_meta_state::op::{CANCELED_BY_OPERATOR, Op, OpKind, OpStatus};
 use stela_meta_state::placement::SHED_LOAD_PERCENT;
 use stela_meta_state::state::State;
 use stela_types::ids::{OpId, PartitionKey, TabletId};
@@ -60,55 +60,82 @@ impl RecentOperations {
         now: Millis,
     ) -> OperationEvents {
         match self.newest.replace(state.counters.op) {
-            Some(seen) => self.open.extend(state.ops.range(OpId(seen + 1)..).map(|(id, _)| *id)),
-            None => self.open.extend(state.partitions.values().flat_map(|p| &p.queue)),
+            Some(newest) => {
+                self.open.extend(state.ops.range(OpId(newest + 1)..).map(|(id, _)| *id))
+            }
+            None => {
+                self.open.extend(state.partitions.values().flat_map(|partition| &partition.queue))
+            }
         }
+
+        // An operation stays open until it has been examined with its final status.
         let mut events = OperationEvents::default();
-        self.open.retain(|id| {
+        let mut open = std::mem::take(&mut self.open);
+        open.retain(|id| {
             let Some(op) = state.ops.get(id) else { return false };
-            let is_switch = op.kind == OpKind::ChangeLeader;
-            let is_canceled_move = op.status == OpStatus::Canceled && op.is_automatic_move();
-            events.leader_moved |= is_switch && op.status != OpStatus::Inited;
-            events.disrupted |= op.status == OpStatus::Failed
-                || (is_canceled_move && op.reason == CANCELED_BY_OPERATOR);
-            if is_canceled_move && op.reason == CANCELED_BY_OPERATOR {
-                self.paused.insert(op.key, now.plus(CANCELED_MOVE_RETRY_DELAY));
-            }
-            if let Some(to) = op
-                .copies_to()
-                .filter(|to| op.status == OpStatus::Failed && observed.low_on_space.contains(to))
-            {
-                self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_RETRY_DELAY));
-            }
-            if is_switch
-                && op.maintains
-                && op.status == OpStatus::Done
-                && let Some(from) =
-                    state.partitions.get(&op.key).and_then(|p| p.history.last()?.surrendered)
-                && observed.loads.get(&from).is_some_and(|load| *load >= SHED_LOAD_PERCENT)
-            {
-                self.shed.insert((op.key, from), now.plus(SHED_RETURN_DELAY));
-            }
-            // A switch to a replica that was never copied fails without having delayed anything.
-            let had_target =
-                || state.partitions.get(&op.key).is_some_and(|p| p.replica(op.tablet).is_some());
-            if is_switch && op.status == OpStatus::Failed && op.job.is_none() && had_target() {
-                self.switches_resume_at = Some(now.plus(FAILED_SWITCH_RETRY_DELAY));
-            }
+            events.leader_moved |= op.kind == OpKind::ChangeLeader && op.status != OpStatus::Inited;
+            events.disrupted |= op.status == OpStatus::Failed || is_canceled_move(op);
+            self.start_pauses(state, observed, op, now);
             !op.status.is_final()
         });
+        self.open = open;
+
+        self.expire_pauses(observed, now);
+        observed.shed = self.shed.keys().copied().collect();
+        observed.failed_copies = self.failed_copies.keys().copied().collect();
+        observed.paused = self.paused.keys().copied().collect();
+        observed.switch_failed = self.switches_resume_at.is_some();
+        events
+    }
+
+    /// Starts the pauses that follow from the outcome of an operation.
+    fn start_pauses(&mut self, state: &State, observed: &Observed, op: &Op, now: Millis) {
+        if is_canceled_move(op) {
+            self.paused.insert(op.key, now.plus(CANCELED_MOVE_RETRY_DELAY));
+        }
+
+        if op.status == OpStatus::Failed
+            && let Some(to) = op.copies_to()
+            && observed.low_on_space.contains(&to)
+        {
+            self.failed_copies.insert((op.key, to), now.plus(FAILED_COPY_RETRY_DELAY));
+        }
+
+        // A busy tablet that has shed a leader must not get it back immediately.
+        let is_switch = op.kind == OpKind::ChangeLeader;
+        if is_switch
+            && op.maintains
+            && op.status == OpStatus::Done
+            && let Some(from) = state
+                .partitions
+                .get(&op.key)
+                .and_then(|partition| partition.history.last()?.surrendered)
+            && observed.loads.get(&from).is_some_and(|load| *load >= SHED_LOAD_PERCENT)
+        {
+            self.shed.insert((op.key, from), now.plus(SHED_RETURN_DELAY));
+        }
+
+        // A switch to a replica that was never copied fails without having delayed anything.
+        let had_target = || {
+            state
+                .partitions
+                .get(&op.key)
+                .is_some_and(|partition| partition.replica(op.tablet).is_some())
+        };
+        if is_switch && op.status == OpStatus::Failed && op.job.is_none() && had_target() {
+            self.switches_resume_at = Some(now.plus(FAILED_SWITCH_RETRY_DELAY));
+        }
+    }
+
+    /// Ends the pauses that have expired, and those of tablets that have become idle since they shed a leader.
+    fn expire_pauses(&mut self, observed: &Observed, now: Millis) {
         self.paused.retain(|_, until| now < *until);
         let is_busy = |tablet: &TabletId| {
             observed.loads.get(tablet).is_some_and(|load| *load >= IDLE_LOAD_PERCENT)
         };
         self.shed.retain(|(_, tablet), until| now < *until && is_busy(tablet));
-        observed.shed = self.shed.keys().copied().collect();
         self.failed_copies.retain(|_, until| now < *until);
-        observed.failed_copies = self.failed_copies.keys().copied().collect();
-        self.switches_resume_at.take_if(|at| *at <= now);
-        observed.paused = self.paused.keys().copied().collect();
-        observed.switch_failed = self.switches_resume_at.is_some();
-        events
+        self.switches_resume_at.take_if(|resume_at| *resume_at <= now);
     }
 
     /// Returns the time at which the next pause ends.
@@ -120,4 +147,9 @@ impl RecentOperations {
             .chain(self.switches_resume_at)
             .min()
     }
+}
+
+/// Returns whether this is an automatic move that an operator has canceled.
+fn is_canceled_move(op: &Op) -> bool {
+    op.status == OpStatus::Canceled && op.is_automatic_move() && op.reason == CANCELED_BY_OPERATOR
 }

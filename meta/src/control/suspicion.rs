@@ -24,7 +24,7 @@ use super::failure_detector::Timing;
 use super::mass_failure::is_mass_failure;
 
 /// A gap between heartbeats affects the timeout for at least this long, and at most twice as long.
-const JITTER_WINDOW: Duration = Duration::from_secs(30);
+const JITTER_PERIOD: Duration = Duration::from_secs(30);
 /// How long a false suspicion raises the minimum timeout.
 const BACKOFF_PERIOD: Duration = Duration::from_secs(600);
 /// A longer gap between ticks means that this nameserver was stalled.
@@ -34,7 +34,7 @@ const MAX_TICK_GAP: Duration = TICK_INTERVAL.saturating_mul(2);
 #[derive(Debug, Default)]
 struct Evidence {
     last_heartbeat: Option<Millis>,
-    /// The longest gaps between heartbeats in the current and the previous jitter window.
+    /// The longest gaps between heartbeats in the current and the previous jitter period.
     longest_gaps: [Duration; 2],
     /// The silence of each peer, as of the last heartbeat.
     peers: BTreeMap<(TabletId, Incarnation), Duration>,
@@ -49,7 +49,7 @@ pub struct Suspicions {
     last_tick: Millis,
     /// The time since which this nameserver has been controller without a stall.
     running_since: Millis,
-    window_started: Millis,
+    period_started: Millis,
     /// The raised minimum timeout, and the time until which it applies.
     backoff: Option<(Duration, Millis)>,
 }
@@ -63,7 +63,7 @@ impl Suspicions {
             tablets: BTreeMap::new(),
             last_tick: now,
             running_since: now,
-            window_started: now,
+            period_started: now,
             backoff: None,
         }
     }
@@ -74,8 +74,9 @@ impl Suspicions {
             self.running_since = now;
         }
         self.backoff.take_if(|(_, until)| now >= *until);
-        if now.since(self.window_started) >= JITTER_WINDOW {
-            self.window_started = now;
+
+        if now.since(self.period_started) >= JITTER_PERIOD {
+            self.period_started = now;
             for evidence in self.tablets.values_mut() {
                 evidence.longest_gaps = [Duration::ZERO, evidence.longest_gaps[0]];
             }
@@ -87,18 +88,23 @@ impl Suspicions {
         if self.timing.silence.is_zero() {
             return false;
         }
+
         let sender = (TabletId(heartbeat.tablet), Incarnation(heartbeat.incarnation));
         let mut evidence = self.tablets.remove(&sender).unwrap_or_default();
         let previous = evidence.last_heartbeat.replace(now);
+
+        // A gap during which this nameserver was stalled says nothing about the tablet.
         let has_stalled =
             previous < Some(self.running_since) || now.since(self.last_tick) > MAX_TICK_GAP;
         if let Some(previous) = previous.filter(|_| !has_stalled) {
             self.record_gap(&mut evidence, now.since(previous), now);
         }
+
         let peers = heartbeat.peers.iter().map(|peer| {
             ((TabletId(peer.tablet), Incarnation(peer.incarnation)), ms(peer.silence_ms.into()))
         });
         evidence.peers = peers.collect();
+
         let is_decisive = std::mem::take(&mut evidence.is_suspected)
             || evidence.peers.values().any(|silence| *silence >= self.timing.silence);
         self.tablets.insert(sender, evidence);
@@ -117,6 +123,7 @@ impl Suspicions {
             return;
         }
         evidence.longest_gaps[0] = evidence.longest_gaps[0].max(gap);
+
         // Tablets that stall together raise the minimum only once.
         if evidence.is_suspected && gap >= self.min_timeout() {
             let minimum = (2 * self.min_timeout()).min(self.timing.lease_with_margin());
@@ -147,6 +154,8 @@ impl Suspicions {
         if self.silence_of(evidence) < timeout {
             return false;
         }
+
+        // Peers that are silent themselves do not count, and a single peer that has heard from the tablet clears it.
         let witnesses = self.tablets.values().filter(|peer| {
             let reported_at = peer.last_heartbeat.unwrap_or_default();
             self.last_tick.since(reported_at) < self.timeout_of(peer)
@@ -160,24 +169,33 @@ impl Suspicions {
         if self.timing.silence.is_zero() {
             return;
         }
-        self.tablets.retain(|(id, run), _| seen.get(id).is_some_and(|s| s.incarnation == *run));
-        let running = || seen.iter().filter(|(_, seen)| seen.may_hold_lease());
-        let overdue = running().filter(|(id, seen)| self.is_overdue((**id, seen.incarnation)));
+
+        self.tablets.retain(|(id, incarnation), _| {
+            seen.get(id).is_some_and(|liveness| liveness.incarnation == *incarnation)
+        });
+
+        // No suspicion starts while most tablets are overdue (R19).
+        let running = || seen.iter().filter(|(_, liveness)| liveness.may_hold_lease());
+        let overdue =
+            running().filter(|(id, liveness)| self.is_overdue((**id, liveness.incarnation)));
         let overdue: Vec<TabletId> = overdue.map(|(id, _)| *id).collect();
         let is_mass_failure = is_mass_failure(overdue.len(), running().count());
-        for (id, seen) in seen.iter_mut().filter(|(_, seen)| !seen.refused) {
-            let tablet = (*id, seen.incarnation);
+
+        for (id, liveness) in seen.iter_mut().filter(|(_, liveness)| !liveness.refused) {
+            let tablet = (*id, liveness.incarnation);
             if self.is_suspected(tablet)
-                || (!seen.silent && !is_mass_failure && self.is_confirmed_silent(tablet))
+                || (!liveness.silent && !is_mass_failure && self.is_confirmed_silent(tablet))
             {
                 self.tablets.entry(tablet).or_default().is_suspected = true;
-                (seen.alive, seen.suspected) = (false, true);
+                liveness.alive = false;
+                liveness.suspected = true;
             }
         }
+
         // A tablet may have failed together with a suspected one, without a peer to confirm it. It must not be elected.
-        if seen.values().any(|seen| seen.suspected && !seen.silent) {
+        if seen.values().any(|liveness| liveness.suspected && !liveness.silent) {
             for id in overdue {
-                seen.entry(id).and_modify(|seen| seen.alive = false);
+                seen.entry(id).and_modify(|liveness| liveness.alive = false);
             }
         }
     }

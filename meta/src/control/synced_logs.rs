@@ -40,9 +40,9 @@ pub struct SyncedLogs {
 
 impl SyncedLogs {
     /// Records that the incarnation's log is durable up to `upto`. Position 0 means that the tablet does not report it.
-    pub fn record_position(&mut self, tablet: TabletId, run: Incarnation, upto: Position) {
+    pub fn record_position(&mut self, tablet: TabletId, incarnation: Incarnation, upto: Position) {
         if !upto.is_start() {
-            self.reported.insert(tablet, (run, upto));
+            self.reported.insert(tablet, (incarnation, upto));
         }
     }
 
@@ -51,25 +51,37 @@ impl SyncedLogs {
         if state.level < NOTE_SYNCED_LEVEL {
             return None;
         }
-        let positions = state.tablets.values().map(|t| t.synced);
-        let same = self.recorded.as_ref().is_some_and(|n| positions.clone().eq(n.iter().copied()));
-        if !same && self.recorded.replace(positions.collect()).is_some() {
+
+        // A change of the recorded positions shows that a command has been applied, and how long that took.
+        let positions = state.tablets.values().map(|tablet| tablet.synced);
+        let is_unchanged = self
+            .recorded
+            .as_ref()
+            .is_some_and(|recorded| positions.clone().eq(recorded.iter().copied()));
+        if !is_unchanged && self.recorded.replace(positions.collect()).is_some() {
             self.changed = Some(now);
             self.latency =
                 self.proposed.take().map_or(self.latency, |proposed| now.since(proposed));
         }
+
         let interval = (self.latency * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.changed.is_some_and(|changed| now.since(changed) < interval) {
             return None;
         }
-        let grown = state.tablets.iter().filter_map(|(tablet, known)| {
+
+        let grown = state.tablets.iter().filter_map(|(tablet, registered)| {
             let (incarnation, upto) = *self.reported.get(tablet)?;
-            let grown = incarnation == known.incarnation && upto > known.synced;
-            grown.then_some(SyncedLog { tablet: *tablet, incarnation, upto })
+            let has_grown = incarnation == registered.incarnation && upto > registered.synced;
+            has_grown.then_some(SyncedLog { tablet: *tablet, incarnation, upto })
         });
         let logs: Vec<SyncedLog> = grown.collect();
-        self.proposed = (!logs.is_empty()).then(|| self.proposed.unwrap_or(now));
-        (!logs.is_empty()).then_some(Command::NoteSynced { logs })
+        if logs.is_empty() {
+            self.proposed = None;
+            return None;
+        }
+
+        self.proposed.get_or_insert(now);
+        Some(Command::NoteSynced { logs })
     }
 }
 
@@ -87,7 +99,8 @@ mod tests {
 
     #[test]
     fn proposes_once_per_second_only_while_logs_grow() {
-        let (mut state, mut logs) = (state(), SyncedLogs::default());
+        let mut state = state();
+        let mut logs = SyncedLogs::default();
         state.level = Level(3);
         let [a, b] = [1, 2].map(|n| (TabletId(n), Incarnation(n.into())));
         assert_eq!(logs.pending_command(&state, Millis(50)), None);
@@ -116,7 +129,8 @@ mod tests {
 
     #[test]
     fn requires_registered_incarnation_and_level_3() {
-        let (mut state, mut logs) = (state(), SyncedLogs::default());
+        let mut state = state();
+        let mut logs = SyncedLogs::default();
         logs.record_position(TabletId(1), Incarnation(1), Position(100));
         assert_eq!(logs.pending_command(&state, Millis(5_000)), None);
         state.level = Level(3);

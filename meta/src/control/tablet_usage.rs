@@ -59,14 +59,21 @@ impl TabletUsage {
         now: Millis,
     ) -> bool {
         let tablet = TabletId(heartbeat.tablet);
+
+        // The load is sent increased by one, so that zero means that none is reported.
         if let Some(load) = heartbeat.load.checked_sub(1).filter(|_| now >= self.loads_from) {
             let busiest = heartbeat.busiest.iter().take(MAX_BUSIEST_PARTITIONS);
-            let shares =
-                busiest.map(|p| (PartitionKey::new(p.tid, p.pid), p.share_per_mille.min(1000)));
+            let shares = busiest.map(|partition| {
+                (
+                    PartitionKey::new(partition.tid, partition.pid),
+                    partition.share_per_mille.min(1000),
+                )
+            });
             observed.loads.insert(tablet, load);
             observed.threads.insert(tablet, heartbeat.threads);
             observed.load_shares.insert(tablet, shares.collect());
         }
+
         let resources = heartbeat.resources.map(|reported| Resources {
             memory_limit: reported.memory_limit,
             memory_used: reported.memory_used,
@@ -78,6 +85,7 @@ impl TabletUsage {
             Some(resources) => observed.resources.insert(tablet, resources),
             None => observed.resources.remove(&tablet),
         };
+
         let usage = self.tablets.entry(tablet).or_default();
         let slow_followers = heartbeat.slow.iter().map(|id| TabletId(*id)).collect();
         let steady = heartbeat.steady.iter().map(|id| (TabletId(*id), false));
@@ -86,10 +94,14 @@ impl TabletUsage {
         let has_changed = usage.slow_syncs != heartbeat.slow_syncs
             || usage.slow_followers != slow_followers
             || usage.is_flapping != is_flapping;
+
         usage.is_flapping = is_flapping;
+        usage.sync_us = heartbeat.sync_us;
+        usage.slow_syncs = heartbeat.slow_syncs;
+        usage.near_limit = heartbeat.short;
+        usage.slow_followers = slow_followers;
+
         let had_shortage = usage.shortage.is_some();
-        (usage.sync_us, usage.slow_syncs) = (heartbeat.sync_us, heartbeat.slow_syncs);
-        (usage.near_limit, usage.slow_followers) = (heartbeat.short, slow_followers);
         usage.update_shortage(resources, now);
         has_changed || had_shortage != usage.shortage.is_some()
     }
@@ -97,7 +109,10 @@ impl TabletUsage {
     /// Sums the size of each tablet's replicas.
     pub(super) fn update_data_bytes(&mut self, state: &State, observed: &Observed) {
         self.tablets.retain(|tablet, _| state.tablets.contains_key(tablet));
-        self.tablets.values_mut().for_each(|usage| usage.data_bytes = 0);
+        for usage in self.tablets.values_mut() {
+            usage.data_bytes = 0;
+        }
+
         for ((_, tablet), report) in &observed.replicas {
             if let Some(usage) = self.tablets.get_mut(tablet) {
                 usage.data_bytes = usage.data_bytes.saturating_add(report.live_bytes());
@@ -130,7 +145,7 @@ impl TabletUsage {
         observed.exhausted = exhausted.map(|(id, _)| id).collect();
 
         let mut sync_times: Vec<u64> =
-            healthy().map(|(_, u)| u.sync_us).filter(|us| *us > 0).collect();
+            healthy().map(|(_, usage)| usage.sync_us).filter(|us| *us > 0).collect();
         sync_times.sort_unstable();
         // This is the lower median of the other tablets, for any tablet that is slower than it.
         let typical = sync_times.len().checked_sub(2).map(|others| sync_times[others / 2]);
@@ -150,7 +165,7 @@ impl TabletUsage {
     }
 }
 
-/// Returns the tablets that most of their leaders find flapping. A lossy link looks the same from both ends, so a
+/// Returns the tablets that most of their leaders find flapping. A lossy path looks the same from both ends, so a
 /// leader that finds most of its followers flapping counts against itself instead.
 fn find_flapping<'a>(
     verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)>,
@@ -174,9 +189,9 @@ impl Usage {
     /// Starts or ends a shortage. It ends only once the tablet has clearly recovered, so that leaders do not move back
     /// and forth while the usage hovers around the threshold.
     fn update_shortage(&mut self, resources: Option<Resources>, now: Millis) {
-        if self.near_limit || resources.is_some_and(|r| r.is_low(self.data_bytes)) {
+        if self.near_limit || resources.is_some_and(|resources| resources.is_low(self.data_bytes)) {
             self.shortage = Some((self.shortage.map_or(now, |(since, _)| since), now));
-        } else if resources.is_none_or(|r| r.is_relieved(self.data_bytes)) {
+        } else if resources.is_none_or(|resources| resources.is_relieved(self.data_bytes)) {
             self.shortage = None;
         } else {
             self.shortage.take_if(|(_, last)| now.since(*last) >= LOW_SPACE_TIMEOUT);

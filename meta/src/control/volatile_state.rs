@@ -22,9 +22,7 @@ use stela_meta_state::placement;
 use stela_meta_state::plan::{self, Drain};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
-use stela_types::ids::{
-    Epoch, Incarnation, JobId, Offset, PartitionKey, TableId, TabletId, Version,
-};
+use stela_types::ids::{Epoch, Incarnation, JobId, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::locality::Locality;
 use stela_types::schema::Table;
@@ -166,10 +164,16 @@ impl VolatileState {
 
     /// Records that an incarnation has applied all decisions up to `index`. Returns whether the planner may have been
     /// waiting for that.
-    pub fn record_applied_index(&mut self, tablet: TabletId, run: Incarnation, index: u64) -> bool {
-        let before = self.observed.known.insert(tablet, (run, index));
-        let is_first = before.is_none_or(|(reported, _)| reported != run);
-        let awaited = is_first || (before != Some((run, index)) && !self.blocked.is_empty());
+    pub fn record_applied_index(
+        &mut self,
+        tablet: TabletId,
+        incarnation: Incarnation,
+        index: u64,
+    ) -> bool {
+        let previous = self.observed.known.insert(tablet, (incarnation, index));
+        let is_first = previous.is_none_or(|(reported, _)| reported != incarnation);
+        let awaited =
+            is_first || (previous != Some((incarnation, index)) && !self.blocked.is_empty());
         self.revision += u64::from(awaited);
         awaited
     }
@@ -184,26 +188,26 @@ impl VolatileState {
     pub fn record_version(
         &mut self,
         tablet: TabletId,
-        run: Incarnation,
+        incarnation: Incarnation,
         level: Level,
         version: &str,
     ) {
-        self.versions.insert(tablet, (run, level, version.to_owned()));
+        self.versions.insert(tablet, (incarnation, level, version.to_owned()));
     }
 
     /// Returns the highest format level that the incarnation supports, if it has reported one.
     #[must_use]
-    pub fn level_of(&self, tablet: TabletId, run: Incarnation) -> Option<Level> {
+    pub fn level_of(&self, tablet: TabletId, incarnation: Incarnation) -> Option<Level> {
         self.versions
             .get(&tablet)
-            .filter(|(reported, ..)| *reported == run)
+            .filter(|(reported, ..)| *reported == incarnation)
             .map(|(_, level, _)| *level)
     }
 
     /// Returns the software version of the incarnation, or an empty string if it has not reported one.
     #[must_use]
-    pub fn version_of(&self, tablet: TabletId, run: Incarnation) -> &str {
-        let reported = self.versions.get(&tablet).filter(|(said, ..)| *said == run);
+    pub fn version_of(&self, tablet: TabletId, incarnation: Incarnation) -> &str {
+        let reported = self.versions.get(&tablet).filter(|(reported, ..)| *reported == incarnation);
         reported.map_or("", |(.., version)| version)
     }
 
@@ -211,30 +215,36 @@ impl VolatileState {
     pub fn record_locality(
         &mut self,
         tablet: TabletId,
-        run: Incarnation,
+        incarnation: Incarnation,
         locality: Locality,
     ) -> bool {
-        let before = self.observed.localities.insert(tablet, (run, locality));
-        let has_changed = before.as_ref() != self.observed.localities.get(&tablet);
+        let previous = self.observed.localities.insert(tablet, (incarnation, locality));
+        let has_changed = previous.as_ref() != self.observed.localities.get(&tablet);
         self.revision += u64::from(has_changed);
         has_changed
     }
 
     /// Records whether a tablet is joining or stopping. Returns whether that has changed.
     pub(super) fn record_phase(&mut self, heartbeat: &HeartbeatUp) -> bool {
-        let (tablet, run) = (TabletId(heartbeat.tablet), Incarnation(heartbeat.incarnation));
-        let joining = heartbeat.joining.then_some(Phase::Joining);
-        let phase =
-            heartbeat.stopping.then_some(Phase::Stopping).or(joining).map(|phase| (run, phase));
-        let before = match phase {
+        let tablet = TabletId(heartbeat.tablet);
+        let incarnation = Incarnation(heartbeat.incarnation);
+        let phase = if heartbeat.stopping {
+            Some((incarnation, Phase::Stopping))
+        } else if heartbeat.joining {
+            Some((incarnation, Phase::Joining))
+        } else {
+            None
+        };
+
+        let previous = match phase {
             Some(phase) => self.observed.phases.insert(tablet, phase),
             None => self.observed.phases.remove(&tablet),
         };
-        if before != phase {
+        if previous != phase {
             self.pending_partitions.remove(&tablet);
             self.revision += 1;
         }
-        before != phase
+        previous != phase
     }
 
     /// Records that a heartbeat has arrived, and the peers from which its tablet has received messages within half a
@@ -246,9 +256,9 @@ impl VolatileState {
         let peers = heartbeat.peers.iter().filter(|peer| ms(peer.silence_ms.into()) < max_silence);
         let peers: BTreeSet<TabletId> = peers.map(|peer| TabletId(peer.tablet)).collect();
 
-        let known = self.observed.links.entry(TabletId(heartbeat.tablet)).or_default();
-        self.revision += u64::from(*known != peers);
-        *known = peers;
+        let recorded_peers = self.observed.links.entry(TabletId(heartbeat.tablet)).or_default();
+        self.revision += u64::from(*recorded_peers != peers);
+        *recorded_peers = peers;
     }
 
     /// Returns the tablets that have sent a heartbeat within half a lease, with or without requesting one, and those
@@ -270,7 +280,10 @@ impl VolatileState {
 
     /// Returns the number of partitions that a tablet in this phase waits for, once the planner has counted them.
     pub(super) fn pending_partitions(&self, tablet: TabletId, phase: Phase) -> Option<u32> {
-        self.pending_partitions.get(&tablet).filter(|(of, _)| *of == phase).map(|(_, count)| *count)
+        self.pending_partitions
+            .get(&tablet)
+            .filter(|(counted_phase, _)| *counted_phase == phase)
+            .map(|(_, count)| *count)
     }
 
     /// Records the resources, load and write demand in a heartbeat. Returns whether leaders may have to move.
@@ -301,6 +314,7 @@ impl VolatileState {
             self.usage.update_data_bytes(state, &self.observed);
             self.quotas.update(state, &self.observed);
         }
+
         self.watch_dropped(state, wall, now);
         !self.plan(state, now).is_empty()
     }
@@ -341,15 +355,24 @@ impl VolatileState {
     ) -> bool {
         let revision = self.revision;
         for (key, report) in reports {
-            if state.partitions.get(&key).is_some_and(|p| p.replica(tablet).is_some()) {
-                if report.commit_epoch != Epoch(0) {
-                    let last = self.observed.committed.entry(key).or_default();
-                    *last = (*last).max((report.commit_epoch, report.commit));
-                }
-                let before = self.observed.replicas.insert((key, tablet), report);
-                self.revision +=
-                    u64::from(before.map(decision_fields) != Some(decision_fields(report)));
+            if state
+                .partitions
+                .get(&key)
+                .is_none_or(|partition| partition.replica(tablet).is_none())
+            {
+                continue;
             }
+
+            if report.commit_epoch != Epoch(0) {
+                let committed = self.observed.committed.entry(key).or_default();
+                *committed = (*committed).max((report.commit_epoch, report.commit));
+            }
+
+            // Offsets and sizes change constantly, and must not invalidate the last plan.
+            let previous = self.observed.replicas.insert((key, tablet), report);
+            let is_decisive =
+                previous.is_none_or(|previous| may_change_decision(&previous, &report));
+            self.revision += u64::from(is_decisive);
         }
         self.revision != revision
     }
@@ -362,9 +385,10 @@ impl VolatileState {
         tablet: TabletId,
         tables: impl IntoIterator<Item = TableId>,
     ) {
-        let waits =
-            |tid: &TableId| state.tombstones.get(tid).is_some_and(|t| t.waiting.contains(&tablet));
-        for tid in tables.into_iter().filter(waits) {
+        let is_awaited = |tid: &TableId| {
+            state.tombstones.get(tid).is_some_and(|tombstone| tombstone.waiting.contains(&tablet))
+        };
+        for tid in tables.into_iter().filter(is_awaited) {
             self.revision += u64::from(self.observed.dropped.insert((tablet, tid)));
         }
     }
@@ -376,11 +400,11 @@ impl VolatileState {
         tablet: TabletId,
         replicas: impl IntoIterator<Item = (PartitionKey, Version)>,
     ) {
-        let waits = |(key, version): &(PartitionKey, Version)| {
-            let removal = state.removals.get(key).and_then(|gone| gone.get(&tablet));
-            removal.is_some_and(|r| r.version == *version)
+        let is_awaited = |(key, version): &(PartitionKey, Version)| {
+            let removal = state.removals.get(key).and_then(|removals| removals.get(&tablet));
+            removal.is_some_and(|removal| removal.version == *version)
         };
-        for (key, _) in replicas.into_iter().filter(waits) {
+        for (key, _) in replicas.into_iter().filter(is_awaited) {
             self.revision += u64::from(self.observed.removed.insert((key, tablet)));
         }
     }
@@ -388,11 +412,11 @@ impl VolatileState {
     /// Forgets reports about partitions, replicas and tombstones that no longer exist.
     pub fn prune(&mut self, state: &State) {
         self.observed.replicas.retain(|(key, tablet), _| {
-            state.partitions.get(key).is_some_and(|p| p.replica(*tablet).is_some())
+            state.partitions.get(key).is_some_and(|partition| partition.replica(*tablet).is_some())
         });
         self.observed.committed.retain(|key, _| state.partitions.contains_key(key));
         self.observed.removed.retain(|(key, tablet)| {
-            state.removals.get(key).is_some_and(|g| g.contains_key(tablet))
+            state.removals.get(key).is_some_and(|removals| removals.contains_key(tablet))
         });
         self.observed.dropped.retain(|(_, tid)| state.tombstones.contains_key(tid));
     }
@@ -411,35 +435,33 @@ impl VolatileState {
     }
 
     fn decide<R: Mutations>(&mut self, state: &State, now: Millis) -> Vec<Command> {
-        self.detector.track_registered(state, now);
-        let mut tablets = self.detector.seen(state, now);
-        self.suspicions.mark_suspected(&mut tablets);
-        self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
-        self.reachability.mark_unreachable(&mut tablets);
+        // An empty plan stays valid until its inputs change or a timeout expires.
+        let tablets = self.assess_liveness(state, now);
         let inputs = PlanInputs { applied: state.applied, revision: self.revision, tablets };
-        if self.idle.as_ref() == Some(&inputs) && self.next_deadline.is_none_or(|due| now < due) {
+        if self.idle.as_ref() == Some(&inputs)
+            && self.next_deadline.is_none_or(|deadline| now < deadline)
+        {
             return Vec::new();
         }
+
         self.observed.tablets.clone_from(&inputs.tablets);
-        let usage = self.watch_usage(state, now);
-        let ops = self.op_timeouts.watch(state, &mut self.observed, now);
-        let timeouts = self.timeouts.watch(state, &mut self.observed, now);
-        let isolation = self.isolation.watch(state, &mut self.observed, now);
-        let jobs = self.watch_jobs(state, now);
-        let health = self.watch_health(state, now);
-        self.next_deadline =
-            [ops, timeouts, isolation, jobs, health, usage].into_iter().flatten().min();
+        self.next_deadline = self.watch_deadlines(state, now);
+
+        // A partition with a manual election in progress gets no automatic one.
         let (mut commands, obstacles) = plan::plan_and_explain::<R>(state, &self.observed);
         commands.retain(|command| match command {
             Command::Elect(elect) => !self.manual_elections.is_in_progress(elect.key),
             _ => true,
         });
-        let is_balanced =
-            commands.is_empty() && state.partitions.values().all(|p| p.queue.is_empty());
+
+        // A balanced cluster is not examined again until the rebalance interval has passed.
+        let is_balanced = commands.is_empty()
+            && state.partitions.values().all(|partition| partition.queue.is_empty());
         if self.observed.settled && is_balanced {
             self.next_rebalance_at = now.plus(REBALANCE_INTERVAL);
             self.balanced_at_op = Some(state.counters.op);
         }
+
         self.drains = plan::drains(state, &self.observed);
         self.pending_partitions = plan::pending_partitions(state, &self.observed);
         self.update_blocked(obstacles, now);
@@ -447,14 +469,41 @@ impl VolatileState {
         commands
     }
 
+    /// Combines the evidence of all detectors into the liveness of each tablet.
+    fn assess_liveness(
+        &mut self,
+        state: &State,
+        now: Millis,
+    ) -> BTreeMap<TabletId, TabletLiveness> {
+        self.detector.track_registered(state, now);
+        let mut tablets = self.detector.seen(state, now);
+        self.suspicions.mark_suspected(&mut tablets);
+        self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
+        self.reachability.mark_unreachable(&mut tablets);
+        tablets
+    }
+
+    /// Updates the observations that depend on the time, and returns the next time at which one may change.
+    fn watch_deadlines(&mut self, state: &State, now: Millis) -> Option<Millis> {
+        let usage = self.watch_usage(state, now);
+        let ops = self.op_timeouts.watch(state, &mut self.observed, now);
+        let timeouts = self.timeouts.watch(state, &mut self.observed, now);
+        let isolation = self.isolation.watch(state, &mut self.observed, now);
+        let jobs = self.watch_jobs(state, now);
+        let health = self.watch_health(state, now);
+        [ops, timeouts, isolation, jobs, health, usage].into_iter().flatten().min()
+    }
+
+    /// Replaces the leaderless partitions. One that was already leaderless keeps the time of its next warning.
     fn update_blocked(&mut self, obstacles: Vec<(PartitionKey, String)>, now: Millis) {
-        let mut before = std::mem::take(&mut self.blocked);
-        let noted = obstacles.into_iter().map(|(key, reason)| {
-            let says =
-                before.remove(&key).map_or(now.plus(LEADERLESS_LOG_DELAY), |b| b.next_log_at);
-            (key, Blocked { reason, next_log_at: says })
+        let mut previous = std::mem::take(&mut self.blocked);
+        let leaderless = obstacles.into_iter().map(|(key, reason)| {
+            let next_log_at = previous
+                .remove(&key)
+                .map_or(now.plus(LEADERLESS_LOG_DELAY), |blocked| blocked.next_log_at);
+            (key, Blocked { reason, next_log_at })
         });
-        self.blocked = noted.collect();
+        self.blocked = leaderless.collect();
     }
 
     /// Returns the reason why a replica that an operator's command would remove must stay, if there is one.
@@ -466,13 +515,13 @@ impl VolatileState {
     /// Returns why the partition had no leader in the last plan, or `None` if it has one or one is being elected.
     #[must_use]
     pub fn leaderless_reason(&self, key: PartitionKey) -> Option<&str> {
-        self.blocked.get(&key).map(|b| b.reason.as_str())
+        self.blocked.get(&key).map(|blocked| blocked.reason.as_str())
     }
 
     /// Returns the leaderless partitions that are due to be logged, as a count per reason.
     pub fn take_leaderless_warnings(&mut self, now: Millis) -> BTreeMap<String, usize> {
         let mut warnings = BTreeMap::new();
-        for blocked in self.blocked.values_mut().filter(|b| b.next_log_at <= now) {
+        for blocked in self.blocked.values_mut().filter(|blocked| blocked.next_log_at <= now) {
             blocked.next_log_at = now.plus(LEADERLESS_LOG_INTERVAL);
             *warnings.entry(blocked.reason.clone()).or_default() += 1;
         }
@@ -513,20 +562,24 @@ impl VolatileState {
             .map(|(id, job)| (*id, plan::progress(state, &self.observed, job)))
             .collect();
         self.jobs.retain(|id, _| running.contains_key(id));
-        let mut next = None;
+
+        let mut next_deadline = None;
         for (id, progress) in running {
-            let known = self.jobs.entry(id).or_insert((progress, now));
-            if known.0 != progress {
-                *known = (progress, now);
+            let (last_progress, progressed_at) = self.jobs.entry(id).or_insert((progress, now));
+            if *last_progress != progress {
+                *last_progress = progress;
+                *progressed_at = now;
             }
-            let until = known.1.plus(STALLED_AFTER);
-            if until <= now {
+
+            let deadline = progressed_at.plus(STALLED_AFTER);
+            if deadline <= now {
                 self.observed.stalled_jobs.insert(id);
             } else {
-                next = Some(next.map_or(until, |n: Millis| n.min(until)));
+                next_deadline =
+                    Some(next_deadline.map_or(deadline, |next: Millis| next.min(deadline)));
             }
         }
-        next
+        next_deadline
     }
 
     /// Marks the tablets that have been offline only briefly, or long enough to be replaced, and records whether the
@@ -545,15 +598,20 @@ impl VolatileState {
     /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next time
     /// at which any of that may change.
     fn watch_usage(&mut self, state: &State, now: Millis) -> Option<Millis> {
-        let has_reported =
-            |id: &TabletId, run| self.observed.known.get(id).is_some_and(|(by, _)| *by == run);
-        self.observed.awaits_reports =
-            state.tablets.iter().any(|(id, t)| t.healthy && !has_reported(id, t.incarnation));
+        let has_reported = |id: &TabletId, incarnation| {
+            self.observed.known.get(id).is_some_and(|(reported, _)| *reported == incarnation)
+        };
+        self.observed.awaits_reports = state
+            .tablets
+            .iter()
+            .any(|(id, tablet)| tablet.healthy && !has_reported(id, tablet.incarnation));
         self.observed.at_rest = self.balanced_at_op == Some(state.counters.op);
+
         let events = self.recent_operations.update(state, &mut self.observed, now);
         if events.leader_moved {
             self.usage.record_leader_move(now);
         }
+
         let slow = std::mem::take(&mut self.observed.slow);
         let flapping = std::mem::take(&mut self.observed.flapping);
         let next_assessment = self.usage.assess(state, &mut self.observed, now);
@@ -587,7 +645,9 @@ impl VolatileState {
     pub fn deny_leases(&mut self, state: &State, commands: &[Command]) {
         self.denied_leases.extend(commands.iter().filter_map(|command| match command {
             Command::Offline { tablet, .. } => Some(*tablet),
-            Command::Elect(elect) => state.partitions.get(&elect.key).map(|p| p.leader),
+            Command::Elect(elect) => {
+                state.partitions.get(&elect.key).map(|partition| partition.leader)
+            }
             _ => None,
         }));
     }
@@ -607,7 +667,8 @@ impl VolatileState {
         incarnation: Incarnation,
         now: Millis,
     ) -> Option<Duration> {
-        let registered = state.tablets.get(&tablet).is_some_and(|t| t.incarnation == incarnation);
+        let registered =
+            state.tablets.get(&tablet).is_some_and(|tablet| tablet.incarnation == incarnation);
         let denied =
             self.denied_leases.contains(&tablet) || self.manual_elections.denies_lease(tablet);
         (registered && !denied && !self.detector.is_stuck(tablet, now)).then_some(self.timing.lease)
@@ -617,34 +678,43 @@ impl VolatileState {
     #[must_use]
     pub fn report_of(&self, state: &State, key: PartitionKey, tablet: TabletId) -> Option<&Report> {
         let registered = state.tablets.get(&tablet)?.incarnation;
-        self.observed.replicas.get(&(key, tablet)).filter(|r| r.incarnation == registered)
+        self.observed.replicas.get(&(key, tablet)).filter(|report| report.incarnation == registered)
     }
 
     /// Returns whether an incarnation is suspected while its lease may still be valid (R18b).
     #[must_use]
-    pub fn is_suspected_with_lease(&self, tablet: TabletId, run: Incarnation, now: Millis) -> bool {
-        self.suspicions.is_suspected((tablet, run))
-            && self.detector.liveness_of(tablet, run, now).may_hold_lease()
+    pub fn is_suspected_with_lease(
+        &self,
+        tablet: TabletId,
+        incarnation: Incarnation,
+        now: Millis,
+    ) -> bool {
+        self.suspicions.is_suspected((tablet, incarnation))
+            && self.detector.liveness_of(tablet, incarnation, now).may_hold_lease()
     }
 
     /// Returns whether the tablet's registered incarnation has an open stream and a recent heartbeat.
     #[must_use]
     pub fn is_alive(&self, state: &State, tablet: TabletId, now: Millis) -> bool {
-        state
-            .tablets
-            .get(&tablet)
-            .is_some_and(|t| self.detector.liveness_of(tablet, t.incarnation, now).alive)
+        state.tablets.get(&tablet).is_some_and(|registered| {
+            self.detector.liveness_of(tablet, registered.incarnation, now).alive
+        })
     }
 }
 
-/// Returns the fields of a report that can change a decision.
-fn decision_fields(
-    report: Report,
-) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>, Version) {
-    let Report { incarnation, epoch, leading, serving, surrendered, start, .. } = report;
-    let Report { waits_for_others, quarantined, set_aside, unproven, .. } = report;
-    let flags = [leading, serving, waits_for_others, quarantined, set_aside, unproven];
-    (incarnation, epoch, flags, surrendered, start, report.eligible_version)
+/// Returns whether two reports differ in a field that can change a decision.
+fn may_change_decision(a: &Report, b: &Report) -> bool {
+    a.incarnation != b.incarnation
+        || a.epoch != b.epoch
+        || a.leading != b.leading
+        || a.serving != b.serving
+        || a.waits_for_others != b.waits_for_others
+        || a.quarantined != b.quarantined
+        || a.set_aside != b.set_aside
+        || a.unproven != b.unproven
+        || a.surrendered != b.surrendered
+        || a.start != b.start
+        || a.eligible_version != b.eligible_version
 }
 
 #[cfg(test)]
@@ -656,6 +726,7 @@ pub(crate) mod tests {
     };
 
     use stela_meta_state::command::{Batch, Proposal};
+    use stela_types::ids::Offset;
 
     use super::*;
     use crate::control::failure_detector::StreamId;
@@ -720,13 +791,15 @@ pub(crate) mod tests {
     fn both_plans_of_a_pass_move_the_leaders_and_then_the_loads_are_measured_again() {
         let mut state = state();
         let second = state.partitions[&KEY].clone();
-        let (leader, leader_incarnation) = (TabletId(2), Incarnation(2));
+        let leader = TabletId(2);
+        let leader_incarnation = Incarnation(2);
         let key = PartitionKey { pid: 1.into(), ..KEY };
         state.partitions.insert(key, Partition { leader, leader_incarnation, ..second });
         state.tables.insert(KEY.tid, Table { tid: KEY.tid, ..Table::new("t", 2, 2) });
         state.level = Level(3);
         let on = Setting { value: "true".into(), by: String::new(), at: 0 };
         state.config.insert(LEADERS_TOGETHER.into(), on);
+
         let mut volatile = volatile();
         volatile.plan(&state, Millis(0));
         let report_loads = |volatile: &mut VolatileState, load: u32, now: Millis| {
@@ -739,15 +812,18 @@ pub(crate) mod tests {
             }
             volatile.observed.loads[&TabletId(1)]
         };
+
         let later = Millis(0).plus(REBALANCE_DELAY);
         for (n, key) in [(1, KEY), (2, key)] {
-            let (incarnation, epoch) = (Incarnation(n.into()), 1.into());
+            let incarnation = Incarnation(n.into());
+            let epoch = 1.into();
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
             volatile.report(&state, TabletId(n), [(key, serves)]);
             volatile.record_applied_index(TabletId(n), incarnation, 0);
         }
         report_loads(&mut volatile, 5, later);
+
         assert!(volatile.begin_pass(&state, 0, later));
         let planned = volatile.confirm_pass(&state, later);
         let [command @ Command::Maintain { work }] = &planned[..] else { panic!("{planned:?}") };
@@ -769,12 +845,15 @@ pub(crate) mod tests {
 
     #[test]
     fn lease_is_denied_while_decision_against_tablet_is_pending() {
-        let (state, mut volatile) = (state(), volatile());
+        let state = state();
+        let mut volatile = volatile();
         let leases = |volatile: &VolatileState| {
             [1, 2].map(|n| volatile.lease(&state, TabletId(n), Incarnation(n.into()), Millis(0)))
         };
         assert_eq!(leases(&volatile), [Some(TIMING.lease), Some(TIMING.lease)]);
-        let (leader, incarnation) = (TabletId(2), Incarnation(2));
+
+        let leader = TabletId(2);
+        let incarnation = Incarnation(2);
         let elect = Elect::automatic(KEY, Version(1), (leader, incarnation));
         volatile.deny_leases(&state, &[Command::Elect(elect)]);
         assert_eq!(
@@ -782,10 +861,12 @@ pub(crate) mod tests {
             [None, Some(TIMING.lease)],
             "the leader that must be replaced"
         );
+
         volatile.allow_leases();
         volatile
             .deny_leases(&state, &[Command::Offline { tablet: leader, incarnation, auto: true }]);
         assert_eq!(leases(&volatile), [Some(TIMING.lease), None]);
+
         volatile.allow_leases();
         assert_eq!(leases(&volatile), [Some(TIMING.lease), Some(TIMING.lease)]);
         assert_eq!(
@@ -797,7 +878,8 @@ pub(crate) mod tests {
 
     #[test]
     fn failover_is_planned_as_soon_as_port_refuses() {
-        let (state, mut volatile) = (state(), volatile());
+        let state = state();
+        let mut volatile = volatile();
         assert_eq!(volatile.plan(&state, Millis(10)), []);
         volatile.detector.on_stream_closed(TabletId(1), StreamId(1));
         assert_eq!(volatile.plan(&state, Millis(10)), []);
@@ -811,9 +893,11 @@ pub(crate) mod tests {
 
     #[test]
     fn empty_plan_is_cached_until_inputs_change() {
-        let (mut state, mut volatile) = (state(), volatile());
+        let mut state = state();
+        let mut volatile = volatile();
         assert_eq!(volatile.plan(&state, Millis(10)), []);
         assert!(volatile.idle.is_some());
+
         let report = Report {
             incarnation: Incarnation(1),
             epoch: Epoch(1),
@@ -822,30 +906,37 @@ pub(crate) mod tests {
         };
         assert!(volatile.report(&state, TabletId(1), [(KEY, report)]));
         assert_eq!(volatile.plan(&state, Millis(10)), []);
+
         let longer = Report { offset: Offset(9), ..report };
         let decisive = volatile.report(&state, TabletId(1), [(KEY, longer)]);
         assert!(!decisive, "an offset alone makes nothing to do");
+
         volatile.report(&state, TabletId(1), [(KEY, Report { quarantined: true, ..report })]);
         assert_eq!(volatile.plan(&state, Millis(10)).len(), 1);
         volatile.report(&state, TabletId(1), [(KEY, report)]);
         assert_eq!(volatile.plan(&state, Millis(10)), []);
+
         // Changes of the state and the passing of time also invalidate the plan.
-        (state.applied, state.tablets.get_mut(&TabletId(2)).unwrap().healthy) = (9, false);
+        state.applied = 9;
+        state.tablets.get_mut(&TabletId(2)).unwrap().healthy = false;
         assert_eq!(volatile.plan(&state, Millis(10)).len(), 1);
-        (state.applied, state.tablets.get_mut(&TabletId(2)).unwrap().healthy) = (10, true);
+        state.applied = 10;
+        state.tablets.get_mut(&TabletId(2)).unwrap().healthy = true;
         assert_eq!(volatile.plan(&state, Millis(10)), []);
         assert_eq!(volatile.plan(&state, Millis(2201)).len(), 2);
     }
 
     #[test]
     fn reports_are_kept_only_for_existing_replicas() {
-        let (mut state, mut volatile) = (state(), volatile());
+        let mut state = state();
+        let mut volatile = volatile();
         let report = Report { incarnation: Incarnation(1), offset: Offset(5), ..Report::default() };
         let elsewhere = PartitionKey { tid: TableId(2), ..KEY };
         volatile.report(&state, TabletId(1), [(KEY, report), (elsewhere, report)]);
         volatile.report(&state, TabletId(3), [(KEY, report)]);
         assert_eq!(volatile.report_of(&state, KEY, TabletId(1)).map(|r| r.offset), Some(Offset(5)));
         assert_eq!(volatile.observed.replicas.len(), 1);
+
         state.partitions.clear();
         volatile.prune(&state);
         assert!(volatile.observed.replicas.is_empty());
@@ -853,15 +944,18 @@ pub(crate) mod tests {
 
     #[test]
     fn only_pending_drops_are_confirmed_until_applied() {
-        let (mut state, mut volatile) = (state(), volatile());
+        let mut state = state();
+        let mut volatile = volatile();
         let tombstone =
             Tombstone { created_index: 1, waiting: [TabletId(1)].into(), version: Version(2) };
         state.tombstones.insert(TableId(7), tombstone);
         volatile.record_dropped(&state, TabletId(1), [TableId(7), TableId(8)]);
         volatile.record_dropped(&state, TabletId(2), [TableId(7)]);
+
         let confirm = [Command::ConfirmDropped { tid: TableId(7), tablet: TabletId(1) }];
         assert_eq!(volatile.plan(&state, Millis(10)), confirm);
         assert_eq!(volatile.plan(&state, Millis(10)), confirm);
+
         state.tombstones.clear();
         volatile.prune(&state);
         assert!(
