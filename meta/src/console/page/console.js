@@ -20,7 +20,9 @@ const STALE_AFTER_MS = 10_000; // Data that has not changed for longer than this
 const HIDDEN_POLL_INTERVAL_MS = 30_000;
 const HIDDEN_STALE_AFTER_MS = 100_000;
 
-const [pause, fresh, verdict] = ["pause", "fresh", "verdict"].map((id) => document.getElementById(id));
+const pause = document.getElementById("pause");
+const fresh = document.getElementById("fresh");
+const verdict = document.getElementById("verdict");
 const LEVELS = {
   good: { label: "OK", sign: "✓" },
   warning: { label: "Warning", sign: "!" },
@@ -118,7 +120,7 @@ function drawHeadline() {
   const staleNotice = interrupted
     ? `Everything below is from ${since}.`
     : "No leading nameserver confirms the states below. They are the last known ones, and may be wrong.";
-  const others = level === "lost" && data ? data.nameservers.filter((n) => n.endpoint !== data.endpoint) : [];
+  const others = level === "lost" && data ? data.nameservers.filter((row) => row.endpoint !== data.endpoint) : [];
   show(verdict,
     make("span", { class: "sign", "aria-hidden": "true" }, LEVELS[level].sign),
     make("div", {},

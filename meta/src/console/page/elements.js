@@ -12,6 +12,7 @@ export function make(tag, attributes = {}, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value);
   }
+
   const present = children.flat(Infinity).filter((child) => child !== null && child !== undefined);
   element.append(...present.map((child) => (child instanceof Node ? child : String(child))));
   return element;
@@ -23,8 +24,9 @@ export function show(element, ...children) {
 }
 
 function patchChildren(old, fresh) {
-  const [before, after] = [[...old.childNodes], [...fresh.childNodes]];
-  after.forEach((child, index) => {
+  const before = [...old.childNodes];
+  const after = [...fresh.childNodes];
+  for (const [index, child] of after.entries()) {
     const existing = before[index];
     if (!existing) old.append(child);
     else if (existing.nodeName !== child.nodeName) existing.replaceWith(child);
@@ -34,7 +36,8 @@ function patchChildren(old, fresh) {
       copyAttributes(existing, child);
       patchChildren(existing, child);
     }
-  });
+  }
+
   for (const rest of before.slice(after.length)) rest.remove();
 }
 
@@ -87,7 +90,7 @@ export const state = (level, text) =>
 
 // Creates an HTML table. Each column is a title and a CSS class, and the first cell of a row is its header.
 export function grid(columns, rows) {
-  const cell = (content, at) => make(at ? "td" : "th", { scope: at ? null : "row", class: columns[at][1] }, content);
+  const cell = (content, i) => make(i ? "td" : "th", { scope: i ? null : "row", class: columns[i][1] }, content);
   const head = columns.map(([name, kind]) => make("th", { scope: "col", class: kind }, name));
   const body = rows.map((row) => make("tr", {}, row.map(cell)));
   return make("table", {}, make("thead", {}, make("tr", {}, head)), make("tbody", {}, body));

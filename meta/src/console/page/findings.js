@@ -8,8 +8,10 @@ const REQUEST_TIMEOUT_MS = 30_000;
 const LEVELS = { BAD: ["bad", "Problem"], WARNING: ["warning", "Warning"], NOTE: ["note", "Note"] };
 
 const section = document.getElementById("findings");
-const [problemList, notes] = [section.querySelector("div"), section.querySelector("details")];
-let [previous, latest] = [{}, {}]; // The histograms of the last two diagnoses, by tablet address.
+const problemList = section.querySelector("div");
+const notes = section.querySelector("details");
+let latest = {}; // The histograms of the last diagnosis, by tablet address.
+let previous = {}; // The histograms of the diagnosis before it.
 let nextPoll = 0;
 let explainedVerdict = null; // The verdict for which the findings were last fetched, as JSON.
 let displayedVerdict = null; // The verdict of the displayed findings.
@@ -30,7 +32,9 @@ export async function refreshFindings(verdict) {
   nextPoll = Infinity;
   const diagnosis = await fetchDiagnosis();
   nextPoll = performance.now() + POLL_INTERVAL_MS;
-  [previous, latest] = [latest, diagnosis.latencies ?? {}];
+
+  previous = latest;
+  latest = diagnosis.latencies ?? {};
   displayedVerdict = diagnosis.verdict;
   draw(diagnosis);
 }
@@ -45,10 +49,11 @@ async function fetchDiagnosis() {
 }
 
 function draw({ findings = [], error }) {
-  const ofNotes = (wanted) => findings.filter(({ level }) => (level === "NOTE") === wanted).map(finding);
-  const [problems, remarks] = [ofNotes(false), ofNotes(true)];
+  const problems = findings.filter(({ level }) => level !== "NOTE").map(finding);
+  const remarks = findings.filter(({ level }) => level === "NOTE").map(finding);
   const empty = error ? `The cluster cannot be examined: ${error}. Try stela doctor.` : "stela doctor finds no problem.";
   show(problemList, problems.length ? problems : make("p", { class: "empty" }, empty));
+
   // The element is kept, so that it stays open across refreshes.
   notes.hidden = remarks.length === 0;
   show(notes, make("summary", {}, pluralize(remarks.length, "note")), remarks);
@@ -69,8 +74,10 @@ function finding({ level, title, impact, consequences = [], remedy, commands }) 
 // Returns the bucket that contains the 99th percentile of a tablet's requests between the last two diagnoses. `kind`
 // is "write" or "get".
 export function p99Latency(endpoint, kind) {
-  const [before, after] = [previous[endpoint]?.[kind], latest[endpoint]?.[kind]];
+  const before = previous[endpoint]?.[kind];
+  const after = latest[endpoint]?.[kind];
   if (!after?.length || before?.length !== after.length) return "–";
+
   const counts = after.map(([, count], n) => count - before[n][1]);
   // The counts decrease when a tablet restarts.
   if (counts.at(-1) <= 0) return "–";

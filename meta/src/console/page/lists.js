@@ -85,10 +85,11 @@ function unlistedTableLink({ rows, all }) {
 
 // Returns the number of zones, and a note that names those with an offline tablet.
 function zones(tablets) {
-  const of = (rows) => [...new Set(rows.map(({ zone }) => zone).filter(Boolean))];
-  const [all, impaired] = [of(tablets), of(tablets.filter(({ healthy }) => !healthy))];
-  if (all.length === 0) return ["–", "none is set"];
-  return [number(all.length), impaired.length ? `tablets offline in ${impaired.join(", ")}` : "all tablets online"];
+  const zonesOf = (rows) => [...new Set(rows.map(({ zone }) => zone).filter(Boolean))];
+  const names = zonesOf(tablets);
+  const impaired = zonesOf(tablets.filter(({ healthy }) => !healthy));
+  if (names.length === 0) return ["–", "none is set"];
+  return [number(names.length), impaired.length ? `tablets offline in ${impaired.join(", ")}` : "all tablets online"];
 }
 
 // Returns the name, the value and the note of a standby's lag.
@@ -100,20 +101,22 @@ function standbyLag({ alias, is_self: isSelf, lag_ms: lagMs, lag_bytes: lagBytes
 }
 
 function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup, standbys }) {
-  const known = tables.rows.filter((row) => row.rows !== null);
-  const sum = (field) => known.reduce((all, row) => all + row[field], 0);
-  const all = partitions.reduce((total, n) => total + n, 0);
+  const reported = tables.rows.filter((row) => row.rows !== null);
+  const sum = (field) => reported.reduce((total, row) => total + row[field], 0);
+  const partitionCount = partitions.reduce((total, n) => total + n, 0);
   const online = tablets.all - tablets.rows.filter((row) => !row.healthy).length;
   const reachable = nameservers.some((row) => row.answers) ? nameservers.filter((row) => row.answers).length : null;
+  const peak = highest("all");
+  const served = partitions[0] + partitions[1];
+
   const metric = (name, value, note, ...more) =>
     make("div", { class: more.length ? "figure writes" : "figure" },
       make("h2", {}, name), make("p", {}, value), small(note), ...more);
-  const [peak, served] = [highest("all"), partitions[0] + partitions[1]];
   show(document.getElementById("figures"),
     metric("Entries written", [writes("all")[0], small(" per second")],
       peak === null ? "" : `at most ${number(peak)} in the last 2 minutes`, sparkline("all", 400, 56)),
-    metric("Partitions served", number(served), `of ${number(all)}, in ${pluralize(tables.all, "table")}`),
-    known.length || !tables.all
+    metric("Partitions served", number(served), `of ${number(partitionCount)}, in ${pluralize(tables.all, "table")}`),
+    reported.length || !tables.all
       ? metric("Rows", number(sum("rows")), `${bytes(sum("disk"))} on disk`) : metric("Rows", "–", "not known"),
     metric("Tablets online", number(online), `of ${number(tablets.all)}`),
     metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
@@ -161,9 +164,10 @@ function nameserver(row, currentEndpoint) {
 
 // Renders the state of a table's worst partitions.
 export function tableState({ partitions: [, degraded, starting, leaderless] }) {
-  return leaderless ? state("bad", `${number(leaderless)} without a leader`)
-    : starting ? state("warning", `${number(starting)} not served yet`)
-    : degraded ? state("warning", `${number(degraded)} not fully in sync`) : state("good", "in sync");
+  if (leaderless) return state("bad", `${number(leaderless)} without a leader`);
+  if (starting) return state("warning", `${number(starting)} not served yet`);
+  if (degraded) return state("warning", `${number(degraded)} not fully in sync`);
+  return state("good", "in sync");
 }
 
 function table(row) {
@@ -177,9 +181,9 @@ function table(row) {
 
 function operation(op, text, ago) {
   const partition = op.table && `${qualifiedName(op.db, op.table)} ${op.pid ?? ""}`;
-  const of = [partition, op.tablets.join(" → "), `number ${op.id}`].filter(Boolean).join(" · ");
+  const details = [partition, op.tablets.join(" → "), `number ${op.id}`].filter(Boolean).join(" · ");
   return [
-    [OPERATION_LABELS[op.kind] ?? op.kind, make("small", { class: "of" }, of)],
+    [OPERATION_LABELS[op.kind] ?? op.kind, make("small", { class: "of" }, details)],
     op.age_s === null ? "waits" : `${duration(op.age_s)}${ago}`, text,
   ];
 }

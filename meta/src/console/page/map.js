@@ -7,7 +7,9 @@ import { STATES, SHADES, description, legend, reasons } from "./partitions.js";
 import { highestPartition, partitionRate } from "./rates.js";
 import { selectTables } from "./search.js";
 
-const [map, tip, colours] = ["map", "tip", "colours"].map((id) => document.getElementById(id));
+const map = document.getElementById("map");
+const tip = document.getElementById("tip");
+const colours = document.getElementById("colours");
 const groups = new Map(); // Maps a table key to the table's element and squares.
 const squarePartitions = new Map(); // Maps a square to its table and partition, in display order.
 let data = null;
@@ -16,50 +18,58 @@ let nextSquareId = 0; // Counts the squares created, to give each a unique id.
 
 export function drawMap(response) {
   data = response;
-  const [tables, partitions] = [selectTables(data.tables), data.partitions];
+  const tables = selectTables(data.tables);
+  const { partitions } = data;
   const total = partitions.reduce((sum, n) => sum + n, 0);
   const highest = colours.querySelector(":checked").value === "writes" ? highestPartition() : null;
+
   show(document.getElementById("legend"), legend(partitions, highest));
   show(document.getElementById("reasons"), reasons(tables.rows));
   const hidden = tables.omitted;
   show(document.getElementById("hint"),
     total ? "Point at a square to see its replicas, or move with the arrow keys." : "There are no tables yet.",
     hidden ? ` ${pluralize(hidden, "table")} more are not shown. None of them has worse trouble than these.` : "");
+
   map.className = total > 1500 ? "tiny" : total > 300 ? "small" : total > 60 ? "medium" : "large";
   squarePartitions.clear();
   const drawn = tables.rows.map((table) => drawTable(table, highest));
-  if (drawn.length !== map.children.length || drawn.some((group, at) => group !== map.children[at])) {
+  if (drawn.length !== map.children.length || drawn.some((group, i) => group !== map.children[i])) {
     map.replaceChildren(...drawn);
   }
-  const known = new Set(tables.rows.map(key));
-  for (const name of groups.keys()) if (!known.has(name)) groups.delete(name);
+
+  const listed = new Set(tables.rows.map(key));
+  for (const name of groups.keys()) if (!listed.has(name)) groups.delete(name);
   if (current) showTooltip(squarePartitions.has(current) ? current : null);
 }
 
 function drawTable(table, highest) {
   const name = qualifiedName(table.db, table.name);
   if (!groups.has(key(table))) {
-    const [heading, rest] = [make("p", { "aria-hidden": "true" }), make("small")];
+    const heading = make("p", { "aria-hidden": "true" });
+    const rest = make("small");
     const squares = make("div", { class: "squares" });
     const element = make("div", { role: "group", class: "group", "aria-label": name }, heading, squares, rest);
     groups.set(key(table), { element, heading, squares, rest });
   }
+
   const { element, heading, squares, rest } = groups.get(key(table));
   const { states } = table.map;
-  const all = table.partitions.reduce((sum, n) => sum + n, 0);
-  show(heading, make("span", { title: name }, name), make("small", {}, number(all)));
-  show(rest, all > states.length ? `and ${number(all - states.length)} more` : "");
+  const total = table.partitions.reduce((sum, n) => sum + n, 0);
+  show(heading, make("span", { title: name }, name), make("small", {}, number(total)));
+  show(rest, total > states.length ? `and ${number(total - states.length)} more` : "");
+
+  // Existing squares are reused, and only those whose class has changed are updated.
   while (squares.children.length > states.length) squares.lastChild.remove();
   while (squares.children.length < states.length) {
     squares.append(make("i", { role: "option", id: `square-${nextSquareId++}` }));
   }
-  [...squares.children].forEach((square, pid) => {
+  for (const [pid, square] of [...squares.children].entries()) {
     squarePartitions.set(square, [table, pid]);
     const kind = `square ${squareClasses(table, pid, highest)}${square === current ? " current" : ""}`;
-    if (square.getAttribute("class") === kind) return;
+    if (square.getAttribute("class") === kind) continue;
     square.setAttribute("class", kind);
     square.setAttribute("aria-label", label(square));
-  });
+  }
   return element;
 }
 
@@ -84,16 +94,20 @@ function showTooltip(square) {
   current = square;
   tip.hidden = !square;
   if (!square) return map.removeAttribute("aria-activedescendant");
+
   const lines = description(...squarePartitions.get(square), data.tablets.rows);
   square.classList.add("current");
   square.setAttribute("aria-label", lines.join(" "));
   map.setAttribute("aria-activedescendant", square.id);
   show(tip, lines.map((line, n) => make(n ? "span" : "b", {}, line)));
-  const [box, at] = [tip.offsetParent.getBoundingClientRect(), square.getBoundingClientRect()];
-  const left = Math.min(at.left - box.left, box.width - tip.offsetWidth);
-  const below = at.bottom + tip.offsetHeight + 12 < innerHeight || at.top < tip.offsetHeight + 12;
+
+  // The tooltip goes below the square, unless it fits only above.
+  const box = tip.offsetParent.getBoundingClientRect();
+  const anchor = square.getBoundingClientRect();
+  const left = Math.min(anchor.left - box.left, box.width - tip.offsetWidth);
+  const below = anchor.bottom + tip.offsetHeight + 12 < innerHeight || anchor.top < tip.offsetHeight + 12;
   tip.style.left = `${Math.max(0, left)}px`;
-  tip.style.top = `${(below ? at.bottom + 6 : at.top - tip.offsetHeight - 6) - box.top}px`;
+  tip.style.top = `${(below ? anchor.bottom + 6 : anchor.top - tip.offsetHeight - 6) - box.top}px`;
 }
 
 // Returns the square `offset` positions after the current one, clamped to the first and last square.
@@ -105,12 +119,16 @@ function squareAtOffset(offset) {
 // Returns the nearest square in the row above (-1) or below (1).
 function squareInAdjacentRow(direction) {
   const from = current.getBoundingClientRect();
-  let [best, minDistance] = [current, Infinity];
+  let best = current;
+  let minDistance = Infinity;
   for (const square of squarePartitions.keys()) {
     const to = square.getBoundingClientRect();
     const rows = (to.top - from.top) * direction;
     const distance = rows * 1000 + Math.abs(to.left - from.left);
-    if (rows > 1 && distance < minDistance) [best, minDistance] = [square, distance];
+    if (rows > 1 && distance < minDistance) {
+      best = square;
+      minDistance = distance;
+    }
   }
   return best;
 }

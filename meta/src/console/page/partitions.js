@@ -23,6 +23,7 @@ export function legend(counts, highest) {
   const stateItems = STATES.map(({ legend: text }, n) =>
     item(highest !== null && n === 1 ? "w0 c1" : `c${n}`, counts[n], text));
   if (highest === null) return stateItems;
+
   const peakLabel = `${number(highest)} entries per second`;
   return [item("w0", null, "no writes"), item(`w${SHADES}`, null, peakLabel), ...stateItems.slice(1)];
 }
@@ -60,6 +61,7 @@ export function reasons(tables) {
       lines.get(line).pids.push(pid);
     }
   }
+
   const items = [...lines.values()].slice(0, MAX_LISTED_REASONS).map(({ name, reason, pids }) => {
     const list = pids.slice(0, 6).join(", ") + (pids.length > 6 ? ", …" : "");
     return make("li", {}, make("b", {}, name), ` ${pids.length === 1 ? "partition" : "partitions"} ${list}: ${reason}`);

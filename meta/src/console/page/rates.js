@@ -16,12 +16,14 @@ const series = new Map(); // Maps "all", a table key or a tablet address to its 
 export function recordSample(data) {
   newest = data.at;
   if (data.tables.rows.every(({ entries }) => entries === null) || data.at === last?.at) return;
+
   const contiguous = last && data.at > last.at && data.at - last.at <= MAX_GAP_MS;
   partitions = new Map();
   for (const [name, rate] of contiguous ? ratesBetween(last, data, (data.at - last.at) / 1000) : []) {
     if (!series.has(name)) series.set(name, []);
     series.get(name).push([data.at, rate]);
   }
+
   for (const [name, line] of series) {
     while (line.length && line[0][0] < data.at - WINDOW_MS) line.shift();
     if (line.length === 0) series.delete(name);
@@ -30,29 +32,32 @@ export function recordSample(data) {
 }
 
 function ratesBetween(before, after, seconds) {
-  const [rates, old] = [new Map(), new Map(before.tables.rows.map((t) => [key(t), t]))];
+  const rates = new Map();
+  const old = new Map(before.tables.rows.map((table) => [key(table), table]));
   const add = (name, entries) => rates.set(name, (rates.get(name) ?? 0) + entries / seconds);
   for (const { endpoint } of after.tablets.rows) add(endpoint, 0);
+
   for (const table of after.tables.rows) {
     const previous = old.get(key(table));
     // The entry count of a recreated table restarts at 0.
     if (!previous || previous.entries === null || table.entries === null || table.entries < previous.entries) continue;
     add(key(table), table.entries - previous.entries);
     add("all", table.entries - previous.entries);
+
     const written = table.map.offsets.map((offset, pid) => Math.max(0, offset - (previous.map.offsets[pid] ?? offset)));
     partitions.set(key(table), written.map((entries) => entries / seconds));
-    written.forEach((entries, pid) => {
+    for (const [pid, entries] of written.entries()) {
       const leader = after.tablets.rows[table.map.replicas[pid][0]];
       if (leader) add(leader.endpoint, entries);
-    });
+    }
   }
   return rates;
 }
 
 // Returns the current rate, or null if it is unknown.
 export function rate(name) {
-  const [at, value] = series.get(name)?.at(-1) ?? [0, null];
-  return newest - at <= MAX_GAP_MS ? value : null;
+  const [time, value] = series.get(name)?.at(-1) ?? [0, null];
+  return newest - time <= MAX_GAP_MS ? value : null;
 }
 
 // Returns the highest rate of the last two minutes, or null if it is unknown.
@@ -70,13 +75,15 @@ export const highestPartition = () => Math.max(0, ...[...partitions.values()].ma
 // Draws the rates of the last two minutes as a sparkline.
 export function sparkline(name, width = 120, height = 28) {
   const top = Math.max(1, highest(name));
-  const x = (at) => (width * (1 - (newest - at) / WINDOW_MS)).toFixed(1);
+  const x = (time) => (width * (1 - (newest - time) / WINDOW_MS)).toFixed(1);
   const y = (value) => (height - 1.5 - (value / top) * (height - 4)).toFixed(1);
+
   const segments = splitAtGaps(series.get(name) ?? []);
   const path = segments.map((segment) =>
-    segment.map(([at, value], n) => `${n ? "L" : "M"}${x(at)} ${y(value)}`).join(""));
+    segment.map(([time, value], n) => `${n ? "L" : "M"}${x(time)} ${y(value)}`).join(""));
   const area = segments.map((segment, n) =>
     `${path[n]}L${x(segment.at(-1)[0])} ${height}L${x(segment[0][0])} ${height}Z`);
+
   const text = rate(name) === null ? "not known" : `now ${number(rate(name))}, at most ${number(top)}`;
   return make(
     "svg",
@@ -90,9 +97,9 @@ export function sparkline(name, width = 120, height = 28) {
 // Splits a series at its gaps into contiguous segments.
 function splitAtGaps(line) {
   const segments = [];
-  line.forEach((point, n) => {
-    if (n === 0 || point[0] - line[n - 1][0] > MAX_GAP_MS) segments.push([]);
+  for (const [i, point] of line.entries()) {
+    if (i === 0 || point[0] - line[i - 1][0] > MAX_GAP_MS) segments.push([]);
     segments.at(-1).push(point);
-  });
+  }
   return segments;
 }

@@ -15,8 +15,8 @@ export function matches(...texts) {
 
 // Filters a list and sorts it by descending severity. Rows of equal severity keep their order.
 function select({ rows, all }, texts, severity) {
-  const found = rows.filter((row) => matches(...texts(row))).sort((a, b) => severity(b) - severity(a));
-  return { rows: found, all, omitted: all - rows.length };
+  const matching = rows.filter((row) => matches(...texts(row))).sort((a, b) => severity(b) - severity(a));
+  return { rows: matching, all, omitted: all - rows.length };
 }
 
 // Returns the tables that match the search. The severity is that of a table's worst partition.

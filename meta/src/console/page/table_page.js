@@ -32,6 +32,7 @@ export function drawTablePage(selected, data) {
   opened = selected && JSON.stringify([key(selected), table?.tid]);
   if (!selected) return closeTable();
   if (opened !== previous || hasSchemaFailed()) openTable(selected, opened === previous);
+
   show(document.getElementById("table-summary"),
     make("a", { href: "#" }, "← Overview"), make("h2", { class: "name" }, qualifiedName(selected.db, selected.name)),
     table ? make("p", {}, tableState(table), ` · ${summary(table)}`) : null);
@@ -56,6 +57,7 @@ function partitions(table, tablets) {
     replicaLines(table, pid, tablets).map((line) => make("span", { class: "of" }, line)),
     optional(offsets[pid]), optional(partitionRate(table, pid)),
   ];
+
   const omitted = table.partitions.reduce((sum, n) => sum + n, 0) - pids.length;
   return [grid(COLUMNS, pids.map(row)), omitted ? make("p", { class: "empty" }, `and ${number(omitted)} more`) : null];
 }

@@ -13,8 +13,12 @@ const MAX_CELL_CHARACTERS = 120;
 const NUMERIC_TYPES = new Set(["smallint", "int", "bigint", "float", "double"]);
 const PLAIN_COLUMNS = [{ name: "key", type: "string" }, { name: "value", type: "string" }];
 
-const [schemaSection, rowList, chartArea, keyField, columnField, controls] =
-  ["schema", "row-list", "chart", "row-key", "chart-column", "row-controls"].map((id) => document.getElementById(id));
+const schemaSection = document.getElementById("schema");
+const rowList = document.getElementById("row-list");
+const chartArea = document.getElementById("chart");
+const keyField = document.getElementById("row-key");
+const columnField = document.getElementById("chart-column");
+const controls = document.getElementById("row-controls");
 let table = null; // The API path, the columns and the first index of the open table.
 let series = null; // The key that the chart shows, and its rows.
 let schemaFailed = false;
@@ -24,6 +28,7 @@ async function get(path, parameters = {}) {
   const url = new URL(path, API_ROOT);
   // The slash distinguishes a parameter from a column of the same name.
   url.search = new URLSearchParams(Object.entries(parameters).map(([name, value]) => [`/${name}`, value]));
+
   const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
   if (response.status === 401) throw new Error("you are not signed in");
   if (response.status === 403) throw new Error("your role may not read this table");
@@ -39,8 +44,13 @@ export const hasSchemaFailed = () => schemaFailed;
 // Removes the schema and the rows from the page, and ignores pending responses.
 export function closeTable() {
   generation++;
-  [table, series, schemaFailed, keyField.value, controls.hidden] = [null, null, false, "", true];
-  [schemaSection, rowList, chartArea].forEach((element) => show(element));
+  table = null;
+  series = null;
+  schemaFailed = false;
+
+  keyField.value = "";
+  controls.hidden = true;
+  for (const element of [schemaSection, rowList, chartArea]) show(element);
 }
 
 // Loads the schema and the rows of a table. During a retry, the last error stays visible.
@@ -49,6 +59,7 @@ export async function openTable({ db, name }, isRetry) {
     closeTable();
     show(schemaSection, make("h2", {}, "Schema"), message("Loading …"));
   }
+
   schemaFailed = false;
   const current = ++generation;
   const path = `${db ? `dbs/${encodeURIComponent(db)}/` : ""}tables/${encodeURIComponent(name)}`;
@@ -63,10 +74,13 @@ export async function openTable({ db, name }, isRetry) {
     show(schemaSection, make("h2", {}, "Schema"), message(`The schema cannot be displayed: ${error.message}.`));
     return show(rowList, message("Rows cannot be displayed without the schema."));
   }
+
+  // The chart offers the numeric columns that are neither the time nor part of the key.
   const numeric = table.columns.filter(({ name, type }) => NUMERIC_TYPES.has(type) && name !== table.time.name);
   const choices = table.isPlain ? [PLAIN_COLUMNS[1]] : numeric.filter(({ name }) => !table.keys.includes(name));
   columnField.replaceChildren(...choices.map(({ name }) => make("option", { value: name }, name)));
-  [columnField.parentElement.hidden, controls.hidden] = [choices.length === 0, false];
+  columnField.parentElement.hidden = choices.length === 0;
+  controls.hidden = false;
   await loadRows();
 }
 
@@ -99,8 +113,10 @@ function retention({ ttl_type: kind, abs_ttl: minutes, lat_ttl: count }) {
 
 // Loads the rows of the chosen key. Without one, it loads the newest row of each key, and charts the newest key.
 async function loadRows() {
-  const [current, chosen] = [++generation, keyField.value];
+  const current = ++generation;
+  const chosen = keyField.value;
   const read = (parameters) => get(`${table.path}/rows`, { ...parameters, limit: MAX_FETCHED_ROWS, numbers: "text" });
+
   try {
     const { rows, next } = await read(chosen ? { key: chosen } : { newest: true });
     if (current !== generation) return;
@@ -108,6 +124,7 @@ async function loadRows() {
     drawRows(rows, chosen ? "The newest rows of this key."
       : next ? `The newest row of each key, among the first ${number(rows.length)} keys. Enter a key to see another.`
       : "The newest row of each key. Select a key to see its rows.");
+
     const key = chosen || (rows.length ? keyOf(rows[0]) : "");
     const charted = chosen || !key ? rows : (await read({ key })).rows;
     if (current !== generation) return;
@@ -140,11 +157,13 @@ function format(value, { type }) {
 
 function drawRows(rows, note) {
   if (rows.length === 0) return show(rowList, message(keyField.value ? "This key has no rows." : "The table has no rows."));
+
   const cell = (row, column) => {
     const text = format(row[column.name], column);
     const isLink = table.keys.includes(column.name) && keyOf(row);
     return isLink ? make("button", { type: "button", class: "link", "data-key": keyOf(row) }, text) : text;
   };
+
   const header = table.columns.map(({ name, type }) => [name, NUMERIC_TYPES.has(type) ? "number" : "cell"]);
   const cells = rows.slice(0, MAX_LISTED_ROWS).map((row) => table.columns.map((column) => cell(row, column)));
   show(rowList, make("div", { class: "scrolls", tabindex: 0 }, grid(header, cells)), message(note));

@@ -80,7 +80,7 @@ export function drawTimeline() {
 
   const matching = events.filter(({ level, subject, text, reason }) =>
     (level === "warning" || !warningsOnly.checked) && matches(subject, text, reason));
-  const ofKind = (wanted) => matching.filter(({ kind }) => !wanted || kind === wanted);
+  const ofKind = (filter) => matching.filter(({ kind }) => !filter || kind === filter);
   const kinds = [...new Set(["", selectedKind, ...events.map(({ kind }) => kind)])].sort();
   show(kindButtons, kinds.map((kind) =>
     make("button", { type: "button", value: kind, "aria-pressed": String(kind === selectedKind) },
@@ -96,15 +96,15 @@ export function drawTimeline() {
     ` Times are in the time zone ${timeFormat.resolvedOptions().timeZone}.`);
 }
 
-// Renders a heading and a list for each run of events on the same day.
+// Renders a heading and a list for each group of consecutive events on the same day.
 function days(visible) {
-  const runs = [];
+  const groups = [];
   for (const event of visible) {
     const day = dayFormat.format(event.time);
-    if (day !== runs.at(-1)?.day) runs.push({ day, items: [] });
-    runs.at(-1).items.push(item(event));
+    if (day !== groups.at(-1)?.day) groups.push({ day, items: [] });
+    groups.at(-1).items.push(item(event));
   }
-  return runs.map(({ day, items }) => [make("h3", {}, day), make("ol", {}, items)]);
+  return groups.map(({ day, items }) => [make("h3", {}, day), make("ol", {}, items)]);
 }
 
 function item({ time, kind, level, subject, text, reason }) {
