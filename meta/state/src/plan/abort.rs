@@ -1,7 +1,7 @@
 //! Aborts replica copies that the cluster or a job started, once they can no longer succeed or would do harm. Aborting
 //! a copy removes the new replica, so the partition is as it was before.
 
-use stela_types::ids::{OpId, PartitionKey};
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::Pass;
 use crate::command::Command;
@@ -25,6 +25,7 @@ impl Pass<'_> {
                 why: "the replica was not copied".into(),
             });
         }
+
         let to = op.copies_to().filter(|_| op.is_automatic_move())?;
         let source = if op.kind == OpKind::Migrate { op.tablet } else { partition.leader };
         let is_complete = partition.member(to).is_some();
@@ -33,6 +34,7 @@ impl Pass<'_> {
         {
             return None;
         }
+
         let end = |status, why: String| Some(Command::EndOp { op: id, status, why });
         if !is_complete && self.observed.low_on_space.contains(&to) {
             return end(
@@ -40,26 +42,43 @@ impl Pass<'_> {
                 format!("{} is running out of memory or disk space", self.endpoint(to)),
             );
         }
+
+        end(OpStatus::Canceled, self.reason_to_cancel_copy(partition, op, source, to)?.into())
+    }
+
+    /// Returns why a copy from `source` to `to` should be canceled although it could succeed.
+    fn reason_to_cancel_copy(
+        &self,
+        partition: &Partition,
+        op: &Op,
+        source: TabletId,
+        to: TabletId,
+    ) -> Option<&'static str> {
         // A copy that replaces a lost replica or empties a tablet must be made in any case.
-        let is_leaving = |tablet| self.state.tablets.get(&tablet).is_none_or(|t| t.leaving);
+        let is_leaving = |id| self.state.tablets.get(&id).is_none_or(|tablet| tablet.leaving);
         let is_optional = self.state.is_alive(partition, source) && !is_leaving(source);
-        let reason = if is_complete {
-            (is_optional
+
+        let is_complete = partition.member(to).is_some();
+        if is_complete {
+            let is_harmful = is_optional
                 && op.kind == OpKind::Migrate
-                && self.conditions.concentrates(partition, source, to))
-            .then_some("the move would now lower the fault tolerance")
-        } else if op.maintains && is_leaving(to) {
+                && self.conditions.concentrates(partition, source, to);
+            return is_harmful.then_some("the move would now lower the fault tolerance");
+        }
+
+        // Only maintenance yields to more important work.
+        if !op.maintains {
+            None
+        } else if is_leaving(to) {
             Some("the target tablet is being drained")
-        } else if op.maintains && is_optional && self.is_needed_by_job(partition) {
+        } else if is_optional && self.is_needed_by_job(partition) {
             Some("a job needs the partition")
+        } else if is_optional && !self.observed.switch_failed && self.needs_urgent_switch(partition)
+        {
+            Some("the leader must move first")
         } else {
-            (op.maintains
-                && is_optional
-                && !self.observed.switch_failed
-                && self.needs_urgent_switch(partition))
-            .then_some("the leader must move first")
-        };
-        end(OpStatus::Canceled, reason?.into())
+            None
+        }
     }
 
     /// Returns whether the operation is the last of the three steps that move a leader's replica, and the first one, which
@@ -77,9 +96,9 @@ impl Pass<'_> {
     /// Returns whether the open job has to move a replica or the leader of this partition.
     pub(super) fn is_needed_by_job(&self, partition: &Partition) -> bool {
         self.state.jobs.values().filter(|job| !job.status.is_final()).any(|job| match job.kind {
-            JobKind::ScaleIn => job.tablets.iter().any(|t| partition.replica(*t).is_some()),
+            JobKind::ScaleIn => job.tablets.iter().any(|id| partition.replica(*id).is_some()),
             JobKind::PreUpgrade => self.needs_handover(job, partition),
-            JobKind::PostUpgrade => job.tablets.iter().any(|t| partition.replica(*t).is_some()),
+            JobKind::PostUpgrade => job.tablets.iter().any(|id| partition.replica(*id).is_some()),
             JobKind::RecoverData | JobKind::ScaleOut => false,
         })
     }

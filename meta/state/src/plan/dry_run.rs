@@ -88,6 +88,7 @@ pub fn dry_run(
     let blocked = layout.drain_obstacles(&tablets);
     let changes = before.into_iter().zip(layout.survival().into_values());
     let changes = changes.map(|((tid, before), after)| SurvivalChange { tid, before, after });
+
     Ok(DryRun {
         moves: layout.moves().iter().take(MAX_LISTED_MOVES).copied().collect(),
         truncated: layout.moves().len() > MAX_LISTED_MOVES,

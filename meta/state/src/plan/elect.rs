@@ -31,10 +31,50 @@ impl LeaderCounts {
             total: self.total.get(&tablet).copied().unwrap_or(0),
         }
     }
+
+    fn increment(&mut self, tid: TableId, tablet: TabletId) {
+        *self.total.entry(tablet).or_default() += 1;
+        *self.by_table.entry((tid, tablet)).or_default() += 1;
+    }
+}
+
+/// A replica that is safe to elect.
+#[derive(Clone, Copy)]
+struct Candidate {
+    /// The replica's position in placement order.
+    position: usize,
+    tablet: TabletId,
+    incarnation: Incarnation,
 }
 
 impl Pass<'_> {
+    /// Plans an election for each partition that needs a leader and can get one now.
     pub(super) fn elect<R: Mutations>(&mut self) {
+        let mut load = self.find_open_partitions();
+
+        for key in self.open.clone() {
+            let Some(partition) = self.state.partitions.get(&key) else { continue };
+            if self.changes_in_this_batch(partition)
+                || self.awaits_successor::<R>(key, partition)
+                || self.awaits_lease_expiry(key, partition)
+            {
+                continue;
+            }
+
+            self.confirm_eligible::<R>(key, partition);
+            let Some(elect) = self.election::<R>(key, partition, &load) else {
+                self.distrust::<R>(key, partition);
+                continue;
+            };
+
+            // Counting the new leader spreads the remaining elections of this pass over the tablets.
+            load.increment(key.tid, elect.leader);
+            self.commands.push(Command::Elect(elect));
+        }
+    }
+
+    /// Adds the partitions that need a leader to `open`, and counts the leaders of the others.
+    fn find_open_partitions(&mut self) -> LeaderCounts {
         let mut load = LeaderCounts::default();
         let restoring = self.restoring();
         for (key, partition, report) in self.observed.with_leaders(self.state) {
@@ -47,30 +87,17 @@ impl Pass<'_> {
                 self.open.push(key);
             }
         }
-        for tid in self.open.iter().map(|key| key.tid).collect::<BTreeSet<_>>() {
-            let partitions = self.state.partitions_of(tid);
-            let led = partitions.filter(|(pid, _)| {
-                self.open.binary_search(&PartitionKey { tid, pid: *pid }).is_err()
-            });
-            led.for_each(|(_, p)| *load.by_table.entry((tid, p.leader)).or_default() += 1);
-        }
-        for key in self.open.clone() {
-            let Some(partition) = self.state.partitions.get(&key) else { continue };
-            if self.changes_in_this_batch(partition)
-                || self.awaits_successor::<R>(key, partition)
-                || self.awaits_lease_expiry(key, partition)
-            {
-                continue;
+
+        // Only the tables that hold an election need their own counts.
+        let tables: BTreeSet<TableId> = self.open.iter().map(|key| key.tid).collect();
+        for tid in tables {
+            for (pid, partition) in self.state.partitions_of(tid) {
+                if self.open.binary_search(&PartitionKey { tid, pid }).is_err() {
+                    *load.by_table.entry((tid, partition.leader)).or_default() += 1;
+                }
             }
-            self.confirm_eligible::<R>(key, partition);
-            let Some(elect) = self.election::<R>(key, partition, &load) else {
-                self.distrust::<R>(key, partition);
-                continue;
-            };
-            *load.total.entry(elect.leader).or_default() += 1;
-            *load.by_table.entry((key.tid, elect.leader)).or_default() += 1;
-            self.commands.push(Command::Elect(elect));
         }
+        load
     }
 
     /// Returns the election for a leaderless partition, if one is possible now.
@@ -82,8 +109,8 @@ impl Pass<'_> {
     ) -> Option<Elect> {
         // An election that an operator asked for also happens with `auto_failover` off (R12, R21).
         let surrendered = self.has_surrendered(key, partition).then_some(partition.leader);
-        let ordered = partition.switch.is_some() || self.is_recovering(partition);
-        let auto = surrendered.is_none() && !ordered;
+        let is_ordered = partition.switch.is_some() || self.is_recovering(partition);
+        let auto = surrendered.is_none() && !is_ordered;
         let elect = |(leader, incarnation), auto, unclean| Elect {
             key,
             expected: partition.version,
@@ -93,10 +120,12 @@ impl Pass<'_> {
             surrendered,
             unclean,
         };
-        if let Some(chosen) = self.choose::<R>(key, partition, load) {
+
+        if let Some(leader) = self.choose::<R>(key, partition, load) {
             return (!auto || self.state.allows_automatic_changes())
-                .then(|| elect(chosen, auto, None));
+                .then(|| elect(leader, auto, None));
         }
+
         // No trusted member can lead, so fall back to the longest log (R15).
         let longest = self.longest(key, partition)?;
         let log_ends = self.logs(key, partition);
@@ -111,9 +140,12 @@ impl Pass<'_> {
         if queue.any(|op| op.kind == OpKind::ChangeLeader && !op.auto) {
             return true;
         }
-        let gone = self.gone_since(partition);
+
+        let leader_lost_at = self.gone_since(partition);
         let mut running = self.state.running_ops(partition);
-        running.any(|(_, op)| op.kind == OpKind::ReAddReplica && !op.auto && op.version > gone)
+        running.any(|(_, op)| {
+            op.kind == OpKind::ReAddReplica && !op.auto && op.version > leader_lost_at
+        })
     }
 
     /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation. If
@@ -122,13 +154,14 @@ impl Pass<'_> {
         if self.state.is_leader_running(partition) && !self.healthy.contains(&partition.leader) {
             return Version(u64::MAX);
         }
-        self.state.tablets.get(&partition.leader).map_or(Version(0), |t| t.version)
+        self.state.tablets.get(&partition.leader).map_or(Version(0), |tablet| tablet.version)
     }
 
     /// Returns whether the leader has surrendered, and so will not lead again in this epoch (R12).
     pub(super) fn has_surrendered(&self, key: PartitionKey, partition: &Partition) -> bool {
-        self.report(key, partition.leader).is_some_and(|r| {
-            r.incarnation == partition.leader_incarnation && r.surrendered == partition.epoch
+        self.report(key, partition.leader).is_some_and(|report| {
+            report.incarnation == partition.leader_incarnation
+                && report.surrendered == partition.epoch
         })
     }
 
@@ -164,35 +197,40 @@ impl Pass<'_> {
     /// Like `has_leader`, for a caller that already has the leader's report.
     fn is_leader_active(&self, partition: &Partition, report: Option<&Report>) -> bool {
         let leader = self.state.tablets.get(&partition.leader);
-        let runs = leader.is_some_and(|t| t.incarnation == partition.leader_incarnation)
+        let is_running = leader
+            .is_some_and(|tablet| tablet.incarnation == partition.leader_incarnation)
             && self.healthy.contains(&partition.leader);
-        let report = report.filter(|r| r.incarnation == partition.leader_incarnation);
-        runs && report.is_none_or(|report| {
-            !report.quarantined
-                && report.surrendered != partition.epoch
-                && !has_stopped(report, partition)
-        })
+        let report = report.filter(|report| report.incarnation == partition.leader_incarnation);
+        is_running
+            && report.is_none_or(|report| {
+                !report.quarantined
+                    && report.surrendered != partition.epoch
+                    && !has_stopped(report, partition)
+            })
     }
 
     /// Returns whether a replica outside the in-sync set comes back online in this batch. That changes the partition's
     /// version, so the election must wait for the next pass.
     fn changes_in_this_batch(&self, partition: &Partition) -> bool {
-        partition
-            .replicas
-            .iter()
-            .any(|r| self.back_online.contains(&r.tablet) && partition.member(r.tablet).is_none())
+        partition.replicas.iter().any(|replica| {
+            self.back_online.contains(&replica.tablet) && partition.member(replica.tablet).is_none()
+        })
     }
 
     /// Returns whether the leader is offline but may still hold a lease (R18b), and its table uses `ack=leader`. Such a
     /// leader serves reads and acknowledges writes without its followers, so only the end of its lease stops it (R34).
     fn awaits_lease_expiry(&self, key: PartitionKey, partition: &Partition) -> bool {
-        let seen = self.observed.tablets.get(&partition.leader);
-        seen.is_some_and(|seen| {
-            seen.incarnation == partition.leader_incarnation
+        let liveness = self.observed.tablets.get(&partition.leader);
+        liveness.is_some_and(|liveness| {
+            liveness.incarnation == partition.leader_incarnation
                 && !self.healthy.contains(&partition.leader)
-                && seen.may_hold_lease()
+                && liveness.may_hold_lease()
                 && !self.has_surrendered(key, partition)
-                && self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
+                && self
+                    .state
+                    .tables
+                    .get(&key.tid)
+                    .is_some_and(|table| table.options.ack == Ack::Leader)
         })
     }
 
@@ -207,6 +245,7 @@ impl Pass<'_> {
                 *id != partition.leader && switch.target.is_none_or(|target| target == *id)
             })
         };
+
         self.has_surrendered(key, partition)
             && !self.observed.overdue.contains(&switch.op)
             && successors().all(|id| self.candidate::<R>(key, partition, id).is_none())
@@ -231,64 +270,80 @@ impl Pass<'_> {
         partition: &Partition,
         load: &LeaderCounts,
     ) -> Option<(TabletId, Incarnation)> {
-        let acks_early =
-            self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader);
-        let is_isolated = self.is_isolated(key, partition);
-        let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
-            let log =
-                self.report(key, *tablet).map(|r| (r.last_epoch, r.offset)).unwrap_or_default();
-            // A switch prefers its target or, without one, any replica but the old leader. Both are as safe as any
-            // other candidate (R13).
-            let wanted = match partition.switch {
-                Some(switch) => switch.target.map_or(*tablet != partition.leader, |t| t == *tablet),
-                None => false,
-            };
-            let passed = self.observed.passed_over.get(&(key, *tablet));
-            let turn = passed.filter(|p| p.incarnation == *incarnation).map_or(0, |p| p.turn);
-            let balance = self.conditions.balance_rank(load.get(key.tid, *tablet));
-            let suitability = self.conditions.suitability(key.tid, *tablet);
-            let replaced = *tablet == partition.leader && self.needs_replacement(key, partition);
-            let is_removed = self.state.open_ops(partition).any(|(_, op)| {
-                matches!(op.kind, OpKind::Migrate | OpKind::DelReplica) && op.tablet == *tablet
-            });
-            let last_led = partition
-                .history
-                .iter()
-                .rposition(|leadership| is_isolated && leadership.leader == *tablet);
-            (
-                replaced,
-                !wanted,
-                self.is_stopping(*tablet),
-                (turn, last_led),
-                acks_early.then_some(Reverse(log)),
-                (suitability, is_removed),
-                Reverse(log),
-                balance,
-                *at,
-            )
-        };
-
         let replicas = partition.replicas.iter().map(|replica| replica.tablet).enumerate();
-        let members = replicas.clone().filter_map(|(at, tablet)| {
-            let incarnation = self.candidate::<R>(key, partition, tablet)?;
-            (!self.should_defer_to_leader(key, partition, tablet)).then_some((
-                at,
-                tablet,
-                incarnation,
-            ))
-        });
-        let mut candidates: Vec<(usize, TabletId, Incarnation)> = members.collect();
-
-        if is_isolated || (candidates.is_empty() && self.needs_eligible_leader(key, partition)) {
-            candidates.extend(replicas.filter_map(|(at, tablet)| {
-                Some((at, tablet, self.eligible_candidate::<R>(key, partition, tablet)?))
-            }));
+        let mut candidates = Vec::new();
+        for (position, tablet) in replicas.clone() {
+            if let Some(incarnation) = self.candidate::<R>(key, partition, tablet)
+                && !self.should_defer_to_leader(key, partition, tablet)
+            {
+                candidates.push(Candidate { position, tablet, incarnation });
+            }
         }
 
-        candidates
+        if self.is_isolated(key, partition)
+            || (candidates.is_empty() && self.needs_eligible_leader(key, partition))
+        {
+            for (position, tablet) in replicas {
+                if let Some(incarnation) = self.eligible_candidate::<R>(key, partition, tablet) {
+                    candidates.push(Candidate { position, tablet, incarnation });
+                }
+            }
+        }
+
+        let best = candidates
             .into_iter()
-            .min_by_key(rank)
-            .map(|(_, tablet, incarnation)| (tablet, incarnation))
+            .min_by_key(|candidate| self.rank(key, partition, load, *candidate))?;
+        Some((best.tablet, best.incarnation))
+    }
+
+    /// Ranks a candidate by the criteria of [`Self::choose`]. The lowest rank is the best.
+    fn rank(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        load: &LeaderCounts,
+        candidate: Candidate,
+    ) -> impl Ord {
+        let Candidate { position, tablet, incarnation } = candidate;
+        let is_replaced = tablet == partition.leader && self.needs_replacement(key, partition);
+        let is_removed = self.state.open_ops(partition).any(|(_, op)| {
+            matches!(op.kind, OpKind::Migrate | OpKind::DelReplica) && op.tablet == tablet
+        });
+
+        // A switch prefers its target or, without one, any replica but the old leader. Both are as safe as any
+        // other candidate (R13).
+        let is_preferred = partition.switch.is_some_and(|switch| match switch.target {
+            Some(target) => tablet == target,
+            None => tablet != partition.leader,
+        });
+
+        // If leaders keep stalling or being isolated, the leadership rotates through the candidates.
+        let passed_over = self.observed.passed_over.get(&(key, tablet));
+        let last_passed_over = passed_over
+            .filter(|record| record.incarnation == incarnation)
+            .map_or(0, |record| record.turn);
+        let is_isolated = self.is_isolated(key, partition);
+        let last_led = partition
+            .history
+            .iter()
+            .rposition(|leadership| is_isolated && leadership.leader == tablet);
+
+        let report = self.report(key, tablet);
+        let log_end = report.map(|report| (report.last_epoch, report.offset)).unwrap_or_default();
+        let acks_early =
+            self.state.tables.get(&key.tid).is_some_and(|table| table.options.ack == Ack::Leader);
+
+        (
+            is_replaced,
+            !is_preferred,
+            self.is_stopping(tablet),
+            (last_passed_over, last_led),
+            acks_early.then_some(Reverse(log_end)),
+            (self.conditions.suitability(key.tid, tablet), is_removed),
+            Reverse(log_end),
+            self.conditions.balance_rank(load.get(key.tid, tablet)),
+            position,
+        )
     }
 
     /// Returns whether a follower must not depose a working leader that tried to remove it from the in-sync set (R20b).
@@ -321,18 +376,20 @@ impl Pass<'_> {
         // R20b applies only to the leading incarnation. A later incarnation of the same tablet does not lead, and may
         // be the only candidate left (R1).
         let leads = (id, tablet.incarnation) == (partition.leader, partition.leader_incarnation);
-        let contested = leads
+        let is_contested = leads
             && self.needs_replacement(key, partition)
             && !self.has_surrendered(key, partition);
-        let excluded =
-            contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id);
-        if !self.is_alive(id) || excluded {
+
+        let is_excluded =
+            is_contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id);
+        if !self.is_alive(id) || is_excluded {
             return None;
         }
-        let trusted = partition
+
+        let is_trusted = partition
             .member(id)
-            .is_some_and(|m| !m.untrusted && m.incarnation == tablet.incarnation);
-        ((trusted && !partition.is_held(id)) || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
+            .is_some_and(|member| !member.untrusted && member.incarnation == tablet.incarnation);
+        ((is_trusted && !partition.is_held(id)) || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
     }
 
     /// Like `candidate`, for a replica that is eligible instead of being in the in-sync set (R49).

@@ -115,13 +115,14 @@ impl Pass<'_> {
 
     /// Lets the leaders serve whose predecessors are fenced. The partitions of the others count as open.
     pub(super) fn confirm_fenced(&mut self) {
-        let leaderless = self.open.len();
+        let leaderless_count = self.open.len();
         for (key, partition) in &self.state.partitions {
             if !partition.eligibility.awaits_fencing
-                || self.open[..leaderless].binary_search(key).is_ok()
+                || self.open[..leaderless_count].binary_search(key).is_ok()
             {
                 continue;
             }
+
             if self.unfenced_leaders(partition).is_empty() {
                 self.commands
                     .push(Command::ConfirmFenced { key: *key, expected: partition.version });
@@ -149,7 +150,7 @@ impl Pass<'_> {
             *incarnation == tablet.incarnation && *index >= partition.version.0
         });
 
-        match self.seen(id, tablet).map(|liveness| liveness.lease_holders) {
+        match self.liveness(id, tablet).map(|liveness| liveness.lease_holders) {
             Some(LeaseHolders::AllExpired) => true,
             Some(LeaseHolders::OnlyRegistered) => is_informed,
             Some(LeaseHolders::Any) | None => false,

@@ -40,12 +40,12 @@ pub fn remaining(state: &State, observed: &Observed, job: &Job) -> usize {
 /// Returns a value that changes whenever the job makes progress, for detecting stalled jobs.
 #[must_use]
 pub fn progress(state: &State, observed: &Observed, job: &Job) -> JobProgress {
-    let left = match job.kind {
+    let remaining_steps = match job.kind {
         JobKind::RecoverData => remaining(state, observed, job),
         // These jobs make progress through operations only.
         JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade | JobKind::PostUpgrade => 0,
     };
-    JobProgress { remaining_steps: left, finished_ops: job.done + job.failed }
+    JobProgress { remaining_steps, finished_ops: job.done + job.failed }
 }
 
 /// Describes what an open job is waiting for.
@@ -67,40 +67,30 @@ impl Pass<'_> {
         }
     }
 
+    /// Returns the command that continues or ends a job, or `None` if the job has to wait.
     fn advance(&self, id: JobId, job: &Job) -> Option<Command> {
         let may_copy =
             matches!(job.kind, JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade);
         if may_copy && self.observed.awaits_reports {
             return None;
         }
-        let end = |status, reason: String| Some(Command::EndJob { job: id, status, why: reason });
-        let busy: BTreeSet<PartitionKey> = self
-            .state
-            .partitions
-            .iter()
-            .filter(|(_, p)| !p.queue.is_empty())
-            .map(|(key, _)| *key)
-            .collect();
-        let ours = |key: &PartitionKey| {
-            let mut queue = self.state.partitions.get(key).into_iter().flat_map(|p| &p.queue);
-            queue.any(|op| self.state.ops.get(op).is_some_and(|op| op.job == Some(id)))
-        };
-        let open = busy.iter().filter(|key| ours(key)).count();
-        let is_done = || match job.kind {
-            JobKind::ScaleOut => self.scale_out_moves(1) == 0,
-            JobKind::RecoverData
-            | JobKind::ScaleIn
-            | JobKind::PreUpgrade
-            | JobKind::PostUpgrade => self.remaining(job) == 0,
-        };
+
+        let busy =
+            self.state.partitions.iter().filter(|(_, partition)| !partition.queue.is_empty());
+        let busy: BTreeSet<PartitionKey> = busy.map(|(key, _)| *key).collect();
+        let in_progress = busy.iter().filter(|key| self.has_op_of_job(**key, id)).count();
+
+        // The job fills its free slots with partitions that are neither busy nor being restored.
         let mut work = Vec::new();
-        if open < MAX_CONCURRENT_PARTITIONS {
+        if in_progress < MAX_CONCURRENT_PARTITIONS {
             let restoring = self.restoring();
             let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
             let busy = busy.iter().chain(waiting).copied().collect();
-            work = self.next_work(job, &busy, MAX_CONCURRENT_PARTITIONS - open);
+            work = self.next_work(job, &busy, MAX_CONCURRENT_PARTITIONS - in_progress);
         }
-        if work.is_empty() && open == 0 && is_done() {
+
+        let end = |status, reason: String| Some(Command::EndJob { job: id, status, why: reason });
+        if work.is_empty() && in_progress == 0 && self.has_reached_goal(job) {
             return end(OpStatus::Done, String::new());
         }
         if job.failed > MAX_FAILED_OPS && job.failed > job.done {
@@ -112,19 +102,41 @@ impl Pass<'_> {
         if !work.is_empty() {
             return Some(Command::ContinueJob { job: id, work });
         }
-        // A replacement that the cluster started may do the job's work, or precede it.
-        let awaits_copy = || {
-            self.state.partitions.values().any(|p| {
-                self.state
-                    .current_op(p)
-                    .is_some_and(|(_, op)| op.maintains && op.kind.is_transfer())
-                    && (job.kind == JobKind::ScaleOut || self.is_needed_by_job(p))
-            })
-        };
-        if open == 0 && self.observed.stalled_jobs.contains(&id) && !awaits_copy() {
+        if in_progress == 0
+            && self.observed.stalled_jobs.contains(&id)
+            && !self.awaits_maintenance_copy(job)
+        {
             return end(OpStatus::Failed, self.describe_stall(job));
         }
         None
+    }
+
+    /// Returns whether the partition's queue has an operation of the job.
+    fn has_op_of_job(&self, key: PartitionKey, job: JobId) -> bool {
+        let Some(partition) = self.state.partitions.get(&key) else { return false };
+        partition
+            .queue
+            .iter()
+            .any(|id| self.state.ops.get(id).is_some_and(|op| op.job == Some(job)))
+    }
+
+    fn has_reached_goal(&self, job: &Job) -> bool {
+        match job.kind {
+            JobKind::ScaleOut => self.scale_out_moves(1) == 0,
+            JobKind::RecoverData
+            | JobKind::ScaleIn
+            | JobKind::PreUpgrade
+            | JobKind::PostUpgrade => self.remaining(job) == 0,
+        }
+    }
+
+    /// Returns whether the cluster has started a copy that may do the job's work, or must precede it.
+    fn awaits_maintenance_copy(&self, job: &Job) -> bool {
+        self.state.partitions.values().any(|partition| {
+            let current_op = self.state.current_op(partition);
+            current_op.is_some_and(|(_, op)| op.maintains && op.kind.is_transfer())
+                && (job.kind == JobKind::ScaleOut || self.is_needed_by_job(partition))
+        })
     }
 
     /// Returns the number of steps that remain until the job reaches its goal.
@@ -132,31 +144,39 @@ impl Pass<'_> {
         let restoring = self.restoring();
         let partitions = self.state.partitions.iter();
         let partitions = partitions.filter(|(key, _)| !restoring.contains(&key.tid));
+
         match job.kind {
             // Recovery does not wait for dropped tables.
             JobKind::RecoverData => partitions
                 .filter(|(key, _)| self.is_visible(key.tid))
-                .map(|(key, p)| self.unrecovered_replicas(*key, p))
+                .map(|(key, partition)| self.unrecovered_replicas(*key, partition))
                 .sum(),
             JobKind::ScaleOut => self.scale_out_moves(MAX_COUNTED_MOVES),
             JobKind::ScaleIn => {
-                let here = |p: &Partition| {
-                    p.replicas.iter().filter(|r| job.tablets.contains(&r.tablet)).count()
+                let replicas_to_move = |partition: &Partition| {
+                    partition
+                        .replicas
+                        .iter()
+                        .filter(|replica| job.tablets.contains(&replica.tablet))
+                        .count()
                 };
-                let dropping = self.state.removals.values().flat_map(|gone| gone.keys());
+                let dropping = self.state.removals.values().flat_map(|removals| removals.keys());
                 let dropping = dropping
-                    .filter(|t| job.tablets.contains(t) && self.state.is_healthy(**t))
+                    .filter(|id| job.tablets.contains(id) && self.state.is_healthy(**id))
                     .count();
-                partitions.map(|(_, p)| here(p)).sum::<usize>() + dropping
+                partitions.map(|(_, partition)| replicas_to_move(partition)).sum::<usize>()
+                    + dropping
             }
-            JobKind::PreUpgrade => partitions.filter(|(_, p)| self.needs_handover(job, p)).count(),
+            JobKind::PreUpgrade => {
+                partitions.filter(|(_, partition)| self.needs_handover(job, partition)).count()
+            }
             JobKind::PostUpgrade => {
-                let back = |m: &&MovedLeader| {
-                    self.state.partitions.get(&m.key).is_some_and(|p| {
-                        job.tablets.iter().any(|home| self.needs_handback(p, m, *home))
+                let awaits_handback = |moved: &&MovedLeader| {
+                    self.state.partitions.get(&moved.key).is_some_and(|partition| {
+                        job.tablets.iter().any(|home| self.needs_handback(partition, moved, *home))
                     })
                 };
-                job.moved.iter().filter(back).count()
+                job.moved.iter().filter(awaits_handback).count()
             }
         }
     }
@@ -164,18 +184,21 @@ impl Pass<'_> {
     /// Returns the number of the partition's replicas that are not in the desired state. Without a serving leader, all
     /// of them count.
     fn unrecovered_replicas(&self, key: PartitionKey, partition: &Partition) -> usize {
-        let serves = self.report(key, partition.leader).is_some_and(|r| {
-            r.serving && r.epoch == partition.epoch && r.incarnation == partition.leader_incarnation
+        let serves = self.report(key, partition.leader).is_some_and(|report| {
+            report.serving
+                && report.epoch == partition.epoch
+                && report.incarnation == partition.leader_incarnation
         });
         if !serves || !self.is_led(key, partition) {
             return partition.replicas.len();
         }
+
         // A new replica is left to the operation that copies it.
         let is_new = |tablet| {
             self.state.running_ops(partition).any(|(_, op)| op.copies_to() == Some(tablet))
         };
-        let missing = |tablet| !self.state.is_alive(partition, tablet) && !is_new(tablet);
-        partition.replicas.iter().filter(|r| missing(r.tablet)).count()
+        let is_missing = |tablet| !self.state.is_alive(partition, tablet) && !is_new(tablet);
+        partition.replicas.iter().filter(|replica| is_missing(replica.tablet)).count()
     }
 
     fn is_visible(&self, tid: TableId) -> bool {
@@ -196,12 +219,14 @@ impl Pass<'_> {
     fn next_work(&self, job: &Job, busy: &BTreeSet<PartitionKey>, limit: usize) -> Vec<Work> {
         let tablets = job.tablets.iter().copied().collect();
         let layout = || Layout::new(self.state, self.observed, Initiator::Operator);
+
         match job.kind {
             // The cluster recovers automatically. Held replicas were released when the job started.
             JobKind::RecoverData => Vec::new(),
             JobKind::ScaleOut | JobKind::ScaleIn => {
                 let mut layout = layout();
-                let is_idle = self.state.partitions.values().all(|p| p.queue.is_empty());
+                let is_idle =
+                    self.state.partitions.values().all(|partition| partition.queue.is_empty());
                 self.plan_round(&mut layout, job.kind, &tablets, limit, is_idle);
                 layout.into_work()
             }
@@ -211,36 +236,45 @@ impl Pass<'_> {
                 layout.into_work()
             }
             JobKind::PostUpgrade => {
-                let free = job.moved.iter().filter(|m| !busy.contains(&m.key));
-                let back = free.filter_map(|m| {
-                    let partition = self.state.partitions.get(&m.key)?;
-                    let home = *job.tablets.first()?;
-                    self.needs_handback(partition, m, home).then(|| {
-                        let back = work(OpKind::ChangeLeader, m.key, home, Some(home));
-                        let extra = m.extra.filter(|extra| partition.replica(*extra).is_some());
-                        let gone = extra.map(|extra| work(OpKind::DelReplica, m.key, extra, None));
-                        let back = (partition.leader != home).then_some(back);
-                        back.into_iter().chain(gone).collect::<Vec<_>>()
-                    })
-                });
-                let back = back.filter(|work| self.may_begin(work));
-                back.take(limit).flatten().collect()
+                let idle = job.moved.iter().filter(|moved| !busy.contains(&moved.key));
+                let handbacks = idle.filter_map(|moved| self.handback_work(job, moved));
+                handbacks.filter(|work| self.may_begin(work)).take(limit).flatten().collect()
             }
         }
+    }
+
+    /// Returns the operations that undo what `pre-upgrade` did to a partition, if any are needed.
+    fn handback_work(&self, job: &Job, moved: &MovedLeader) -> Option<Vec<Work>> {
+        let partition = self.state.partitions.get(&moved.key)?;
+        let home = *job.tablets.first()?;
+        if !self.needs_handback(partition, moved, home) {
+            return None;
+        }
+
+        let mut steps = Vec::new();
+        if partition.leader != home {
+            steps.push(work(OpKind::ChangeLeader, moved.key, home, Some(home)));
+        }
+        if let Some(extra) = moved.extra
+            && partition.replica(extra).is_some()
+        {
+            steps.push(work(OpKind::DelReplica, moved.key, extra, None));
+        }
+        Some(steps)
     }
 
     /// Describes the remaining work of a running job.
     fn describe_remaining(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations are finishing".into(),
-            (left, JobKind::RecoverData) => self.not_recovered(left),
-            (left, JobKind::ScaleIn) => format!("{left} replicas left to move"),
-            (left @ MAX_COUNTED_MOVES.., JobKind::ScaleOut) => {
-                format!("at least {left} moves left")
+            (count, JobKind::RecoverData) => self.not_recovered(count),
+            (count, JobKind::ScaleIn) => format!("{count} replicas left to move"),
+            (count @ MAX_COUNTED_MOVES.., JobKind::ScaleOut) => {
+                format!("at least {count} moves left")
             }
-            (left, JobKind::ScaleOut) => format!("{left} moves left"),
-            (left, JobKind::PreUpgrade) => format!("{left} partitions left to hand over"),
-            (left, JobKind::PostUpgrade) => format!("{left} partitions left to hand back"),
+            (count, JobKind::ScaleOut) => format!("{count} moves left"),
+            (count, JobKind::PreUpgrade) => format!("{count} partitions left to hand over"),
+            (count, JobKind::PostUpgrade) => format!("{count} partitions left to hand back"),
         }
     }
 
@@ -248,34 +282,35 @@ impl Pass<'_> {
     fn describe_stall(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations are finishing".into(),
-            (left, JobKind::RecoverData) => self.not_recovered(left),
-            (left, JobKind::ScaleIn) => {
+            (count, JobKind::RecoverData) => self.not_recovered(count),
+            (count, JobKind::ScaleIn) => {
                 let tablets = job.tablets.iter().copied().collect();
                 let blocked = self.layout_without_leaderless(&tablets).drain_obstacles(&tablets);
-                let subject = if left == 1 { "replica was" } else { "replicas were" };
-                let mut lines = vec![format!("{left} {subject} not moved")];
+                let subject = if count == 1 { "replica was" } else { "replicas were" };
+                let mut lines = vec![format!("{count} {subject} not moved")];
                 lines.extend(self.describe_drain_obstacles(&blocked));
                 lines.join("; ")
             }
-            (left, JobKind::ScaleOut) => format!("{left} moves are not possible now: try again"),
-            (left, JobKind::PreUpgrade) => format!(
-                "{left} partitions have no other replica that could lead: bring their replicas back (recoverdata), and try again"
+            (count, JobKind::ScaleOut) => format!("{count} moves are not possible now: try again"),
+            (count, JobKind::PreUpgrade) => format!(
+                "{count} partitions have no other replica that could lead: bring their replicas back (recoverdata), and try again"
             ),
-            (left, JobKind::PostUpgrade) => format!(
-                "{left} partitions have not returned to their former leader: start the tablet, and try again"
+            (count, JobKind::PostUpgrade) => format!(
+                "{count} partitions have not returned to their former leader: start the tablet, and try again"
             ),
         }
     }
 
-    fn not_recovered(&self, left: usize) -> String {
-        let mut text = format!("{left} replicas are not in sync");
-        let mut reason = super::obstacles(self.state, self.observed);
-        reason.retain(|(key, _)| self.is_visible(key.tid));
-        if let Some((key, first)) = reason.first() {
-            text += &format!(", {} partitions have no leader ({key} {first})", reason.len());
+    fn not_recovered(&self, count: usize) -> String {
+        let mut text = format!("{count} replicas are not in sync");
+        let mut obstacles = super::obstacles(self.state, self.observed);
+        obstacles.retain(|(key, _)| self.is_visible(key.tid));
+        if let Some((key, first)) = obstacles.first() {
+            text += &format!(", {} partitions have no leader ({key} {first})", obstacles.len());
         }
-        let offline = self.state.tablets.values().filter(|t| !t.healthy);
-        let offline: Vec<&str> = offline.map(|t| t.endpoint.as_str()).collect();
+
+        let offline = self.state.tablets.values().filter(|tablet| !tablet.healthy);
+        let offline: Vec<&str> = offline.map(|tablet| tablet.endpoint.as_str()).collect();
         if !offline.is_empty() {
             text += &format!("; offline: {}", offline.join(", "));
         }

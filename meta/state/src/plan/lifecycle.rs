@@ -23,6 +23,7 @@ pub fn pending_partitions(state: &State, observed: &Observed) -> BTreeMap<Tablet
     if pending.is_empty() || !state.auto_failover() {
         return pending;
     }
+
     let pass = Pass::new(state, observed);
     for (key, partition) in &state.partitions {
         for replica in &partition.replicas {
@@ -58,9 +59,11 @@ impl Pass<'_> {
         if partition.leader == tablet {
             let may_succeed =
                 |id| self.is_reconnecting(id) && self.state.is_electable(partition, id);
-            let mut others = partition.in_sync.iter().map(|m| m.tablet).filter(|id| *id != tablet);
+            let mut others =
+                partition.in_sync.iter().map(|member| member.tablet).filter(|id| *id != tablet);
             return self.must_hand_over(key, partition) || others.any(may_succeed);
         }
+
         let report = self.report(key, partition.leader);
         partition.history.last().is_some_and(|epoch| epoch.surrendered == Some(tablet))
             && partition.member(tablet).is_some()
@@ -74,8 +77,9 @@ impl Pass<'_> {
         let Some(tablet) = self.state.tablets.get(&id).filter(|tablet| tablet.healthy) else {
             return false;
         };
-        self.seen(id, tablet)
-            .is_none_or(|seen| !seen.alive && !seen.suspected && seen.may_hold_lease())
+        self.liveness(id, tablet).is_none_or(|liveness| {
+            !liveness.alive && !liveness.suspected && liveness.may_hold_lease()
+        })
     }
 
     /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the in-sync
@@ -84,18 +88,24 @@ impl Pass<'_> {
         let report = self.report(key, tablet);
         // A leader of an idle partition stays unproven, because its commit offset does not advance.
         let has_joined = self.state.is_electable(partition, tablet)
-            && report.is_some_and(|r| !r.unproven || r.serving);
+            && report.is_some_and(|report| !report.unproven || report.serving);
         let is_kept_out = partition.is_held(tablet)
-            || report.is_some_and(|r| r.set_aside)
+            || report.is_some_and(|report| report.set_aside)
             || self.conditions.impairment(tablet) >= Impairment::Slow;
+
         let has_source = || {
-            let mut others = partition.in_sync.iter().map(|m| m.tablet).filter(|id| *id != tablet);
+            let mut others =
+                partition.in_sync.iter().map(|member| member.tablet).filter(|id| *id != tablet);
             others.any(|id| {
                 self.state.is_electable(partition, id)
-                    && self.report(key, id).is_none_or(|r| !r.quarantined || r.loading)
+                    && self
+                        .report(key, id)
+                        .is_none_or(|report| !report.quarantined || report.loading)
             })
         };
-        let is_visible = || self.state.tables.get(&key.tid).is_some_and(|t| t.hidden.is_none());
+        let is_visible =
+            || self.state.tables.get(&key.tid).is_some_and(|table| table.hidden.is_none());
+
         !has_joined && !is_kept_out && has_source() && is_visible()
     }
 }

@@ -24,9 +24,10 @@ impl Pass<'_> {
         partition: &Partition,
         tablet: TabletId,
     ) -> Option<&Report> {
-        let (run, index) = self.observed.known.get(&tablet)?;
-        let knows = *index >= partition.version.0;
-        self.report(key, tablet).filter(|report| knows && report.incarnation == *run)
+        let (incarnation, index) = self.observed.known.get(&tablet)?;
+        let knows_version = *index >= partition.version.0;
+        self.report(key, tablet)
+            .filter(|report| knows_version && report.incarnation == *incarnation)
     }
 
     /// Returns the member with the longest log, once all members are known to lack at most their tails. If that member
@@ -39,29 +40,32 @@ impl Pass<'_> {
         if partition.copies_unknown {
             return None;
         }
+
+        // Any member may have the longest log, so every one of them must have reported.
         let mut logs = Vec::with_capacity(partition.in_sync.len());
         for member in &partition.in_sync {
             let report = self.final_report(key, partition, member.tablet)?;
             if report.quarantined {
                 return None;
             }
-            let back = partition.doubt(member.tablet) == Some(Doubt::Tail)
+            let has_returned = partition.doubt(member.tablet) == Some(Doubt::Tail)
                 && self.healthy.contains(&member.tablet);
-            if !back {
+            if !has_returned {
                 return None;
             }
             logs.push((report.last_epoch, report.offset, member.tablet, report.incarnation));
         }
+
         let max_end = logs.iter().map(|(epoch, offset, ..)| (*epoch, *offset)).max()?;
         if self.awaits_eligible_replica(key, partition, max_end) {
             return None;
         }
 
-        let fit = |tablet: &TabletId| !partition.is_held(*tablet) && self.is_alive(*tablet);
+        let can_lead = |tablet: &TabletId| !partition.is_held(*tablet) && self.is_alive(*tablet);
         let longest = logs.iter().filter(|(epoch, offset, ..)| (*epoch, *offset) == max_end);
         longest
             .map(|(.., tablet, incarnation)| (*tablet, *incarnation))
-            .find(|(tablet, _)| fit(tablet))
+            .find(|(tablet, _)| can_lead(tablet))
     }
 
     /// Returns whether an eligible replica may yet lead with committed entries that a log with this end lacks.

@@ -23,10 +23,13 @@ const MAX_LEADER_MOVES: usize = 100;
 
 impl Pass<'_> {
     pub(super) fn maintain(&mut self) {
-        let (state, observed) = (self.state, self.observed);
+        let state = self.state;
+        let observed = self.observed;
         if state.level < Level(2) || !state.auto_failover() || !self.commands.is_empty() {
             return;
         }
+
+        // A layout covers all partitions, so it is built only if there may be something to move.
         let job = state.jobs.values().find(|job| !job.status.is_final()).map(|job| job.kind);
         // Only the scaling jobs never move a leader to an impaired tablet.
         let evacuates = matches!(job, None | Some(JobKind::ScaleOut | JobKind::ScaleIn))
@@ -39,6 +42,7 @@ impl Pass<'_> {
         if !evacuates && (job.is_some() || !(needs_copies || balances)) {
             return;
         }
+
         let mut layout = Layout::new(state, observed, Initiator::Cluster);
         if evacuates {
             layout.evacuate_leaders(MAX_LEADER_MOVES);
@@ -46,6 +50,7 @@ impl Pass<'_> {
         if job.is_none() && layout.planned() == 0 && !observed.awaits_reports {
             self.plan_moves(&mut layout, balances);
         }
+
         if layout.planned() > 0 {
             self.commands.push(Command::Maintain { work: layout.into_work() });
         }
@@ -54,34 +59,40 @@ impl Pass<'_> {
     /// Returns whether a slow or nearly full tablet leads a partition that a better tablet could lead.
     fn has_leaders_to_evacuate(&self) -> bool {
         let observed = self.observed;
-        !(observed.slow.is_empty()
+        let is_unimpaired = observed.slow.is_empty()
             && observed.flapping.is_empty()
-            && observed.low_on_space.is_empty())
-            && self
-                .state
-                .partitions
-                .values()
-                .any(|p| p.queue.is_empty() && self.needs_urgent_switch(p))
+            && observed.low_on_space.is_empty();
+        if is_unimpaired {
+            return false;
+        }
+
+        let mut partitions = self.state.partitions.values();
+        partitions
+            .any(|partition| partition.queue.is_empty() && self.needs_urgent_switch(partition))
     }
 
     /// Plans the most important kind of move that is possible.
     fn plan_moves(&self, layout: &mut Layout<'_>, balances: bool) {
-        let busy = self.state.partitions.values().filter(|p| !p.queue.is_empty()).count();
-        let copies = MAX_CONCURRENT_PARTITIONS.saturating_sub(busy);
+        let busy =
+            self.state.partitions.values().filter(|partition| !partition.queue.is_empty()).count();
+        let max_copies = MAX_CONCURRENT_PARTITIONS.saturating_sub(busy);
         let moves_replicas = self.state.auto_balance();
-        layout.drain(&self.observed.gone, copies, |key, tablet| self.may_remove(key, tablet));
+
+        // Replicas on lost or exhausted tablets come before any balancing.
+        layout.drain(&self.observed.gone, max_copies, |key, tablet| self.may_remove(key, tablet));
         if moves_replicas {
-            layout.evacuate_replicas(copies);
+            layout.evacuate_replicas(max_copies);
         }
         if !balances || layout.planned() > 0 {
             return;
         }
+
         if moves_replicas {
             layout.move_leaders_to_preferred_tablets(MAX_LEADER_MOVES);
             if layout.planned() == 0 {
                 layout.balance_load(MAX_LEADER_MOVES);
             }
-            layout.repair(copies);
+            layout.repair(max_copies);
             if layout.planned() == 0 {
                 layout.balance_replicas(
                     Tolerance::TenPercent,
@@ -89,6 +100,7 @@ impl Pass<'_> {
                 );
             }
         }
+
         // Leaders are evened out last, because replica moves change their counts.
         if layout.planned() == 0 && busy == 0 {
             layout.balance_leaders(MAX_CONCURRENT_PARTITIONS.max(self.state.tablets.len()));

@@ -65,18 +65,23 @@ pub fn plan_and_explain<R: Mutations>(
     observed: &Observed,
 ) -> (Vec<Command>, Vec<(PartitionKey, String)>) {
     let mut pass = Pass::new(state, observed);
+
+    // Health comes first, because all later steps depend on which tablets will be online.
     pass.update_tablet_health();
     pass.elect::<R>();
     pass.confirm_fenced();
     pass.end_switches();
+
     pass.advance_ops();
     pass.advance_jobs();
     pass.maintain();
+
     pass.commands.extend(locality_updates(state, observed));
     pass.purge_expired();
     pass.record_epoch_starts();
     pass.confirm_dropped();
     pass.confirm_removed();
+
     let open = std::mem::take(&mut pass.open);
     (pass.commands, wait::obstacles_of(state, observed, &open))
 }
@@ -113,7 +118,8 @@ struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     fn new(state: &'a State, observed: &'a Observed) -> Self {
-        let healthy = state.tablets.iter().filter(|(_, t)| t.healthy).map(|(id, _)| *id).collect();
+        let healthy =
+            state.tablets.iter().filter(|(_, tablet)| tablet.healthy).map(|(id, _)| *id).collect();
         Self {
             state,
             observed,
@@ -126,43 +132,37 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns the observations of the registered incarnation. Those of other incarnations are ignored.
-    fn seen(&self, id: TabletId, tablet: &Tablet) -> Option<&'a TabletLiveness> {
-        self.observed.tablets.get(&id).filter(|seen| seen.incarnation == tablet.incarnation)
+    fn liveness(&self, id: TabletId, tablet: &Tablet) -> Option<&'a TabletLiveness> {
+        self.observed.tablets.get(&id).filter(|liveness| liveness.incarnation == tablet.incarnation)
     }
 
     /// Returns whether the tablet is healthy and its registered incarnation sent a heartbeat recently.
     fn is_alive(&self, id: TabletId) -> bool {
         let registered = self.state.tablets.get(&id);
         self.healthy.contains(&id)
-            && registered.is_some_and(|t| self.seen(id, t).is_some_and(|seen| seen.alive))
+            && registered.is_some_and(|tablet| {
+                self.liveness(id, tablet).is_some_and(|liveness| liveness.alive)
+            })
     }
 
     fn endpoint(&self, id: TabletId) -> String {
-        self.state.tablets.get(&id).map_or_else(|| id.to_string(), |t| t.endpoint.clone())
+        self.state.tablets.get(&id).map_or_else(|| id.to_string(), |tablet| tablet.endpoint.clone())
     }
 
     fn update_tablet_health(&mut self) {
         for (id, tablet) in &self.state.tablets {
-            let (tablet_id, incarnation) = (*id, tablet.incarnation);
-            match self.seen(*id, tablet) {
-                Some(seen)
-                    if tablet.healthy
-                        && !seen.alive
-                        && (seen.silent || seen.refused || seen.suspected) =>
-                {
-                    self.healthy.remove(id);
-                    self.commands.push(Command::Offline {
-                        tablet: tablet_id,
-                        incarnation,
-                        auto: true,
-                    });
-                }
-                Some(seen) if !tablet.healthy && seen.alive => {
-                    self.healthy.insert(*id);
-                    self.back_online.insert(*id);
-                    self.commands.push(Command::Online { tablet: tablet_id, incarnation });
-                }
-                _ => {}
+            let Some(liveness) = self.liveness(*id, tablet) else { continue };
+            let incarnation = tablet.incarnation;
+            let seems_down =
+                !liveness.alive && (liveness.silent || liveness.refused || liveness.suspected);
+
+            if tablet.healthy && seems_down {
+                self.healthy.remove(id);
+                self.commands.push(Command::Offline { tablet: *id, incarnation, auto: true });
+            } else if !tablet.healthy && liveness.alive {
+                self.healthy.insert(*id);
+                self.back_online.insert(*id);
+                self.commands.push(Command::Online { tablet: *id, incarnation });
             }
         }
     }
@@ -170,22 +170,26 @@ impl<'a> Pass<'a> {
     /// Returns the replica's report, if it comes from the registered incarnation.
     fn report(&self, key: PartitionKey, id: TabletId) -> Option<&'a Report> {
         let tablet = self.state.tablets.get(&id)?;
-        self.observed.replicas.get(&(key, id)).filter(|r| r.incarnation == tablet.incarnation)
+        self.observed
+            .replicas
+            .get(&(key, id))
+            .filter(|report| report.incarnation == tablet.incarnation)
     }
 
     fn is_quarantined(&self, key: PartitionKey, id: TabletId) -> bool {
-        self.report(key, id).is_some_and(|r| r.quarantined)
+        self.report(key, id).is_some_and(|report| report.quarantined)
     }
 
     /// Records, for display, where an epoch started once its leader serves (R10).
     fn record_epoch_starts(&mut self) {
         for (key, partition) in &self.state.partitions {
-            if partition.history.last().is_none_or(|l| l.start.is_some()) {
+            if partition.history.last().is_none_or(|leadership| leadership.start.is_some()) {
                 continue;
             }
             let Some(report) = self.observed.replicas.get(&(*key, partition.leader)) else {
                 continue;
             };
+
             let of_this_epoch = report.incarnation == partition.leader_incarnation
                 && report.epoch == partition.epoch;
             if let Some(start) = report.start.filter(|_| of_this_epoch && report.serving) {

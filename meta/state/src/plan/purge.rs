@@ -15,38 +15,43 @@ const MAX_DROPPED_PARTITIONS: usize = 1_000;
 /// A restore that has not finished after this time is abandoned.
 const RESTORE_TIMEOUT_MS: u64 = 24 * 3_600_000;
 
-/// Returns the hidden tables to purge. `time` is the current time and `keep` the retention of dropped tables, both in
-/// milliseconds. `short` lists the tablets that are low on memory or disk space. Their dropped tables are purged oldest
-/// first, each only after the previous one has been deleted.
+/// Returns the hidden tables to purge. `now` and the `retention` of dropped tables are in milliseconds. `low_on_space`
+/// lists the tablets that are low on memory or disk space. Their dropped tables are purged oldest first, each only
+/// after the previous one has been deleted.
 #[must_use]
 pub fn expired(
     state: &State,
-    time: u64,
-    keep: u64,
-    short: &BTreeSet<TabletId>,
+    now: u64,
+    retention: u64,
+    low_on_space: &BTreeSet<TabletId>,
 ) -> BTreeSet<TableId> {
     let mut dropped = Vec::new();
     let mut expired = BTreeSet::new();
     for table in state.tables.values() {
         match table.hidden {
-            Some(Hidden::Dropped(at)) if time.saturating_sub(at) < keep => {
-                dropped.push((at, table.tid, table.partition_num as usize));
+            Some(Hidden::Dropped(dropped_at)) if now.saturating_sub(dropped_at) < retention => {
+                dropped.push((dropped_at, table.tid, table.partition_num as usize));
             }
-            Some(Hidden::Restoring(since)) if time.saturating_sub(since) < RESTORE_TIMEOUT_MS => {}
+            Some(Hidden::Restoring(since)) if now.saturating_sub(since) < RESTORE_TIMEOUT_MS => {}
             Some(_) => _ = expired.insert(table.tid),
             None => {}
         }
     }
+
+    // The other dropped tables are purged early if there are too many, or if that relieves a tablet.
     dropped.sort_unstable();
-    let mut left: usize = dropped.iter().map(|(.., partitions)| partitions).sum();
-    let deleting = state.tombstones.values().flat_map(|t| &t.waiting);
-    let mut short: BTreeSet<TabletId> = short - &deleting.copied().collect();
+    let mut retained_partitions: usize = dropped.iter().map(|(.., partitions)| partitions).sum();
+    let deleting = state.tombstones.values().flat_map(|tombstone| &tombstone.waiting);
+    let mut low_on_space: BTreeSet<TabletId> = low_on_space - &deleting.copied().collect();
     for (_, tid, partitions) in dropped {
-        let on = state.partitions_of(tid).flat_map(|(_, p)| p.replicas.iter().map(|r| r.tablet));
-        let relieved: BTreeSet<TabletId> = on.filter(|t| short.contains(t)).collect();
-        if left > MAX_DROPPED_PARTITIONS || !relieved.is_empty() {
-            short.retain(|t| !relieved.contains(t));
-            left -= partitions;
+        let tablets = state
+            .partitions_of(tid)
+            .flat_map(|(_, partition)| partition.replicas.iter().map(|replica| replica.tablet));
+        let relieved: BTreeSet<TabletId> =
+            tablets.filter(|tablet| low_on_space.contains(tablet)).collect();
+        if retained_partitions > MAX_DROPPED_PARTITIONS || !relieved.is_empty() {
+            low_on_space.retain(|tablet| !relieved.contains(tablet));
+            retained_partitions -= partitions;
             expired.insert(tid);
         }
     }
@@ -63,8 +68,9 @@ impl Pass<'_> {
 
     /// Returns the tables that are being restored. Their partitions have no leaders until the restore finishes.
     pub(super) fn restoring(&self) -> BTreeSet<TableId> {
-        let restoring =
-            |t: &&stela_types::schema::Table| matches!(t.hidden, Some(Hidden::Restoring(_)));
-        self.state.tables.values().filter(restoring).map(|t| t.tid).collect()
+        let is_restoring = |table: &&stela_types::schema::Table| {
+            matches!(table.hidden, Some(Hidden::Restoring(_)))
+        };
+        self.state.tables.values().filter(is_restoring).map(|table| table.tid).collect()
     }
 }

@@ -7,7 +7,7 @@
 //! right before it proposes, both for operator commands and for its own. The tablet asks the leader once more before it
 //! deletes anything.
 
-use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionKey, TableId, TabletId};
 
 use super::Pass;
 use crate::command::Work;
@@ -37,20 +37,52 @@ pub fn removal_blocker(state: &State, observed: &Observed, order: &Order) -> Opt
     if state.auto_failover() && !matches!(order, Order::DelReplica { .. }) {
         return None;
     }
-    let table = |table: &TableRef| match table {
-        TableRef::Name { db, name } => state.table(db, name).map(|t| t.tid),
+
+    let scope = removal_scope(state, order)?;
+    let tablets = scope.endpoints.iter().filter_map(|endpoint| state.tablet(endpoint));
+    let tablets: Vec<TabletId> = tablets.map(|(id, _)| id).collect();
+
+    let mut partitions = state.partitions.iter().filter(|(key, _)| scope.contains(**key));
+    partitions.find_map(|(key, partition)| {
+        let reason =
+            tablets.iter().find_map(|tablet| pass.reason_to_keep(*key, partition, *tablet))?;
+        Some(format!("pid {}: {reason}", key.pid))
+    })
+}
+
+/// The replicas that an order removes or holds.
+struct RemovalScope<'a> {
+    /// The table, or `None` for all tables.
+    tid: Option<TableId>,
+    /// The partitions, or `None` for all partitions.
+    pids: Option<Vec<u32>>,
+    endpoints: Vec<&'a String>,
+}
+
+impl RemovalScope<'_> {
+    fn contains(&self, key: PartitionKey) -> bool {
+        self.tid.is_none_or(|tid| tid == key.tid)
+            && self.pids.as_ref().is_none_or(|pids| pids.contains(&key.pid.0))
+    }
+}
+
+/// Returns the scope of an order, or `None` if the order removes nothing or has an unknown table name.
+fn removal_scope<'a>(state: &State, order: &'a Order) -> Option<RemovalScope<'a>> {
+    let resolve = |table: &TableRef| match table {
+        TableRef::Name { db, name } => state.table(db, name).map(|table| table.tid),
         TableRef::Id(tid) => Some(*tid),
     };
-    let (table, pids, endpoints) = match order {
-        Order::DelReplica { table: of, pids, endpoint } => {
-            (Some(table(of)?), Some(pids.clone()), vec![endpoint])
+
+    let (tid, pids, endpoints) = match order {
+        Order::DelReplica { table, pids, endpoint } => {
+            (Some(resolve(table)?), Some(pids.clone()), vec![endpoint])
         }
-        Order::SetAlive { table: of, pid, endpoint, alive: false } => {
-            (Some(table(of)?), pid.map(|pid| vec![pid]), vec![endpoint])
+        Order::SetAlive { table, pid, endpoint, alive: false } => {
+            (Some(resolve(table)?), pid.map(|pid| vec![pid]), vec![endpoint])
         }
-        Order::SetPartition { table: of, pid, rows } => {
-            let held = rows.iter().filter(|row| !row.alive).map(|row| &row.endpoint);
-            (Some(table(of)?), Some(vec![*pid]), held.collect())
+        Order::SetPartition { table, pid, rows } => {
+            let endpoints = rows.iter().filter(|row| !row.alive).map(|row| &row.endpoint);
+            (Some(resolve(table)?), Some(vec![*pid]), endpoints.collect())
         }
         Order::OfflineEndpoint { endpoint, .. } => (None, None, vec![endpoint]),
         Order::SetAlive { alive: true, .. }
@@ -70,18 +102,7 @@ pub fn removal_blocker(state: &State, observed: &Observed, order: &Order) -> Opt
         | Order::Adopt { .. }
         | Order::Undrop { .. } => return None,
     };
-    let named = |key: &PartitionKey| {
-        table.is_none_or(|tid| tid == key.tid)
-            && pids.as_ref().is_none_or(|pids| pids.contains(&key.pid.0))
-    };
-    let tablets: Vec<TabletId> =
-        endpoints.into_iter().filter_map(|e| state.tablet(e)).map(|(id, _)| id).collect();
-    let mut partitions = state.partitions.iter().filter(|(key, _)| named(key));
-    partitions.find_map(|(key, partition)| {
-        let reason =
-            tablets.iter().find_map(|tablet| pass.reason_to_keep(*key, partition, *tablet))?;
-        Some(format!("pid {}: {reason}", key.pid))
-    })
+    Some(RemovalScope { tid, pids, endpoints })
 }
 
 impl Pass<'_> {
@@ -98,6 +119,7 @@ impl Pass<'_> {
         {
             return None;
         }
+
         let leader = self.endpoint(partition.leader);
         match self.report(key, partition.leader) {
             Some(report) if report.quarantined && !report.loading => Some(format!(
@@ -112,8 +134,9 @@ impl Pass<'_> {
 
     /// Returns whether the replica on `tablet` may be removed now.
     pub(super) fn may_remove(&self, key: PartitionKey, tablet: TabletId) -> bool {
-        self.state.partitions.get(&key).is_none_or(|p| {
-            self.state.is_leader_running(p) && self.reason_to_keep(key, p, tablet).is_none()
+        self.state.partitions.get(&key).is_none_or(|partition| {
+            self.state.is_leader_running(partition)
+                && self.reason_to_keep(key, partition, tablet).is_none()
         })
     }
 

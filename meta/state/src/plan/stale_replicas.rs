@@ -30,23 +30,30 @@ impl Pass<'_> {
             && !R::TRUST_OLD_DISK
             && committed.is_some_and(|committed| {
                 let report = self.report(key, id);
-                report.is_none_or(|r| r.unproven && (r.last_epoch, r.offset) < *committed)
+                report.is_none_or(|report| {
+                    report.unproven && (report.last_epoch, report.offset) < *committed
+                })
             })
     }
 
     /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries.
     /// This is certain if it reported after learning that the last leader was gone.
     pub(super) fn distrust<R: Mutations>(&mut self, key: PartitionKey, partition: &Partition) {
-        let certain = |id: &TabletId| {
+        let is_certain = |id: &TabletId| {
             let report = self.final_report(key, partition, *id);
-            let known = self.observed.known.get(id).map_or(0, |(_, index)| *index);
-            known >= self.gone_since(partition).0 && report.is_some_and(|r| !r.quarantined)
+            let known_index = self.observed.known.get(id).map_or(0, |(_, index)| *index);
+            known_index >= self.gone_since(partition).0
+                && report.is_some_and(|report| !report.quarantined)
         };
-        let trusted = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
+
+        let trusted =
+            partition.in_sync.iter().filter(|member| !member.untrusted).map(|member| member.tablet);
         let trusted = trusted.chain(partition.eligibility.replicas.iter().copied());
-        let mut older =
-            trusted.filter(|id| certain(id) && self.is_behind::<R>(key, partition, *id));
-        if let Some(tablet) = older.next().filter(|_| !self.has_leader(key, partition)) {
+        let mut stale =
+            trusted.filter(|id| is_certain(id) && self.is_behind::<R>(key, partition, *id));
+        if let Some(tablet) = stale.next()
+            && !self.has_leader(key, partition)
+        {
             let expected = partition.version;
             self.commands.push(Command::Distrust { key, expected, tablet });
         }

@@ -41,7 +41,7 @@ impl Pass<'_> {
     /// Returns whether the partition has a planned switch whose successor is ready.
     fn can_switch(&self, key: PartitionKey, partition: &Partition) -> bool {
         let Some(switch) = partition.switch else { return false };
-        let mut successors = partition.replicas.iter().map(|r| r.tablet).filter(|id| {
+        let mut successors = partition.replicas.iter().map(|replica| replica.tablet).filter(|id| {
             *id != partition.leader && switch.target.is_none_or(|target| target == *id)
         });
         successors.any(|id| self.candidate::<NoMutations>(key, partition, id).is_some())
@@ -51,10 +51,13 @@ impl Pass<'_> {
     pub(super) fn end_switches(&mut self) {
         for (key, partition) in &self.state.partitions {
             let Some(switch) = partition.switch else { continue };
-            let elected =
-                self.commands.iter().any(|c| matches!(c, Command::Elect(e) if e.key == *key));
+            let has_election = self
+                .commands
+                .iter()
+                .any(|command| matches!(command, Command::Elect(elect) if elect.key == *key));
+
             if self.observed.overdue.contains(&switch.op)
-                && !elected
+                && !has_election
                 && !self.has_surrendered(*key, partition)
             {
                 let reason = match switch.target {

@@ -15,8 +15,8 @@ use crate::state::{Doubt, Partition, State};
 /// Returns the reason for each leaderless partition, except those for which the next pass elects a leader.
 #[must_use]
 pub fn obstacles(state: &State, observed: &Observed) -> Vec<(PartitionKey, String)> {
-    let all: Vec<PartitionKey> = state.partitions.keys().copied().collect();
-    obstacles_of(state, observed, &all)
+    let keys: Vec<PartitionKey> = state.partitions.keys().copied().collect();
+    obstacles_of(state, observed, &keys)
 }
 
 /// Like [`obstacles`], but only for the given partitions.
@@ -34,9 +34,10 @@ pub(super) fn obstacles_of(
 
         // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
         // (R20b).
-        let free = (pass.has_leader(*key, partition) && !pass.is_stalled(*key, partition))
+        let expects_leader = (pass.has_leader(*key, partition)
+            && !pass.is_stalled(*key, partition))
             || pass.election::<NoMutations>(*key, partition, &LeaderCounts::default()).is_some();
-        (!free).then(|| (*key, pass.obstacle(*key, partition)))
+        (!expects_leader).then(|| (*key, pass.obstacle(*key, partition)))
     };
     keys.iter().filter_map(blocked).collect()
 }
@@ -45,7 +46,7 @@ pub(super) fn obstacles_of(
 #[must_use]
 pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {
     let pass = Pass::new(state, observed);
-    state.partitions.get(&key).map(|p| pass.logs(key, p)).unwrap_or_default()
+    state.partitions.get(&key).map(|partition| pass.logs(key, partition)).unwrap_or_default()
 }
 
 impl Pass<'_> {
@@ -57,51 +58,66 @@ impl Pass<'_> {
             .then(|| format!("waits for the lease of {} to expire", former.join(", ")))
     }
 
+    /// Explains why a partition gets no leader. If several reasons apply, it names the first to resolve.
     fn obstacle(&self, key: PartitionKey, partition: &Partition) -> String {
-        let intact = |m: &Member| !m.untrusted && self.healthy.contains(&m.tablet);
-        let lost = |m: &Member| partition.doubt(m.tablet).is_some_and(|doubt| doubt > Doubt::Tail);
-        let set = &partition.in_sync;
-        let ordered =
-            self.is_recovering(partition) || (!set.iter().any(intact) && set.iter().any(lost));
-        if !self.state.allows_automatic_changes() && !ordered {
+        // `changeleader` is no remedy if an election is already ordered, or if it could only be an unclean one.
+        let is_intact =
+            |member: &Member| !member.untrusted && self.healthy.contains(&member.tablet);
+        let is_lost = |member: &Member| {
+            partition.doubt(member.tablet).is_some_and(|doubt| doubt > Doubt::Tail)
+        };
+        let in_sync = &partition.in_sync;
+        let has_other_obstacle = self.is_recovering(partition)
+            || (!in_sync.iter().any(is_intact) && in_sync.iter().any(is_lost));
+        if !self.state.allows_automatic_changes() && !has_other_obstacle {
             return "auto_failover is off: changeleader elects a leader".into();
         }
         if partition.copies_unknown {
             return "the metadata may be older than its copies: start all tablets, then run stela cluster adopt".into();
         }
-        let members = || partition.in_sync.iter().map(|m| m.tablet);
+
+        // An untrusted member counts as absent until it has reported its log.
+        let members = || partition.in_sync.iter().map(|member| member.tablet);
         let doubt = |tablet| match partition.doubt(tablet) {
             None if self.is_quarantined(key, tablet) => Some(Doubt::Damage),
             doubt => doubt,
         };
         let absent = |tablet: &TabletId| {
-            let heard = self.final_report(key, partition, *tablet).is_some();
-            let unheard = doubt(*tablet).is_some() && !heard;
-            !self.is_alive(*tablet) || unheard
+            let has_reported = self.final_report(key, partition, *tablet).is_some();
+            let awaits_report = doubt(*tablet).is_some() && !has_reported;
+            !self.is_alive(*tablet) || awaits_report
         };
-        let absent: Vec<String> = members().filter(absent).map(|t| self.endpoint(t)).collect();
+        let absent: Vec<String> = members().filter(absent).map(|id| self.endpoint(id)).collect();
         let eligible = partition.eligibility.replicas.iter().copied();
         let absent_eligible: Vec<String> =
-            eligible.filter(|tablet| !self.is_alive(*tablet)).map(|t| self.endpoint(t)).collect();
+            eligible.filter(|tablet| !self.is_alive(*tablet)).map(|id| self.endpoint(id)).collect();
         if !absent.is_empty() {
             let alternatives = [vec![absent.join(", ")], absent_eligible].concat();
             return format!("waits for {}", alternatives.join(" or "));
         }
-        let held = |tablet: &TabletId| partition.is_held(*tablet);
+
+        // All members are present, but they may be unable to lead yet.
+        let held_back = |tablet: &TabletId| partition.is_held(*tablet);
         let candidates = || members().chain(partition.eligibility.replicas.iter().copied());
-        let held: Vec<String> = candidates().filter(held).map(|t| self.endpoint(t)).collect();
-        if !held.is_empty() {
-            return format!("{} is held back: updatetablealive releases it", held.join(", "));
+        let held_back: Vec<String> =
+            candidates().filter(held_back).map(|id| self.endpoint(id)).collect();
+        if !held_back.is_empty() {
+            return format!("{} is held back: updatetablealive releases it", held_back.join(", "));
         }
-        let loads = |t: &TabletId| self.report(key, *t).is_some_and(|r| r.loading);
-        let loading: Vec<String> = candidates().filter(loads).map(|t| self.endpoint(t)).collect();
+
+        let is_loading = |id: &TabletId| self.report(key, *id).is_some_and(|report| report.loading);
+        let loading: Vec<String> =
+            candidates().filter(is_loading).map(|id| self.endpoint(id)).collect();
         if !loading.is_empty() {
             return format!("{} is loading its copy", loading.join(", "));
         }
         if !absent_eligible.is_empty() {
             return format!("waits for {}", absent_eligible.join(" or "));
         }
-        let doubted = |t| doubt(t).map(|doubt| format!("{}: {}", self.endpoint(t), doubt.text()));
+
+        // No replica is left to wait for.
+        let doubted =
+            |id| doubt(id).map(|doubt| format!("{}: {}", self.endpoint(id), doubt.text()));
         let doubted: Vec<String> = members().filter_map(doubted).collect();
         if doubted.len() == partition.in_sync.len() {
             let reason = doubted.join("; ");
@@ -109,6 +125,7 @@ impl Pass<'_> {
                 "no copy is known to be intact ({reason}): see stela ops elect --unclean"
             );
         }
+
         let leader = self.endpoint(partition.leader);
         format!("{leader} does not come to serve, and no other replica can lead")
     }
@@ -124,6 +141,6 @@ impl Pass<'_> {
                 None => format!("{endpoint} unknown"),
             }
         };
-        partition.replicas.iter().map(|r| log(r.tablet)).collect::<Vec<_>>().join(", ")
+        partition.replicas.iter().map(|replica| log(replica.tablet)).collect::<Vec<_>>().join(", ")
     }
 }
