@@ -68,21 +68,26 @@ impl Step<'_> {
                 if let Some(password) = password {
                     user.password.clone_from(password);
                 }
+
                 for (db, role) in roles {
                     match role {
                         Some(role) => drop(user.roles.insert(db.clone(), *role)),
                         None => drop(user.roles.remove(db)),
                     }
                 }
-                for (token, new) in tokens {
-                    match new {
-                        Some(new) => drop(user.tokens.insert(token.clone(), new.clone())),
-                        None if user.tokens.remove(token).is_some() => {}
+
+                for (token_name, token) in tokens {
+                    match token {
+                        Some(token) => drop(user.tokens.insert(token_name.clone(), token.clone())),
+                        None if user.tokens.remove(token_name).is_some() => {}
                         None => {
-                            return invalid_parameter(format!("user {name} has no token {token}"));
+                            return invalid_parameter(format!(
+                                "user {name} has no token {token_name}"
+                            ));
                         }
                     }
                 }
+
                 validate_user(name, user)?;
             }
             AccessChange::Bring { users } => {
@@ -102,6 +107,7 @@ impl Step<'_> {
                 }
             }
         }
+
         self.store_access(&access)
     }
 
@@ -117,10 +123,12 @@ impl Step<'_> {
                 "no admin could log in any more: there must be one with a password, or with a token that has not ended",
             );
         }
+
         let value = serde_json::to_string(access).unwrap_or_default();
         if value.is_empty() || value.len() > MAX_POLICY_BYTES {
             return invalid_parameter("there are too many users and tokens");
         }
+
         let setting = Setting { value, by: String::new(), at: self.now };
         self.state.config.insert(ACCESS.to_owned(), setting);
         self.changed.insert(Key::Config(ACCESS.to_owned()));

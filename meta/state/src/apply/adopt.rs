@@ -20,17 +20,18 @@ use crate::object::Key;
 use crate::order::AdoptedReplicas;
 use crate::recovery::{RECOVERY_EPOCH_GAP, UNKNOWN_INCARNATION};
 use crate::reply::Reply;
-use crate::state::{Doubt, Replica};
+use crate::state::{Doubt, Partition, Replica};
 
 impl Step<'_> {
     pub(super) fn adopt(&mut self, table: &Table, partitions: &[AdoptedReplicas]) -> Outcome {
         let tid = table.tid;
-        let known = self.state.tables.get(&tid);
-        if known.is_some_and(|known| known.created_index == table.created_index) {
+        let existing = self.state.tables.get(&tid);
+        if existing.is_some_and(|existing| existing.created_index == table.created_index) {
             return self.adopt_replicas(tid, partitions);
         }
-        let known = known.is_some() || self.state.tombstones.contains_key(&tid);
-        if known || self.state.table(&table.db, &table.name).is_some() {
+
+        let is_id_taken = existing.is_some() || self.state.tombstones.contains_key(&tid);
+        if is_id_taken || self.state.table(&table.db, &table.name).is_some() {
             return Err(Code::TableExists.into());
         }
         table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
@@ -39,20 +40,16 @@ impl Step<'_> {
             let text = "the definition does not fit what the tablets have";
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
-        let mut placed = Vec::with_capacity(partitions.len());
-        for partition in partitions {
-            let tablets = self.tablets_of(partition)?;
-            let first = *tablets.first().ok_or(Code::PidNotFound)?;
-            placed.push((
-                Epoch(partition.epoch.0.saturating_add(RECOVERY_EPOCH_GAP)),
-                first,
-                tablets,
-            ));
-        }
+
+        // The partitions are built before anything is stored, because an unknown endpoint rejects the whole order.
+        let partitions = partitions.iter().map(|replicas| self.adopted_partition(table, replicas));
+        let partitions = partitions.collect::<Result<Vec<_>, _>>()?;
+
         if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
             self.create_database(&table.db)?;
         }
         self.state.counters.table = self.state.counters.table.max(tid.0);
+
         // A repair may have restored the table from a standby under another table ID.
         let is_taken = |stream| {
             self.state.level >= stela_standby::REPAIR_LEVEL
@@ -62,24 +59,36 @@ impl Step<'_> {
             table.stream.filter(|stream| self.state.replication().is_some() && !is_taken(*stream));
         self.state.tables.insert(tid, Table { hidden: None, stream, ..table.clone() });
         self.changed.insert(Key::Table(tid));
-        for (pid, (epoch, leader, tablets)) in (0..).zip(placed) {
-            let in_sync = tablets.into_iter().map(untrusted_member).collect();
-            let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
-            let mut partition = initial_partition(
-                epoch,
-                untrusted_member(leader),
-                in_sync,
-                self.version(),
-                may_lose_tail,
-            );
-            partition.replicas.iter_mut().for_each(|r| r.doubt = Some(Doubt::Tail));
-            // The number of past unclean elections is unknown.
-            partition.began_again = (self.state.level >= Level(3)).then_some(self.version());
+
+        for (pid, partition) in (0..).zip(partitions) {
             let key = PartitionKey { tid, pid: PartitionId(pid) };
             self.state.partitions.insert(key, partition);
             self.changed.insert(Key::Partition(key));
         }
         Ok(Reply::Created(tid))
+    }
+
+    /// Returns a partition of an adopted table, in which no replica is trusted.
+    fn adopted_partition(
+        &self,
+        table: &Table,
+        replicas: &AdoptedReplicas,
+    ) -> Result<Partition, Refusal> {
+        let tablets = self.tablets_of(replicas)?;
+        let leader = untrusted_member(*tablets.first().ok_or(Code::PidNotFound)?);
+        let in_sync = tablets.into_iter().map(untrusted_member).collect();
+        let epoch = Epoch(replicas.epoch.0.saturating_add(RECOVERY_EPOCH_GAP));
+        let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
+
+        let mut partition =
+            initial_partition(epoch, leader, in_sync, self.version(), may_lose_tail);
+        for replica in &mut partition.replicas {
+            replica.doubt = Some(Doubt::Tail);
+        }
+
+        // The number of past unclean elections is unknown.
+        partition.began_again = (self.state.level >= Level(3)).then_some(self.version());
+        Ok(partition)
     }
 
     /// Returns the tablets that hold replicas of a partition.
@@ -92,10 +101,13 @@ impl Step<'_> {
         let copies = partitions.iter().map(|partition| self.tablets_of(partition));
         let copies = copies.collect::<Result<Vec<_>, _>>()?;
         let version = self.version();
+
         for (pid, tablets) in (0..).zip(copies) {
             let key = PartitionKey { tid, pid: PartitionId(pid) };
-            let partition = self.state.partitions.get_mut(&key).filter(|p| p.copies_unknown);
+            let partition =
+                self.state.partitions.get_mut(&key).filter(|partition| partition.copies_unknown);
             let Some(partition) = partition else { continue };
+
             for tablet in tablets {
                 if partition.replica(tablet).is_none() {
                     let doubt = Some(Doubt::Tail);
@@ -108,6 +120,7 @@ impl Step<'_> {
                     partition.in_sync.push(untrusted_member(tablet));
                 }
             }
+
             partition.copies_unknown = false;
             partition.version = version;
             self.changed.insert(Key::Partition(key));

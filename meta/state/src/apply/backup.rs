@@ -23,8 +23,9 @@ impl Step<'_> {
         if key == BACKUP_IDENTITY && self.state.config.contains_key(key) {
             return Ok(Reply::Done);
         }
-        let (value, by) = (value.to_owned(), by.to_owned());
-        self.state.config.insert(key.to_owned(), Setting { value, by, at: self.now });
+
+        let setting = Setting { value: value.to_owned(), by: by.to_owned(), at: self.now };
+        self.state.config.insert(key.to_owned(), setting);
         self.changed.insert(Key::Config(key.to_owned()));
         Ok(Reply::Done)
     }
@@ -52,11 +53,15 @@ impl Step<'_> {
                 id
             }
         };
+
         let version = self.version();
         if let Some(op) = self.state.ops.get_mut(&id) {
-            (op.name, op.task, op.version) = (location.to_owned(), task.to_owned(), version);
+            location.clone_into(&mut op.name);
+            task.clone_into(&mut op.task);
+            op.version = version;
             self.changed.insert(Key::Op(id));
         }
+
         if status.is_final() {
             self.end_op(id, status, reason);
         }

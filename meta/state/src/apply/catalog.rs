@@ -21,13 +21,14 @@ use crate::state::{Leadership, Partition, Replica, Tombstone};
 
 impl Step<'_> {
     pub(super) fn create_database(&mut self, name: &str) -> Outcome {
-        let bad = |c: char| c.is_whitespace() || c.is_control() || c == '/';
-        if name.is_empty() || name.len() > limits::NAME || name.chars().any(bad) {
+        let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || c == '/';
+        if name.is_empty() || name.len() > limits::NAME || name.chars().any(is_forbidden) {
             return Err(Code::InvalidParameter.into());
         }
         if self.state.databases.contains_key(name) {
             return Err(Code::DatabaseExists.into());
         }
+
         self.state.databases.insert(name.to_owned(), self.version());
         self.changed.insert(Key::Database(name.to_owned()));
         Ok(Reply::Done)
@@ -37,9 +38,10 @@ impl Step<'_> {
         if !self.state.databases.contains_key(name) {
             return Err(Code::DatabaseNotFound.into());
         }
-        if self.state.tables.values().any(|t| t.db == name && t.hidden.is_none()) {
+        if self.state.tables.values().any(|table| table.db == name && table.hidden.is_none()) {
             return Err(Code::DatabaseNotEmpty.into());
         }
+
         self.state.databases.remove(name);
         self.remove_quota(name);
         self.remove_table_defaults(name);
@@ -70,17 +72,56 @@ impl Step<'_> {
         placement: &[Vec<TabletId>],
         unavailable: Option<&BTreeSet<TabletId>>,
     ) -> Outcome {
+        self.check_new_table_name(table)?;
+        let table = self.new_definition(table)?;
+        let in_sync_sets = self.initial_members(&table, placement, unavailable)?;
+        let next_id = self.state.counters.table.checked_add(1);
+        let tid = next_id
+            .map(TableId)
+            .ok_or_else(|| Refusal::new(Code::InvalidParameter, "allocate table id failed!"))?;
+
+        // All checks have passed, so the state may change from here on.
+        if table.hidden.is_some() {
+            self.abandon_previous_restore(&table);
+        }
+        self.state.counters.table = tid.0;
+        self.state.tables.insert(tid, Table { tid, created_index: self.index, ..table.clone() });
+        self.changed.insert(Key::Table(tid));
+
+        // An unavailable tablet gets its replica too, but outside the in-sync set.
+        let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
+        for (pid, (leader, in_sync)) in (0..table.partition_num).zip(in_sync_sets) {
+            let key = PartitionKey { tid, pid: PartitionId(pid) };
+            let mut partition =
+                initial_partition(Epoch(1), leader, in_sync, self.version(), may_lose_tail);
+            partition.replicas = placement[pid as usize].iter().copied().map(new_replica).collect();
+            if table.hidden.is_some() {
+                partition = hidden::awaiting_restore(partition);
+            }
+            self.state.partitions.insert(key, partition);
+            self.changed.insert(Key::Partition(key));
+        }
+        Ok(Reply::Created(tid))
+    }
+
+    /// Checks the database of a new table, and that its name is free there.
+    fn check_new_table_name(&self, table: &Table) -> Result<(), Refusal> {
         if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
             // A missing database is created when the restore of its table finishes.
             if table.hidden.is_none() || self.state.level < Level(3) {
                 return Err(Code::DatabaseNotFound.into());
             }
             check_name("database", &table.db)
-                .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
+                .map_err(|error| Refusal::new(Code::InvalidParameter, error.to_string()))?;
         }
         if self.state.table(&table.db, &table.name).is_some() {
             return Err(Code::TableExists.into());
         }
+        Ok(())
+    }
+
+    /// Returns the validated definition of a new table, with the fields that the cluster rather than the client sets.
+    fn new_definition(&self, table: &Table) -> Result<Table, Refusal> {
         let mut table = table.clone();
         table.created = if self.state.level >= Level(3) { self.now } else { 0 };
         table.before.clear();
@@ -93,14 +134,15 @@ impl Step<'_> {
         if matches!(table.hidden, Some(Hidden::Dropped(_))) {
             return Err(Code::InvalidParameter.into());
         }
+
         // The rows of a table that is being restored keep their keys.
         if table.hidden.is_none() {
-            table
-                .indexes
-                .iter_mut()
-                .for_each(|index| index.escaped = self.uses_escaped_keys(index));
+            for index in &mut table.indexes {
+                index.escaped = self.uses_escaped_keys(index);
+            }
         }
         table.share_time_units();
+
         // A new table has no rows that an index could lack. A table that is being restored keeps the version at which
         // each index was added, because older rows are identified in that index by their content rather than their
         // position.
@@ -109,9 +151,20 @@ impl Step<'_> {
             let version = if has_rows { index.added.version } else { 0 };
             index.added = Added { version, filling: false };
         }
-        table.check().map_err(|what| {
-            Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"))
+
+        table.check().map_err(|reason| {
+            Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {reason}"))
         })?;
+        Ok(table)
+    }
+
+    /// Validates the placement of a new table, and returns the leader and the in-sync set of each partition.
+    fn initial_members(
+        &self,
+        table: &Table,
+        placement: &[Vec<TabletId>],
+        unavailable: Option<&BTreeSet<TabletId>>,
+    ) -> Result<Vec<(Member, Vec<Member>)>, Refusal> {
         if placement.is_empty() {
             // The proposer found too few tablets. The request is rejected here so that every retry gets the same reply.
             return Err(Code::TooFewTablets.into());
@@ -122,49 +175,27 @@ impl Step<'_> {
                 "placement does not fit partition_num",
             ));
         }
-        let sets = placement
-            .iter()
-            .map(|row| self.members(row, &table, unavailable))
-            .collect::<Result<Vec<_>, _>>()?;
+
+        let in_sync_sets = placement.iter().map(|row| self.members(row, table, unavailable));
+        let in_sync_sets = in_sync_sets.collect::<Result<Vec<_>, _>>()?;
         self.check_zones(
-            &table,
+            table,
             placement.iter().cloned(),
             "start healthy tablets with --zone in more zones",
         )?;
-        let number = self
-            .state
-            .counters
-            .table
-            .checked_add(1)
-            .ok_or_else(|| Refusal::new(Code::InvalidParameter, "allocate table id failed!"))?;
+        Ok(in_sync_sets)
+    }
 
-        if table.hidden.is_some() {
-            // A new restore of the same table abandons the previous attempt.
-            let before = self.state.tables.values().find(|t| {
-                matches!(t.hidden, Some(Hidden::Restoring(_)))
-                    && (&t.db, &t.name) == (&table.db, &table.name)
-            });
-            if let Some(before) = before.map(|t| t.tid) {
-                self.remove_table(before);
-            }
+    /// Removes the table that an unfinished restore has left under the same name, if any.
+    fn abandon_previous_restore(&mut self, table: &Table) {
+        let previous = self.state.tables.values().find(|other| {
+            matches!(other.hidden, Some(Hidden::Restoring(_)))
+                && other.db == table.db
+                && other.name == table.name
+        });
+        if let Some(previous) = previous {
+            self.remove_table(previous.tid);
         }
-        let tid = TableId(number);
-        self.state.counters.table = number;
-        self.state.tables.insert(tid, Table { tid, created_index: self.index, ..table.clone() });
-        self.changed.insert(Key::Table(tid));
-        let may_lose_tail = matches!(table.options.sync, Sync::Interval(_));
-        for (pid, (leader, in_sync)) in (0..table.partition_num).zip(sets) {
-            let key = PartitionKey { tid, pid: PartitionId(pid) };
-            let mut partition =
-                initial_partition(Epoch(1), leader, in_sync, self.version(), may_lose_tail);
-            partition.replicas = placement[pid as usize].iter().copied().map(new_replica).collect();
-            if table.hidden.is_some() {
-                partition = hidden::awaiting_restore(partition);
-            }
-            self.state.partitions.insert(key, partition);
-            self.changed.insert(Key::Partition(key));
-        }
-        Ok(Reply::Created(tid))
     }
 
     /// Rejects a placement with which a partition could never accept a write, because of `min_insync_zones`.
@@ -203,6 +234,7 @@ impl Step<'_> {
         {
             return Err(Refusal::new(Code::InvalidParameter, "placement does not fit replica_num"));
         }
+
         let mut members: Vec<Member> = Vec::with_capacity(row.len());
         for id in row {
             let tablet = self.tablet_of(*id)?;
@@ -230,19 +262,20 @@ impl Step<'_> {
             return Err(Refusal::new(Code::TableNotFound, "table does not exist!"));
         };
         let table = Table { options: changes.apply(table.options), ..table.clone() };
-        table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
+        table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
+
         let tid = table.tid;
         if changes.min_insync_zones.is_some() {
-            let placement = self
-                .state
-                .partitions_of(tid)
-                .map(|(_, p)| p.replicas.iter().map(|r| r.tablet).collect());
+            let placement = self.state.partitions_of(tid).map(|(_, partition)| {
+                partition.replicas.iter().map(|replica| replica.tablet).collect()
+            });
             self.check_zones(
                 &table,
                 placement,
                 "start tablets with --zone in more zones, and run stela ops scaleout",
             )?;
         }
+
         self.note_sync_option(&table);
         self.state.tables.insert(tid, table);
         self.changed.insert(Key::Table(tid));
@@ -287,28 +320,34 @@ impl Step<'_> {
 
     /// Permanently removes a table and its rows.
     pub(super) fn remove_table(&mut self, tid: TableId) {
-        let Some(created_index) = self.state.tables.get(&tid).map(|t| t.created_index) else {
+        let Some(created_index) = self.state.tables.get(&tid).map(|table| table.created_index)
+        else {
             return;
         };
+
         let keys: Vec<PartitionKey> =
             self.state.partitions_of(tid).map(|(pid, _)| PartitionKey { tid, pid }).collect();
+
+        // The tombstone waits for every tablet that may have data, including those whose replica is being removed.
         let mut waiting = BTreeSet::new();
         for key in keys {
             if let Some(partition) = self.state.partitions.remove(&key) {
                 if self.state.level >= Level(3) {
                     self.state.counters.uncleans += partition.uncleans;
                 }
-                waiting.extend(partition.replicas.iter().map(|r| r.tablet));
+                waiting.extend(partition.replicas.iter().map(|replica| replica.tablet));
                 for op in partition.queue {
                     self.end_op(op, OpStatus::Canceled, "the table was dropped");
                 }
             }
             self.changed.insert(Key::Partition(key));
-            if let Some(gone) = self.state.removals.remove(&key) {
-                waiting.extend(gone.into_keys());
+
+            if let Some(removals) = self.state.removals.remove(&key) {
+                waiting.extend(removals.into_keys());
                 self.changed.insert(Key::Removal(key));
             }
         }
+
         self.state.tables.remove(&tid);
         self.changed.insert(Key::Table(tid));
         if !waiting.is_empty() {
@@ -323,6 +362,7 @@ impl Step<'_> {
         if self.state.tables.contains_key(&tid) {
             return Err(Code::TableExists.into());
         }
+
         let version = self.version();
         if let Some(tombstone) = self.state.tombstones.get_mut(&tid)
             && tombstone.waiting.remove(&tablet)
@@ -359,7 +399,7 @@ pub(super) fn initial_partition(
     version: Version,
     may_lose_tail: bool,
 ) -> Partition {
-    let replicas = in_sync.iter().map(|m| new_replica(m.tablet)).collect();
+    let replicas = in_sync.iter().map(|member| new_replica(member.tablet)).collect();
     let leadership = Leadership { epoch, leader: leader.tablet, ..Default::default() };
     Partition {
         replicas,

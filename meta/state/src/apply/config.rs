@@ -39,22 +39,27 @@ impl Step<'_> {
     }
 
     pub(super) fn set_config(&mut self, key: &str, value: &str, by: &str) -> Outcome {
-        let known = |keys: &[&str], level| keys.contains(&key) && self.state.level >= Level(level);
-        if known(&BACKUP_SETTINGS, 2) || known(&NEWER_BACKUP_SETTINGS, 3) {
+        let is_one_of =
+            |keys: &[&str], level| keys.contains(&key) && self.state.level >= Level(level);
+        if is_one_of(&BACKUP_SETTINGS, 2) || is_one_of(&NEWER_BACKUP_SETTINGS, 3) {
             return self.set_backup(key, value, by);
         }
-        if known(&[CLUSTER_ID], 4) {
+        if is_one_of(&[CLUSTER_ID], 4) {
             return self.set_cluster_id(value, by);
         }
+
         let value = value.to_ascii_lowercase();
-        if known(&[DEFAULT_MIN_INSYNC], 5) {
+        if is_one_of(&[DEFAULT_MIN_INSYNC], 5) {
             return self.set_default_min_insync(value, by);
         }
-        if !(key == "auto_failover" || known(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
+
+        // The remaining settings are booleans.
+        if !(key == "auto_failover" || is_one_of(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
             || (value != "true" && value != "false")
         {
             return Err(Code::InvalidParameter.into());
         }
+
         if key == LEADERS_TOGETHER {
             // Operations in progress are harmless and may finish.
         } else if value == "false" {
@@ -63,6 +68,7 @@ impl Step<'_> {
             self.cancel_hold_ops();
             self.clear_holds();
         }
+
         self.state
             .config
             .insert(key.to_owned(), Setting { value, by: by.to_owned(), at: self.now });
@@ -92,6 +98,7 @@ impl Step<'_> {
                 "cluster_id must have 32 hexadecimal digits",
             ));
         }
+
         let setting = Setting { value: id.to_owned(), by: by.to_owned(), at: self.now };
         self.state.config.insert(CLUSTER_ID.to_owned(), setting);
         self.changed.insert(Key::Config(CLUSTER_ID.to_owned()));
@@ -104,14 +111,16 @@ impl Step<'_> {
         let started = |op: &Op| op.maintains && op.status == OpStatus::Doing;
         let started: BTreeSet<PartitionKey> =
             self.state.ops.values().filter(|op| started(op)).map(|op| op.key).collect();
+
         // Turning `auto_balance` off does not stop the rebuilding of a lost tablet's replicas.
-        let spreads = |op: &Op| setting != AUTO_BALANCE || self.state.is_healthy(op.tablet);
+        let is_affected = |op: &Op| setting != AUTO_BALANCE || self.state.is_healthy(op.tablet);
         let waits = |op: &Op| {
             op.maintains
                 && op.status == OpStatus::Inited
                 && !started.contains(&op.key)
-                && spreads(op)
+                && is_affected(op)
         };
+
         let waiting = self.state.ops.iter().filter(|(_, op)| waits(op));
         for op in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end_op(op, OpStatus::Canceled, &format!("{setting} was turned off"));
@@ -120,7 +129,7 @@ impl Step<'_> {
 
     /// Cancels queued operations that would hold a replica (H21).
     fn cancel_hold_ops(&mut self) {
-        let open = self.state.partitions.values().flat_map(|p| &p.queue).copied();
+        let open = self.state.partitions.values().flat_map(|partition| &partition.queue).copied();
         let holds = |id: &OpId| {
             self.state.ops.get(id).is_some_and(|op| {
                 op.hold || matches!(op.kind, OpKind::OfflineReplica | OpKind::UpdatePartitionStatus)
@@ -136,12 +145,13 @@ impl Step<'_> {
     fn clear_holds(&mut self) {
         let version = self.version();
         for (key, partition) in &mut self.state.partitions {
-            if !partition.replicas.iter().any(|r| r.held) {
+            if !partition.replicas.iter().any(|replica| replica.held) {
                 continue;
             }
-            for replica in partition.replicas.iter_mut().filter(|r| r.held) {
+
+            for replica in partition.replicas.iter_mut().filter(|replica| replica.held) {
                 replica.held = false;
-                if partition.in_sync.iter().any(|m| m.tablet == replica.tablet) {
+                if partition.in_sync.iter().any(|member| member.tablet == replica.tablet) {
                     replica.was_leader = false;
                 }
             }

@@ -48,9 +48,12 @@ impl Step<'_> {
     /// On a primary, records that the catalog has changed. A Raft index repeats after a rollback, but not together
     /// with the time.
     pub(super) fn revise_catalog(&mut self) {
-        let Some(replication) = self.state.replication().filter(|r| !r.is_standby()) else {
+        let Some(replication) =
+            self.state.replication().filter(|replication| !replication.is_standby())
+        else {
             return;
         };
+
         let origin = [replication.role.cluster().0, self.index, self.now].map(u64::to_le_bytes);
         self.update_catalog_record(|record| {
             let previous = record.revisions.ids().last().copied().unwrap_or(0);
@@ -197,7 +200,9 @@ impl Step<'_> {
             return;
         }
 
-        table.indexes.iter_mut().for_each(|index| index.added.filling |= is_incomplete(index));
+        for index in &mut table.indexes {
+            index.added.filling |= is_incomplete(index);
+        }
         let tid = table.tid;
         self.redefine(table);
         self.start_backfill(tid);

@@ -18,99 +18,132 @@ use super::{Outcome, Step, check_version, stale};
 use crate::command::Elect;
 use crate::mutations::Mutations;
 use crate::object::Key;
-use crate::op::OpKind;
+use crate::op::{Op, OpKind};
 use crate::reply::Reply;
 use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, Partition};
 
 impl Step<'_> {
+    /// Validates an election, starts the new epoch and records the change as operations.
     pub(super) fn elect<R: Mutations>(&mut self, elect: &Elect) -> Outcome {
         self.check_election::<R>(elect)?;
-        let partition = self.partition(elect.key)?;
-        let (mut in_sync, left): (Vec<Member>, Vec<Member>) =
-            partition.in_sync.iter().partition(|m| !m.untrusted && self.state.is_healthy(m.tablet));
-        let elected =
-            Member { tablet: elect.leader, incarnation: elect.incarnation, untrusted: false };
-        // A leader from outside the set may be unable to reach the members, so they must rejoin.
-        let is_from_outside = elect.unclean.is_none() && partition.is_eligible(elect.leader);
-        if elect.unclean.is_some() || is_from_outside {
-            in_sync = vec![elected];
-        } else if R::ELECT_OUTSIDE && in_sync.iter().all(|m| m.tablet != elect.leader) {
-            in_sync.push(elected);
-        }
-        let (before, switch) = (partition.leader, partition.switch);
-        // With `offlineendpoint`, the outgoing leader is held and therefore leaves the set.
-        if let Some(held) = switch.and_then(|s| self.state.ops.get(&s.op)).filter(|op| op.hold) {
-            in_sync.retain(|m| m.tablet != held.tablet || m.tablet == elect.leader);
-        }
-        let spread = switch.and_then(|s| self.state.ops.get(&s.op));
-        let spread = self.state.level >= Level(3)
-            && spread.is_some_and(|op| op.maintains || op.job.is_some());
-        let offline: Vec<TabletId> = left
-            .iter()
-            .map(|m| m.tablet)
-            .filter(|t| *t != before && *t != elect.leader && !self.state.is_healthy(*t))
-            .collect();
 
-        let version = self.version();
-        if let Some(partition) = self.state.partitions.get_mut(&elect.key) {
-            partition.epoch = partition.epoch.next();
-            partition.leader = elect.leader;
-            partition.leader_incarnation = elect.incarnation;
-            partition.set_in_sync(in_sync, self.state.level);
-            partition.eligibility.awaits_fencing |= is_from_outside;
-            // The new leader may truncate an uncommitted entry at the commit limit.
-            partition.confirmed_eligible.clear();
-            partition.version = version;
-            partition.switch = None;
-            partition.copies_unknown = false;
-            let unclean = elect.unclean.is_some();
-            if unclean {
-                partition.last_unclean = partition.epoch;
-                partition.uncleans += 1;
-                partition.revoke_all_eligibility();
-                release(partition, elect.leader);
-            }
-            note_former_leader(partition, before);
-            partition.history.push(Leadership {
-                epoch: partition.epoch,
-                leader: elect.leader,
-                unclean,
-                surrendered: elect.surrendered,
-                start: None,
-                spread,
-            });
-            let old = partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS);
-            partition.history.drain(..old);
-            self.changed.insert(Key::Partition(elect.key));
-        }
-        let reason = if elect.auto { "tail may be lost" } else { "unclean" };
-        let remark = elect.unclean.as_ref().map(|shown| format!("{reason}: {shown}"));
+        // These values describe the outgoing epoch, so they are read before the partition changes.
+        let partition = self.partition(elect.key)?;
+        let switch = partition.switch;
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        let offline_followers: Vec<TabletId> = members
+            .filter(|id| {
+                *id != partition.leader && *id != elect.leader && !self.state.is_healthy(*id)
+            })
+            .collect();
+        let is_rebalancing = self.state.level >= Level(3)
+            && self.switch_op(partition).is_some_and(|op| op.maintains || op.job.is_some());
+
+        let in_sync = self.next_in_sync::<R>(partition, elect);
+        self.start_epoch(elect, in_sync, is_rebalancing);
+
+        // A planned switch already has an operation, but an unclean election always gets its own.
         if let Some(switch) = switch {
             self.complete_switch(switch, elect.leader);
         }
-        if switch.is_none() || remark.is_some() {
-            let remark = remark.unwrap_or_default();
-            self.record_with_remark(
-                OpKind::ChangeLeader,
-                elect.key,
-                elect.leader,
-                elect.auto,
-                &remark,
-            );
+        if switch.is_none() || elect.unclean.is_some() {
+            self.record_election(elect);
         }
-        for tablet in offline {
+        for tablet in offline_followers {
             self.record(OpKind::OfflineReplica, elect.key, tablet, elect.auto);
         }
-        Ok(Reply::Version(version))
+        Ok(Reply::Version(self.version()))
+    }
+
+    /// Returns the operation of the partition's planned switch.
+    fn switch_op(&self, partition: &Partition) -> Option<&Op> {
+        self.state.ops.get(&partition.switch?.op)
+    }
+
+    /// Returns the in-sync set with which the elected leader starts.
+    fn next_in_sync<R: Mutations>(&self, partition: &Partition, elect: &Elect) -> Vec<Member> {
+        let leader =
+            Member { tablet: elect.leader, incarnation: elect.incarnation, untrusted: false };
+
+        // A leader from outside the set may be unable to reach the members, so they must rejoin.
+        if elect.unclean.is_some() || partition.is_eligible(elect.leader) {
+            return vec![leader];
+        }
+
+        let mut in_sync = partition.in_sync.clone();
+        in_sync.retain(|member| !member.untrusted && self.state.is_healthy(member.tablet));
+        if R::ELECT_OUTSIDE && in_sync.iter().all(|member| member.tablet != elect.leader) {
+            in_sync.push(leader);
+        }
+
+        // With `offlineendpoint`, the outgoing leader is held and therefore leaves the set.
+        if let Some(op) = self.switch_op(partition)
+            && op.hold
+        {
+            in_sync.retain(|member| member.tablet != op.tablet || member.tablet == elect.leader);
+        }
+        in_sync
+    }
+
+    /// Installs the elected leader in a new epoch, and appends that epoch to the partition's history.
+    fn start_epoch(&mut self, elect: &Elect, in_sync: Vec<Member>, is_rebalancing: bool) {
+        let version = self.version();
+        let Some(partition) = self.state.partitions.get_mut(&elect.key) else { return };
+        let former_leader = partition.leader;
+        let unclean = elect.unclean.is_some();
+        let is_from_outside = !unclean && partition.is_eligible(elect.leader);
+
+        partition.epoch = partition.epoch.next();
+        partition.leader = elect.leader;
+        partition.leader_incarnation = elect.incarnation;
+        partition.set_in_sync(in_sync, self.state.level);
+        partition.eligibility.awaits_fencing |= is_from_outside;
+        // The new leader may truncate an uncommitted entry at the commit limit.
+        partition.confirmed_eligible.clear();
+        partition.version = version;
+        partition.switch = None;
+        partition.copies_unknown = false;
+
+        if unclean {
+            partition.last_unclean = partition.epoch;
+            partition.uncleans += 1;
+            partition.revoke_all_eligibility();
+            release(partition, elect.leader);
+        }
+        note_former_leader(partition, former_leader);
+
+        partition.history.push(Leadership {
+            epoch: partition.epoch,
+            leader: elect.leader,
+            unclean,
+            surrendered: elect.surrendered,
+            start: None,
+            spread: is_rebalancing,
+        });
+        let excess = partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS);
+        partition.history.drain(..excess);
+        self.changed.insert(Key::Partition(elect.key));
+    }
+
+    /// Records an election as a finished operation, with the known log ends if it may have lost writes.
+    fn record_election(&mut self, elect: &Elect) {
+        let remark = match &elect.unclean {
+            Some(log_ends) if elect.auto => format!("tail may be lost: {log_ends}"),
+            Some(log_ends) => format!("unclean: {log_ends}"),
+            None => String::new(),
+        };
+        self.record_with_remark(OpKind::ChangeLeader, elect.key, elect.leader, elect.auto, &remark);
     }
 
     fn check_election<R: Mutations>(&self, elect: &Elect) -> Result<(), Refusal> {
         if elect.auto && !self.state.allows_automatic_changes() {
             return Err(Refusal::new(Code::AutoFailoverEnabled, "auto_failover is disabled"));
         }
+
+        // The decision must be based on the current state of the partition and of the candidate's tablet.
         let partition = self.partition(elect.key)?;
         check_version(partition, elect.expected)?;
-        if elect.surrendered.is_some_and(|t| t != partition.leader) {
+        if elect.surrendered.is_some_and(|tablet| tablet != partition.leader) {
             return Err(Refusal::new(Code::InvalidParameter, "who surrendered does not lead"));
         }
         if partition.replica(elect.leader).is_none() {
@@ -123,6 +156,7 @@ impl Step<'_> {
         if !tablet.healthy {
             return Err(Code::TabletNotHealthy.into());
         }
+
         if R::ELECT_OUTSIDE {
             return Ok(());
         }
@@ -131,6 +165,8 @@ impl Step<'_> {
             Some(_) => return self.check_unclean_election(partition, elect),
             None => {}
         }
+
+        // A clean election needs a candidate that has every committed entry.
         let refused = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
         match partition.member(elect.leader) {
             None if !partition.is_confirmed_eligible(elect.leader) => {
@@ -151,16 +187,18 @@ impl Step<'_> {
         elect: &Elect,
     ) -> Result<(), Refusal> {
         let refused = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
-        let back = |m: &Member| {
-            partition.doubt(m.tablet) == Some(Doubt::Tail) && self.state.is_healthy(m.tablet)
+        let has_returned = |member: &Member| {
+            partition.doubt(member.tablet) == Some(Doubt::Tail)
+                && self.state.is_healthy(member.tablet)
         };
+
         if partition.member(elect.leader).is_none() {
             refused("candidate is not in sync")
         } else if partition.is_held(elect.leader) {
             refused("candidate is held")
         } else if partition.copies_unknown {
             refused("other tablets may have longer copies")
-        } else if !partition.in_sync.iter().all(back) {
+        } else if !partition.in_sync.iter().all(has_returned) {
             refused("a member is not there, or lacks more than its tail or nothing")
         } else {
             Ok(())
@@ -174,15 +212,17 @@ impl Step<'_> {
         if self.state.level >= Level(3) && elect.surrendered.is_some() {
             return Ok(());
         }
+
         let refused = |reason: String| Err(Refusal::new(Code::InvalidParameter, reason));
         let endpoint_of = |id: TabletId| {
-            self.state.tablets.get(&id).map_or_else(String::new, |t| t.endpoint.clone())
+            self.state.tablets.get(&id).map_or_else(String::new, |tablet| tablet.endpoint.clone())
         };
         if self.state.is_leader_running(partition) {
             return refused(format!("{} leads: use changeleader", endpoint_of(partition.leader)));
         }
-        let clean = partition.in_sync.iter().map(|m| m.tablet);
-        match clean.into_iter().find(|id| self.state.is_electable(partition, *id)) {
+
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        match members.into_iter().find(|id| self.state.is_electable(partition, *id)) {
             Some(id) => {
                 refused(format!("{} can lead without any loss: use changeleader", endpoint_of(id)))
             }
@@ -199,18 +239,17 @@ impl Step<'_> {
         start: Offset,
     ) -> Outcome {
         self.partition(key)?;
-        let began = self
-            .state
-            .partitions
-            .get_mut(&key)
-            .and_then(|p| p.history.iter_mut().find(|l| l.epoch == epoch));
-        match began {
+        let leadership = self.state.partitions.get_mut(&key).and_then(|partition| {
+            partition.history.iter_mut().find(|leadership| leadership.epoch == epoch)
+        });
+
+        match leadership {
             None => Err(stale(format_args!("no epoch {epoch} is on record"))),
-            Some(Leadership { start: Some(known), .. }) if *known != start => {
-                Err(stale(format_args!("epoch {epoch} began at {known}")))
+            Some(Leadership { start: Some(recorded_start), .. }) if *recorded_start != start => {
+                Err(stale(format_args!("epoch {epoch} began at {recorded_start}")))
             }
-            Some(began) => {
-                began.start = Some(start);
+            Some(leadership) => {
+                leadership.start = Some(start);
                 self.changed.insert(Key::Partition(key));
                 Ok(Reply::Done)
             }
@@ -220,17 +259,21 @@ impl Step<'_> {
 
 /// Releases the hold on a replica that an operator has chosen as leader (R22).
 fn release(partition: &mut Partition, chosen: TabletId) {
-    partition.replicas.iter_mut().filter(|r| r.tablet == chosen).for_each(|r| r.held = false);
+    for replica in partition.replicas.iter_mut().filter(|replica| replica.tablet == chosen) {
+        replica.held = false;
+    }
 }
 
 /// Marks the former leader if it is held or not in the new set, and clears the mark of the new leader.
-fn note_former_leader(partition: &mut Partition, before: TabletId) {
-    let (leader, in_sync) = (partition.leader, &partition.in_sync);
+fn note_former_leader(partition: &mut Partition, former_leader: TabletId) {
+    let leader = partition.leader;
+    let in_sync = &partition.in_sync;
     for replica in &mut partition.replicas {
         if replica.tablet == leader {
             replica.was_leader = false;
-        } else if replica.tablet == before {
-            replica.was_leader = replica.held || in_sync.iter().all(|m| m.tablet != before);
+        } else if replica.tablet == former_leader {
+            replica.was_leader =
+                replica.held || in_sync.iter().all(|member| member.tablet != former_leader);
         }
     }
 }

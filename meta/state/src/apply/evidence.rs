@@ -17,9 +17,9 @@ impl Step<'_> {
     /// this information.
     pub(super) fn record_synced(&mut self, logs: &[SyncedLog]) -> Outcome {
         for log in logs {
-            let tablet = self.state.tablets.get_mut(&log.tablet);
-            if let Some(tablet) =
-                tablet.filter(|t| t.incarnation == log.incarnation && t.synced < log.upto)
+            if let Some(tablet) = self.state.tablets.get_mut(&log.tablet)
+                && tablet.incarnation == log.incarnation
+                && tablet.synced < log.upto
             {
                 tablet.synced = log.upto;
                 self.changed.insert(Key::Tablet(log.tablet));
@@ -28,6 +28,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Marks a replica that lacks committed entries, so that no clean election can choose it.
     pub(super) fn distrust(
         &mut self,
         key: PartitionKey,
@@ -39,15 +40,23 @@ impl Step<'_> {
         if partition.leader == tablet && self.state.is_leader_running(partition) {
             return Err(Code::TableIsLeader.into());
         }
-        if partition.member(tablet).is_none_or(|m| m.untrusted) && !partition.is_eligible(tablet) {
+        if partition.member(tablet).is_none_or(|member| member.untrusted)
+            && !partition.is_eligible(tablet)
+        {
             return Err(Refusal::new(Code::InvalidParameter, "it is not a trusted member"));
         }
+
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&key) {
-            if let Some(member) = partition.in_sync.iter_mut().find(|m| m.tablet == tablet) {
+            if let Some(member) =
+                partition.in_sync.iter_mut().find(|member| member.tablet == tablet)
+            {
                 member.untrusted = true;
-                let replica = partition.replicas.iter_mut().filter(|r| r.tablet == tablet);
-                replica.for_each(|r| r.doubt = Some(Doubt::Lost));
+                for replica in
+                    partition.replicas.iter_mut().filter(|replica| replica.tablet == tablet)
+                {
+                    replica.doubt = Some(Doubt::Lost);
+                }
             }
             partition.revoke_eligibility(&[tablet]);
             partition.version = version;

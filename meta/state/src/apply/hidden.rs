@@ -24,17 +24,22 @@ impl State {
     /// Returns the dropped table that `undrop` would bring back. If several match, it is the most recently dropped one.
     #[must_use]
     pub fn dropped(&self, table: &TableRef) -> Option<&Table> {
-        let is_match = |t: &Table| match table {
-            TableRef::Name { db, name } => t.db == *db && t.name == *name,
-            TableRef::Id(tid) => t.tid == *tid,
+        let is_match = |candidate: &Table| match table {
+            TableRef::Name { db, name } => candidate.db == *db && candidate.name == *name,
+            TableRef::Id(tid) => candidate.tid == *tid,
         };
-        let dropped = self.tables.values().filter_map(|t| match t.hidden {
-            Some(Hidden::Dropped(at)) => Some((at, t)),
-            Some(Hidden::Restoring(at)) if self.may_be_restored(t) => Some((at, t)),
+        let dropped = self.tables.values().filter_map(|candidate| match candidate.hidden {
+            Some(Hidden::Dropped(hidden_at)) => Some((hidden_at, candidate)),
+            Some(Hidden::Restoring(hidden_at)) if self.may_be_restored(candidate) => {
+                Some((hidden_at, candidate))
+            }
             _ => None,
         });
-        let found = dropped.filter(|(_, t)| is_match(t)).max_by_key(|(at, t)| (*at, t.tid));
-        found.map(|(_, table)| table)
+
+        let newest = dropped
+            .filter(|(_, candidate)| is_match(candidate))
+            .max_by_key(|(hidden_at, candidate)| (*hidden_at, candidate.tid));
+        newest.map(|(_, table)| table)
     }
 
     /// Returns whether the table was being restored in the saved state from which the nameservers were recovered. The
@@ -42,17 +47,21 @@ impl State {
     #[must_use]
     pub fn may_be_restored(&self, table: &Table) -> bool {
         matches!(table.hidden, Some(Hidden::Restoring(_)))
-            && self.partitions_of(table.tid).any(|(_, p)| p.began_again.is_some())
+            && self.partitions_of(table.tid).any(|(_, partition)| partition.began_again.is_some())
     }
 }
 
 impl Step<'_> {
     /// Drops a table by hiding it, so that it can be undropped.
     pub(super) fn hide(&mut self, tid: TableId) -> Outcome {
-        let queues = self.state.partitions_of(tid).flat_map(|(_, p)| p.queue.iter().copied());
+        let queues = self
+            .state
+            .partitions_of(tid)
+            .flat_map(|(_, partition)| partition.queue.iter().copied());
         for op in queues.collect::<Vec<_>>() {
             self.end_op(op, OpStatus::Canceled, "the table was dropped");
         }
+
         let dropped = Hidden::Dropped(self.now);
         if let Some(table) = self.state.tables.get_mut(&tid) {
             table.hidden = Some(dropped);
@@ -64,17 +73,18 @@ impl Step<'_> {
     /// Undrops a table. If it [may be restored](State::may_be_restored), the proposer has verified that the restore
     /// finished.
     pub(super) fn undrop(&mut self, table: &TableRef, name: &str) -> Outcome {
-        let Some(found) = self.state.dropped(table) else {
+        let Some(dropped_table) = self.state.dropped(table) else {
             let text = "no such table was dropped, or its rows are removed already";
             return Err(Refusal::new(Code::TableNotFound, text));
         };
-        let mut shown = self.visible_table(found, name)?;
-        self.check_database_exists(&shown)?;
-        let tid = shown.tid;
+        let mut visible = self.visible_table(dropped_table, name)?;
+        self.check_database_exists(&visible)?;
+
+        let tid = visible.tid;
         if self.state.level >= Level(3) {
-            shown.replaces(found, self.now);
+            visible.replaces(dropped_table, self.now);
         }
-        self.publish_table(shown);
+        self.publish_table(visible);
         Ok(Reply::Created(tid))
     }
 
@@ -91,7 +101,7 @@ impl Step<'_> {
     fn visible_table(&self, hidden: &Table, name: &str) -> Result<Table, Refusal> {
         let name = if name.is_empty() { &hidden.name } else { name };
         let table = Table { name: name.to_owned(), hidden: None, ..hidden.clone() };
-        table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
+        table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
         if self.state.table(&table.db, &table.name).is_some() {
             let text = format!("a table {} exists: give another name", table.name);
             return Err(Refusal::new(Code::TableExists, text));
@@ -123,71 +133,92 @@ impl Step<'_> {
         &mut self,
         restored: &BTreeMap<TableId, Vec<Vec<Member>>>,
     ) -> Outcome {
-        let (mut sets, mut shown) = (Vec::new(), BTreeMap::new());
+        // All tables are validated before the first one is published.
+        let mut in_sync_sets = Vec::new();
+        let mut visible_tables = BTreeMap::new();
         for (tid, restored) in restored {
-            let restoring = |t: &&Table| matches!(t.hidden, Some(Hidden::Restoring(_)));
-            let Some(table) = self.state.tables.get(tid).filter(restoring) else {
+            let is_restoring = |table: &&Table| matches!(table.hidden, Some(Hidden::Restoring(_)));
+            let Some(table) = self.state.tables.get(tid).filter(is_restoring) else {
                 return Err(Refusal::new(Code::TableNotFound, "the table is not being restored"));
             };
             if restored.len() != table.partition_num as usize {
                 return Err(Refusal::new(Code::InvalidParameter, "not all partitions are named"));
             }
+
             for ((pid, partition), members) in self.state.partitions_of(*tid).zip(restored) {
                 let key = PartitionKey { tid: *tid, pid };
-                let set = self.restored_members(partition, members);
-                let first = *set.first().ok_or_else(|| {
+                let in_sync = self.restored_members(partition, members);
+                let leader = *in_sync.first().ok_or_else(|| {
                     let text = format!("no tablet that has the rows of partition {key} is healthy");
                     Refusal::new(Code::TabletNotHealthy, text)
                 })?;
-                sets.push((key, first, set));
+                in_sync_sets.push((key, leader, in_sync));
             }
+
             let table = self.visible_table(table, "")?;
             if self.state.level < Level(3) {
                 self.check_database_exists(&table)?;
             }
-            if let Some(twice) = shown.insert((table.db.clone(), table.name.clone()), table) {
-                let text = format!("a table {} exists: give another name", twice.name);
+            if let Some(duplicate) =
+                visible_tables.insert((table.db.clone(), table.name.clone()), table)
+            {
+                let text = format!("a table {} exists: give another name", duplicate.name);
                 return Err(Refusal::new(Code::TableExists, text));
             }
         }
+
         let version = self.version();
-        for table in shown.into_values() {
+        for table in visible_tables.into_values() {
             if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
                 self.state.databases.insert(table.db.clone(), version);
                 self.changed.insert(Key::Database(table.db.clone()));
             }
             self.publish_table(table);
         }
-        for (key, leader, in_sync) in sets {
-            let Some(partition) = self.state.partitions.get_mut(&key) else { continue };
-            partition.epoch = partition.epoch.next();
-            partition.leader = leader.tablet;
-            partition.leader_incarnation = leader.incarnation;
-            partition.copies_unknown = false;
-            partition.set_in_sync(in_sync, self.state.level);
-            partition.replicas.iter_mut().for_each(|r| r.held = false);
-            partition.version = version;
-            partition.history.push(Leadership {
-                epoch: partition.epoch,
-                leader: leader.tablet,
-                ..Default::default()
-            });
-            self.changed.insert(Key::Partition(key));
+        for (key, leader, in_sync) in in_sync_sets {
+            self.start_restored_partition(key, leader, in_sync);
         }
         Ok(Reply::Done)
     }
 
+    /// Gives a restored partition its first leader, in a new epoch.
+    fn start_restored_partition(
+        &mut self,
+        key: PartitionKey,
+        leader: Member,
+        in_sync: Vec<Member>,
+    ) {
+        let version = self.version();
+        let Some(partition) = self.state.partitions.get_mut(&key) else { return };
+
+        partition.epoch = partition.epoch.next();
+        partition.leader = leader.tablet;
+        partition.leader_incarnation = leader.incarnation;
+        partition.copies_unknown = false;
+        partition.set_in_sync(in_sync, self.state.level);
+        for replica in &mut partition.replicas {
+            replica.held = false;
+        }
+
+        partition.version = version;
+        partition.history.push(Leadership {
+            epoch: partition.epoch,
+            leader: leader.tablet,
+            ..Default::default()
+        });
+        self.changed.insert(Key::Partition(key));
+    }
+
     /// Returns the named replicas whose incarnation is still registered and healthy, in placement order.
     fn restored_members(&self, partition: &Partition, named: &[Member]) -> Vec<Member> {
-        let runs = |tablet: TabletId| self.state.tablets.get(&tablet).filter(|t| t.healthy);
-        let has = |tablet: TabletId| {
-            let run = runs(tablet)?.incarnation;
-            named.iter().any(|m| (m.tablet, m.incarnation) == (tablet, run)).then_some(run)
+        let as_member = |id: TabletId| {
+            let incarnation =
+                self.state.tablets.get(&id).filter(|tablet| tablet.healthy)?.incarnation;
+            let has_rows =
+                named.iter().any(|member| member.tablet == id && member.incarnation == incarnation);
+            has_rows.then_some(Member { tablet: id, incarnation, untrusted: false })
         };
-        let member = |tablet| {
-            has(tablet).map(|incarnation| Member { tablet, incarnation, untrusted: false })
-        };
-        partition.replicas.iter().filter_map(|r| member(r.tablet)).collect()
+        partition.replicas.iter().filter_map(|replica| as_member(replica.tablet)).collect()
     }
 }
 
@@ -195,8 +226,11 @@ impl Step<'_> {
 pub(super) fn awaiting_restore(mut partition: Partition) -> Partition {
     partition.leader_incarnation = UNKNOWN_INCARNATION;
     for member in &mut partition.in_sync {
-        (member.incarnation, member.untrusted) = (UNKNOWN_INCARNATION, true);
+        member.incarnation = UNKNOWN_INCARNATION;
+        member.untrusted = true;
     }
-    partition.replicas.iter_mut().for_each(|r| r.doubt = Some(Doubt::Disk));
+    for replica in &mut partition.replicas {
+        replica.doubt = Some(Doubt::Disk);
+    }
     partition
 }

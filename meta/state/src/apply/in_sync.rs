@@ -42,17 +42,19 @@ impl Step<'_> {
     pub(super) fn change_in_sync<R: Mutations>(&mut self, change: &ChangeInSync) -> Outcome {
         let diff = self.check_in_sync_change::<R>(change)?;
         self.reject_suspicious_shrink(change, &diff)?;
+
         let in_sync = self.resolve_members(change);
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&change.key) {
-            for replica in partition.replicas.iter_mut().filter(|r| diff.added.contains(&r.tablet))
-            {
-                replica.was_leader = false;
+            for replica in &mut partition.replicas {
+                if diff.added.contains(&replica.tablet) {
+                    replica.was_leader = false;
+                }
+                if diff.marked.contains(&replica.tablet) {
+                    replica.doubt = Some(Doubt::Lost);
+                }
             }
-            for replica in partition.replicas.iter_mut().filter(|r| diff.marked.contains(&r.tablet))
-            {
-                replica.doubt = Some(Doubt::Lost);
-            }
+
             partition.set_in_sync(in_sync, self.state.level);
             partition.change_eligibility(&change.eligibility);
             partition.version = version;
@@ -61,6 +63,7 @@ impl Step<'_> {
             }
             self.changed.insert(Key::Partition(change.key));
         }
+
         for tablet in diff.removed {
             self.record(OpKind::OfflineReplica, change.key, tablet, true);
         }
@@ -100,6 +103,7 @@ impl Step<'_> {
             )));
         }
         check_version(partition, change.expected)?;
+
         let proposer = self.tablet_of(change.by)?;
         if proposer.incarnation != change.by_incarnation || partition.replica(change.by).is_none() {
             return Err(Refusal::new(
@@ -107,6 +111,8 @@ impl Step<'_> {
                 "the proposer is not a registered replica",
             ));
         }
+
+        // Any replica may propose to remove followers. All other changes are reserved for the leader.
         let diff = diff_members(partition, &change.in_sync)?;
         let only_removes =
             diff.added.is_empty() && diff.marked.is_empty() && change.eligibility.is_empty();
@@ -125,7 +131,8 @@ impl Step<'_> {
                 "only the leader adds to its set or marks in it",
             ));
         }
-        for member in change.in_sync.iter().filter(|m| diff.added.contains(&m.tablet)) {
+
+        for member in change.in_sync.iter().filter(|member| diff.added.contains(&member.tablet)) {
             self.check_new_member::<R>(partition, member)?;
         }
         Ok(diff)
@@ -158,15 +165,18 @@ impl Step<'_> {
     /// New members are trusted and get the registered incarnation.
     fn resolve_members(&self, change: &ChangeInSync) -> Vec<Member> {
         let partition = self.state.partitions.get(&change.key);
-        let bind = |m: &Member| {
-            let stays = partition.and_then(|p| p.member(m.tablet)).copied();
-            let stays = stays.map(|s| Member { untrusted: s.untrusted || m.untrusted, ..s });
-            stays.or_else(|| {
-                let tablet = self.state.tablets.get(&m.tablet)?;
-                Some(Member { tablet: m.tablet, incarnation: tablet.incarnation, untrusted: false })
-            })
+        let resolve = |proposed: &Member| {
+            if let Some(current) = partition.and_then(|partition| partition.member(proposed.tablet))
+            {
+                return Some(Member {
+                    untrusted: current.untrusted || proposed.untrusted,
+                    ..*current
+                });
+            }
+            let incarnation = self.state.tablets.get(&proposed.tablet)?.incarnation;
+            Some(Member { tablet: proposed.tablet, incarnation, untrusted: false })
         };
-        change.in_sync.iter().filter_map(bind).collect()
+        change.in_sync.iter().filter_map(resolve).collect()
     }
 
     /// Rejects a proposal that removes all other members although they are healthy, because the leader itself may be
@@ -178,25 +188,32 @@ impl Step<'_> {
         diff: &InSyncDiff,
     ) -> Result<(), Refusal> {
         let partition = self.partition(change.key)?;
-        let healthy = diff.removed.iter().all(|t| self.state.is_healthy(*t));
-        let electable = diff.removed.iter().any(|t| {
-            self.state.is_electable(partition, *t) && !self.has_just_returned(change.key, *t)
+        let are_healthy = diff.removed.iter().all(|id| self.state.is_healthy(*id));
+        let has_successor = diff.removed.iter().any(|id| {
+            self.state.is_electable(partition, *id) && !self.has_just_returned(change.key, *id)
         });
-        let alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
-        if !alone || !healthy || !electable || !self.state.allows_automatic_changes() {
-            return Ok(());
-        }
-        let since = self.now.saturating_sub(partition.refused_shrink_at);
-        // A timestamp ahead of this proposer's clock comes from another nameserver and is ignored.
-        let past = (1..=self.now).contains(&partition.refused_shrink_at);
-        let noted = past && since < SHRINK_REJECTION_INTERVAL_MS;
-        if noted
-            && (partition.refused_shrink_epoch != change.epoch
-                || since >= SHRINK_REJECTION_DURATION_MS)
+        let leaves_leader_alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
+        if !leaves_leader_alone
+            || !are_healthy
+            || !has_successor
+            || !self.state.allows_automatic_changes()
         {
             return Ok(());
         }
-        if !noted {
+
+        // If a recent rejection has not helped, the proposal is accepted, so that writes can continue.
+        let elapsed = self.now.saturating_sub(partition.refused_shrink_at);
+        // A timestamp ahead of this proposer's clock comes from another nameserver and is ignored.
+        let is_past = (1..=self.now).contains(&partition.refused_shrink_at);
+        let was_rejected_recently = is_past && elapsed < SHRINK_REJECTION_INTERVAL_MS;
+        if was_rejected_recently
+            && (partition.refused_shrink_epoch != change.epoch
+                || elapsed >= SHRINK_REJECTION_DURATION_MS)
+        {
+            return Ok(());
+        }
+
+        if !was_rejected_recently {
             self.record_rejected_shrink(change.key);
         }
         Err(Refusal::new(
@@ -232,22 +249,29 @@ impl Step<'_> {
 /// set.
 fn diff_members(partition: &Partition, proposed: &[Member]) -> Result<InSyncDiff, Refusal> {
     let invalid = |reason| Err(Refusal::new(Code::InvalidParameter, reason));
-    let tablets: BTreeSet<TabletId> = proposed.iter().map(|m| m.tablet).collect();
+    let tablets: BTreeSet<TabletId> = proposed.iter().map(|member| member.tablet).collect();
     if tablets.len() != proposed.len() {
         return invalid("a member is named twice");
     }
-    let (mut added, mut marked) = (Vec::new(), Vec::new());
+
+    let mut added = Vec::new();
+    let mut marked = Vec::new();
     for member in proposed {
         match partition.member(member.tablet) {
             None => added.push(member.tablet),
-            Some(known) if known.incarnation != member.incarnation => {
+            Some(current) if current.incarnation != member.incarnation => {
                 return invalid("a member is named as another run");
             }
-            Some(known) if member.untrusted && !known.untrusted => marked.push(member.tablet),
+            Some(current) if member.untrusted && !current.untrusted => marked.push(member.tablet),
             Some(_) => {}
         }
     }
-    let removed: Vec<TabletId> =
-        partition.in_sync.iter().map(|m| m.tablet).filter(|t| !tablets.contains(t)).collect();
+
+    let removed: Vec<TabletId> = partition
+        .in_sync
+        .iter()
+        .map(|member| member.tablet)
+        .filter(|id| !tablets.contains(id))
+        .collect();
     Ok(InSyncDiff { added, removed, marked })
 }

@@ -37,21 +37,13 @@ impl Step<'_> {
         }
         let tablets = self.state.resolve_job(kind, endpoints)?;
         let moved = self.state.check_job(kind, &tablets)?;
+
         let reason = self.purge_blocking_tables(kind, &tablets);
-        for (id, tablet) in &mut self.state.tablets {
-            let leaving = match kind {
-                JobKind::ScaleIn if tablets.contains(id) => true,
-                // Scaling out makes leaving tablets eligible for replicas again.
-                JobKind::ScaleOut => false,
-                _ => continue,
-            };
-            if std::mem::replace(&mut tablet.leaving, leaving) != leaving {
-                self.changed.insert(Key::Tablet(*id));
-            }
-        }
+        self.update_leaving_tablets(kind, &tablets);
         if kind == JobKind::RecoverData {
             self.release_all();
         }
+
         self.state.counters.job += 1;
         let id = JobId(self.state.counters.job);
         let job = Job {
@@ -73,24 +65,49 @@ impl Step<'_> {
         Ok(Reply::Job(id))
     }
 
+    /// Updates which tablets are leaving when a scaling job starts.
+    fn update_leaving_tablets(&mut self, kind: JobKind, tablets: &[TabletId]) {
+        for (id, tablet) in &mut self.state.tablets {
+            let leaving = match kind {
+                JobKind::ScaleIn if tablets.contains(id) => true,
+                // Scaling out makes leaving tablets eligible for replicas again.
+                JobKind::ScaleOut => false,
+                _ => continue,
+            };
+            if std::mem::replace(&mut tablet.leaving, leaving) != leaving {
+                self.changed.insert(Key::Tablet(*id));
+            }
+        }
+    }
+
     /// Purges the dropped tables that would block a `scalein`. Returns a message that names them, or an empty string.
     fn purge_blocking_tables(&mut self, kind: JobKind, tablets: &[TabletId]) -> String {
         if kind != JobKind::ScaleIn || self.state.level < Level(3) {
             return String::new();
         }
+
         // A partition whose in-sync replicas are all offline cannot be copied.
-        let is_lost = |p: &Partition| {
-            p.replicas.iter().any(|r| tablets.contains(&r.tablet))
-                && p.in_sync.iter().all(|m| !self.state.is_healthy(m.tablet))
+        let is_lost = |partition: &Partition| {
+            partition.replicas.iter().any(|replica| tablets.contains(&replica.tablet))
+                && partition.in_sync.iter().all(|member| !self.state.is_healthy(member.tablet))
         };
-        let lost = self.state.partitions.iter().filter(|(_, p)| is_lost(p)).map(|(key, _)| key.tid);
-        let mut gone: BTreeSet<TableId> =
+        let lost = self
+            .state
+            .partitions
+            .iter()
+            .filter(|(_, partition)| is_lost(partition))
+            .map(|(key, _)| key.tid);
+        let mut blocking: BTreeSet<TableId> =
             self.state.tables_exceeding_capacity(tablets).1.into_keys().collect();
-        gone.extend(lost);
-        gone.retain(|tid| self.state.is_purgeable(*tid));
-        let names = gone.iter().filter_map(|tid| self.state.tables.get(tid));
+        blocking.extend(lost);
+        blocking.retain(|tid| self.state.is_purgeable(*tid));
+
+        let names = blocking.iter().filter_map(|tid| self.state.tables.get(tid));
         let names: Vec<String> = names.map(|table| table.full_name()).collect();
-        gone.into_iter().for_each(|tid| self.remove_table(tid));
+        for tid in blocking {
+            self.remove_table(tid);
+        }
+
         match names.is_empty() {
             true => String::new(),
             false => format!("dropped tables were removed for good: {}", names.join(", ")),
@@ -99,39 +116,53 @@ impl Step<'_> {
 
     /// Releases all held replicas.
     fn release_all(&mut self) {
-        let held: Vec<_> = self
+        let held_replicas: Vec<_> = self
             .state
             .partitions
             .iter()
-            .flat_map(|(key, p)| p.replicas.iter().filter(|r| r.held).map(|r| (*key, r.tablet)))
+            .flat_map(|(key, partition)| {
+                partition
+                    .replicas
+                    .iter()
+                    .filter(|replica| replica.held)
+                    .map(|replica| (*key, replica.tablet))
+            })
             .collect();
-        held.into_iter().for_each(|(key, tablet)| self.release(key, tablet));
+        for (key, tablet) in held_replicas {
+            self.release(key, tablet);
+        }
     }
 
     pub(super) fn continue_job(&mut self, id: JobId, work: &[Work]) -> Outcome {
         let version = self.version();
-        let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) else {
+        let Some(job) = self.state.jobs.get_mut(&id).filter(|job| !job.status.is_final()) else {
             return Err(Code::OpNotOpen.into());
         };
+
+        // `post-upgrade` needs to know which leaders to move back, and which replicas were temporary.
         if job.kind == JobKind::PreUpgrade {
-            for piece in work.iter().filter(|w| w.kind == OpKind::ChangeLeader) {
-                let extra =
-                    work.iter().find(|w| w.kind == OpKind::AddReplica && w.key == piece.key);
-                let moved = MovedLeader { key: piece.key, extra: extra.and_then(|w| w.to) };
-                if job.moved.iter().all(|m| m.key != moved.key) {
+            for piece in work.iter().filter(|step| step.kind == OpKind::ChangeLeader) {
+                let extra = work
+                    .iter()
+                    .find(|step| step.kind == OpKind::AddReplica && step.key == piece.key);
+                let moved = MovedLeader { key: piece.key, extra: extra.and_then(|step| step.to) };
+                if job.moved.iter().all(|other| other.key != moved.key) {
                     job.moved.push(moved);
                 }
             }
         }
+
         job.version = version;
         self.changed.insert(Key::Job(id));
-        work.iter().for_each(|piece| self.enqueue_work(Some(id), piece));
+        for piece in work {
+            self.enqueue_work(Some(id), piece);
+        }
         Ok(Reply::Done)
     }
 
     /// Counts a finished operation towards its job's totals.
     pub(super) fn count_finished_op(&mut self, id: JobId, status: OpStatus) {
-        if let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) {
+        if let Some(job) = self.state.jobs.get_mut(&id).filter(|job| !job.status.is_final()) {
             match status {
                 OpStatus::Done => job.done += 1,
                 OpStatus::Inited | OpStatus::Doing | OpStatus::Failed | OpStatus::Canceled => {
@@ -143,30 +174,36 @@ impl Step<'_> {
     }
 
     pub(super) fn end_job(&mut self, id: JobId, status: OpStatus, reason: &str) -> Outcome {
-        let (version, at) = (self.version(), self.now / 1000);
-        let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) else {
+        let version = self.version();
+        let now_seconds = self.now / 1000;
+        let Some(job) = self.state.jobs.get_mut(&id).filter(|job| !job.status.is_final()) else {
             return Err(Code::OpNotOpen.into());
         };
+
         job.status = status;
         // Without a new reason, keep the remark from the start of the job.
         if !reason.is_empty() || self.state.level < Level(3) {
             reason.clone_into(&mut job.reason);
         }
-        job.end = at.max(job.start);
+        job.end = now_seconds.max(job.start);
         job.version = version;
         self.changed.insert(Key::Job(id));
+
+        // Only queued operations are canceled. Running ones continue to completion.
         let waiting: Vec<OpId> = self
             .state
             .partitions
             .values()
-            .flat_map(|p| &p.queue)
+            .flat_map(|partition| &partition.queue)
             .filter(|op| {
                 let op = self.state.ops.get(op);
                 op.is_some_and(|op| op.job == Some(id) && op.status == OpStatus::Inited)
             })
             .copied()
             .collect();
-        waiting.into_iter().for_each(|op| self.end_op(op, OpStatus::Canceled, "its job has ended"));
+        for op in waiting {
+            self.end_op(op, OpStatus::Canceled, "its job has ended");
+        }
         Ok(Reply::Done)
     }
 
@@ -176,10 +213,11 @@ impl Step<'_> {
             _ => Vec::new(),
         };
         self.end_job(id, OpStatus::Canceled, "by an operator")?;
-        for tablet in scale_in {
-            if let Some(it) = self.state.tablets.get_mut(&tablet) {
-                it.leaving = false;
-                self.changed.insert(Key::Tablet(tablet));
+
+        for tablet_id in scale_in {
+            if let Some(tablet) = self.state.tablets.get_mut(&tablet_id) {
+                tablet.leaving = false;
+                self.changed.insert(Key::Tablet(tablet_id));
             }
         }
         Ok(Reply::Done)
@@ -188,7 +226,7 @@ impl Step<'_> {
     fn prune_jobs(&mut self) {
         while self.state.jobs.len() > MAX_RETAINED_JOBS {
             let oldest =
-                self.state.jobs.iter().find(|(_, j)| j.status.is_final()).map(|(id, _)| *id);
+                self.state.jobs.iter().find(|(_, job)| job.status.is_final()).map(|(id, _)| *id);
             let Some(id) = oldest else { return };
             self.state.jobs.remove(&id);
             self.changed.insert(Key::Job(id));
@@ -228,33 +266,35 @@ impl State {
                 _ => format!("{} takes an endpoint", kind.word()),
             });
         }
+
         // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
         let may_be_offline = kind == JobKind::ScaleIn && self.level >= Level(2);
-        let mut unreachable = tablets.iter().filter(|t| !may_be_offline && !self.is_healthy(**t));
+        let mut unreachable = tablets.iter().filter(|id| !may_be_offline && !self.is_healthy(**id));
         if let Some(unreachable) = unreachable.next() {
             return Err(Refusal::new(
                 Code::TabletNotHealthy,
                 format!("{}: {}", self.endpoint(*unreachable), Code::TabletNotHealthy.text()),
             ));
         }
+
         match kind {
             JobKind::ScaleIn => {
-                let (stay, too_many) = self.tables_exceeding_capacity(tablets);
+                let (remaining, too_many) = self.tables_exceeding_capacity(tablets);
                 let stays = |tid: &TableId| !self.is_purgeable(*tid);
                 if let Some((tid, replicas)) = too_many.iter().find(|(tid, _)| stays(tid)) {
-                    let name = self.tables.get(tid).map_or("", |t| t.name.as_str());
+                    let name = self.tables.get(tid).map_or("", |table| table.name.as_str());
                     return refused(format!(
-                        "table {name} has {replicas} replicas, and {stay} healthy tablets would be left"
+                        "table {name} has {replicas} replicas, and {remaining} healthy tablets would be left"
                     ));
                 }
                 Ok(Vec::new())
             }
             JobKind::PostUpgrade => {
-                let mut before = self.jobs.values().rev();
-                let before = before
-                    .find(|j| j.kind == JobKind::PreUpgrade && j.tablets == tablets)
-                    .map(|j| j.moved.clone());
-                before.ok_or_else(|| {
+                let mut pre_upgrade = self.jobs.values().rev();
+                let pre_upgrade = pre_upgrade
+                    .find(|job| job.kind == JobKind::PreUpgrade && job.tablets == tablets)
+                    .map(|job| job.moved.clone());
+                pre_upgrade.ok_or_else(|| {
                     let text = "no pre-upgrade of that endpoint is on record";
                     Refusal::new(Code::InvalidParameter, text)
                 })
@@ -266,22 +306,25 @@ impl State {
     /// Returns the number of healthy tablets that remain without `tablets`, and the tables that need more than that,
     /// with their replica counts.
     fn tables_exceeding_capacity(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
-        let stays = |(id, t): &(&TabletId, &Tablet)| t.healthy && !tablets.contains(id);
-        let stay = self.tablets.iter().filter(stays).count();
-        let too_many = self.partitions.iter().filter(|(key, p)| {
-            let here = p.replicas.iter().filter(|r| tablets.contains(&r.tablet));
-            let offline = here.clone().filter(|r| !self.is_healthy(r.tablet)).count();
-            let wanted = self.tables.get(&key.tid).map_or(0, |t| t.replica_num);
+        let stays = |(id, tablet): &(&TabletId, &Tablet)| tablet.healthy && !tablets.contains(id);
+        let remaining = self.tablets.iter().filter(stays).count();
+        let too_many = self.partitions.iter().filter(|(key, partition)| {
+            let leaving =
+                partition.replicas.iter().filter(|replica| tablets.contains(&replica.tablet));
+            let offline =
+                leaving.clone().filter(|replica| !self.is_healthy(replica.tablet)).count();
+            let replica_num = self.tables.get(&key.tid).map_or(0, |table| table.replica_num);
             // An offline replica beyond the table's replication factor is not replaced.
-            let surplus = p.replicas.len().saturating_sub(wanted as usize);
-            here.count() > 0 && p.replicas.len() - offline.min(surplus) > stay
+            let surplus = partition.replicas.len().saturating_sub(replica_num as usize);
+            leaving.count() > 0 && partition.replicas.len() - offline.min(surplus) > remaining
         });
+
         let mut tables = BTreeMap::new();
         for (key, partition) in too_many {
             // Report the replica count of the first such partition.
             tables.entry(key.tid).or_insert(partition.replicas.len());
         }
-        (stay, tables)
+        (remaining, tables)
     }
 
     /// Returns whether the table is dropped and may be purged so that it does not block a `scalein` (from level 3 on).

@@ -93,8 +93,11 @@ impl State {
                 .map(|_| Refusal::from(Code::UnknownOutcome).into())
                 .collect();
         }
+
         self.applied = index;
         changed.insert(Key::Meta);
+
+        // A retried request gets its original reply, and is not applied again.
         let mut replies = Vec::with_capacity(batch.commands.len());
         for proposal in &batch.commands {
             let mut step = Step { state: self, changed, index, now: proposal.now };
@@ -152,10 +155,11 @@ impl Step<'_> {
 
         let changes_catalog = self.state.check_replicated_change(command)?;
         let reply = self.dispatch::<R>(command)?;
+
         let adds_table =
             matches!(reply, Reply::Created(_)) || matches!(command, Command::EndRestore { .. });
         if adds_table {
-            self.link_tables();
+            self.assign_streams();
         }
         if changes_catalog || adds_table || matches!(command, Command::SetLevel { .. }) {
             self.revise_catalog();
@@ -177,18 +181,18 @@ impl Step<'_> {
             }
             Command::DropTable { db, name } => self.drop_table(db, name),
             Command::ConfirmDropped { tid, tablet } => self.confirm_dropped(*tid, *tablet),
-            Command::Register(it) => self.register::<R>(it),
+            Command::Register(registration) => self.register::<R>(registration),
             Command::Offline { tablet, incarnation, auto: _ } => {
                 self.offline(*tablet, *incarnation)
             }
             Command::Online { tablet, incarnation } => self.online(*tablet, *incarnation),
-            Command::Elect(it) => self.elect::<R>(it),
+            Command::Elect(elect) => self.elect::<R>(elect),
             Command::Switch { key, target } => self.switch(*key, *target),
             Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
             Command::SetTable { db, name, changes } => self
                 .set_table(db, name, changes)
                 .inspect(|_| self.declare_options(db, name, changes)),
-            Command::ChangeInSync(it) => self.change_in_sync::<R>(it),
+            Command::ChangeInSync(change) => self.change_in_sync::<R>(change),
             Command::Started { key, epoch, start } => self.record_epoch_start(*key, *epoch, *start),
             Command::Order(order) => self.order(order),
             Command::StartOp { op } => self.start_op(*op),
@@ -259,8 +263,8 @@ impl Step<'_> {
 }
 
 /// Returns the error for a decision that is out of date.
-fn stale(what: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Code::StaleEpoch, format!("{}: {what}", Code::StaleEpoch.text()))
+fn stale(detail: impl std::fmt::Display) -> Refusal {
+    Refusal::new(Code::StaleEpoch, format!("{}: {detail}", Code::StaleEpoch.text()))
 }
 
 /// Rejects a decision that was based on another version of the partition.

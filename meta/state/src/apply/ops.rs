@@ -87,6 +87,7 @@ impl Step<'_> {
             maintains: parent_op.maintains,
         };
         let child = self.insert_op(kind, parent_op.key, params, false);
+
         if let Some(partition) = self.state.partitions.get_mut(&parent_op.key) {
             let position = partition.queue.iter().position(|id| *id == parent).unwrap_or(0);
             partition.queue.insert(position, child);
@@ -103,7 +104,9 @@ impl Step<'_> {
         auto: bool,
     ) -> OpId {
         let table = self.state.tables.get(&key.tid);
-        let (db, name) = table.map(|t| (t.db.clone(), t.name.clone())).unwrap_or_default();
+        let (db, name) =
+            table.map(|table| (table.db.clone(), table.name.clone())).unwrap_or_default();
+
         self.state.counters.op += 1;
         let id = OpId(self.state.counters.op);
         let op = Op {
@@ -126,6 +129,7 @@ impl Step<'_> {
             maintains: params.maintains,
             reason: String::new(),
         };
+
         self.state.ops.insert(id, op);
         self.changed.insert(Key::Op(id));
         self.prune_ops();
@@ -133,10 +137,11 @@ impl Step<'_> {
     }
 
     pub(super) fn mark_started(&mut self, id: OpId) {
-        let (version, at) = (self.version(), self.now / 1000);
+        let version = self.version();
+        let now_seconds = self.now / 1000;
         if let Some(op) = self.state.ops.get_mut(&id) {
             op.status = OpStatus::Doing;
-            op.start = at.max(1);
+            op.start = now_seconds.max(1);
             op.task = op.kind.first_task().word().into();
             op.version = version;
             self.changed.insert(Key::Op(id));
@@ -156,6 +161,7 @@ impl Step<'_> {
     fn begin(&mut self, id: OpId) {
         self.mark_started(id);
         let Some(op) = self.state.ops.get(&id).cloned() else { return };
+
         let started = match op.kind {
             OpKind::ChangeLeader | OpKind::ReLoadTable => self.begin_switch(id, &op),
             OpKind::OfflineReplica | OpKind::UpdatePartitionStatus => {
@@ -173,6 +179,7 @@ impl Step<'_> {
                 Ok(())
             }
         };
+
         if let Err(reason) = started {
             self.end_op(id, OpStatus::Failed, &reason.to_string());
         }
@@ -182,21 +189,25 @@ impl Step<'_> {
         if op.hold {
             self.hold(op.key, op.tablet);
         }
-        let runs = |step: &Self| {
-            step.state.partitions.get(&op.key).is_some_and(|p| {
-                step.state.is_leader_running(p)
-                    && op.to.map_or(op.hold && p.leader != op.tablet, |to| to == p.leader)
-            })
-        };
-        if runs(self) {
-            // The target is already the leader.
+
+        // No switch is needed if the target already leads, or if the held replica no longer does.
+        let has_desired_leader = self.state.partitions.get(&op.key).is_some_and(|partition| {
+            let is_desired = match op.to {
+                Some(to) => to == partition.leader,
+                None => op.hold && partition.leader != op.tablet,
+            };
+            self.state.is_leader_running(partition) && is_desired
+        });
+        if has_desired_leader {
             self.end_op(id, OpStatus::Done, "");
             return Ok(());
         }
+
         if let Some(to) = op.to {
             let partition = self.partition(op.key).map_err(OpError::Rejected)?;
             self.check_switch_target(partition, to).map_err(OpError::IneligibleCandidate)?;
         }
+
         if let Some(partition) = self.state.partitions.get_mut(&op.key) {
             partition.switch = Some(Switch { target: op.to, op: id });
             self.changed.insert(Key::Partition(op.key));
@@ -213,20 +224,22 @@ impl Step<'_> {
         if self.partition(op.key).map_err(OpError::Rejected)?.replica(op.tablet).is_none() {
             return Err(OpError::NoReplicaAt { endpoint: self.state.endpoint(op.tablet) });
         }
+
         self.release(op.key, op.tablet);
         let partition = self.partition(op.key).map_err(OpError::Rejected)?;
-        let led = self.state.is_leader_running(partition);
-        let single = partition.replicas.len() == 1;
-        let child = if led && self.state.is_alive(partition, op.tablet) {
+        let has_leader = self.state.is_leader_running(partition);
+        let is_only_replica = partition.replicas.len() == 1;
+        let child = if has_leader && self.state.is_alive(partition, op.tablet) {
             None
-        } else if !led
+        } else if !has_leader
             && partition.switch.is_none()
             && self.state.is_electable(partition, op.tablet)
         {
-            Some(if single { OpKind::ReLoadTable } else { OpKind::ChangeLeader })
+            Some(if is_only_replica { OpKind::ReLoadTable } else { OpKind::ChangeLeader })
         } else {
             Some(OpKind::ReAddReplica)
         };
+
         // The child enters the queue before its parent leaves it.
         if let Some(kind) = child {
             self.begin_child(id, kind, op.tablet);
@@ -273,6 +286,7 @@ impl Step<'_> {
         if op.kind != OpKind::Migrate || op.status != OpStatus::Doing || !target_in_sync {
             return Err(Code::OpNotOpen.into());
         }
+
         match self.drop_replica(op.key, op.tablet) {
             Ok(()) => self.set_task(id, Task::DropTable),
             Err(reason) => {
@@ -302,23 +316,29 @@ impl Step<'_> {
         let Some(op) = self.state.ops.get(&id).filter(|op| !op.status.is_final()).cloned() else {
             return;
         };
+
         if let Some(partition) = self.state.partitions.get_mut(&op.key) {
-            if partition.switch.is_some_and(|s| s.op == id) {
+            if partition.switch.is_some_and(|switch| switch.op == id) {
                 partition.switch = None;
             }
             partition.queue.retain(|queued| *queued != id);
             self.changed.insert(Key::Partition(op.key));
         }
+
         // Once the source of a migration is removed, the new replica has taken its place. Lower levels remove it anyway.
         let has_replaced_source = self.state.level >= Level(4)
             && op.kind == OpKind::Migrate
             && op.task == Task::DropTable.word();
-        let copy = op.copies_to().filter(|_| op.status == OpStatus::Doing && !has_replaced_source);
-        if let Some(to) = copy.filter(|_| status != OpStatus::Done) {
+        let was_copying = op.status == OpStatus::Doing && !has_replaced_source;
+        if was_copying
+            && status != OpStatus::Done
+            && let Some(to) = op.copies_to()
+        {
             // This fails if the new replica has become the leader or the partition has none. The replica is then kept
             // like any other.
             let _ = self.drop_replica(op.key, to);
         }
+
         self.finish(id, status, reason);
         if op.kind == OpKind::AddIndex {
             self.finish_backfill(op.key.tid, status);
@@ -328,7 +348,7 @@ impl Step<'_> {
     /// Queues the backfill of a table's new index in each partition.
     pub(super) fn start_backfill(&mut self, tid: TableId) {
         let leaders: Vec<_> =
-            self.state.partitions_of(tid).map(|(pid, p)| (pid, p.leader)).collect();
+            self.state.partitions_of(tid).map(|(pid, partition)| (pid, partition.leader)).collect();
         for (pid, leader) in leaders {
             self.enqueue(OpKind::AddIndex, PartitionKey { tid, pid }, OpParams::tablet(leader));
         }
@@ -349,10 +369,11 @@ impl Step<'_> {
         {
             return;
         }
+
         let Some(mut table) = self.state.tables.get(&tid).cloned() else { return };
-        let Some(at) = table.filling().map(|(at, _)| at) else { return };
-        table.indexes[at].added.filling = false;
-        table.indexes[at].deleted = status != OpStatus::Done;
+        let Some(position) = table.filling().map(|(position, _)| position) else { return };
+        table.indexes[position].added.filling = false;
+        table.indexes[position].deleted = status != OpStatus::Done;
         // A promoted standby may have several unfinished indexes.
         let has_next = status == OpStatus::Done && table.filling().is_some();
         self.redefine(table);
@@ -362,15 +383,18 @@ impl Step<'_> {
     }
 
     fn finish(&mut self, id: OpId, status: OpStatus, reason: &str) {
-        let (version, at) = (self.version(), self.now / 1000);
+        let version = self.version();
+        let now_seconds = self.now / 1000;
         let Some(op) = self.state.ops.get_mut(&id) else { return };
+
         op.status = status;
         reason.clone_into(&mut op.reason);
         if status == OpStatus::Done {
             op.task.clear();
         }
-        op.end = at.max(op.start).max(1);
+        op.end = now_seconds.max(op.start).max(1);
         op.version = version;
+
         let job = op.job;
         self.changed.insert(Key::Op(id));
         if let Some(job) = job {
@@ -399,12 +423,14 @@ impl Step<'_> {
         if op.status == OpStatus::Inited {
             return Err(Code::OpNotOpen.into());
         }
-        let off = op.auto && !self.state.allows_automatic_changes() && !status.is_final();
-        let status = if off { OpStatus::Canceled } else { status };
+
+        let must_cancel = op.auto && !self.state.allows_automatic_changes() && !status.is_final();
+        let status = if must_cancel { OpStatus::Canceled } else { status };
         if status.is_final() {
             self.end_op(id, status, "");
             return Ok(Reply::Done);
         }
+
         let version = self.version();
         if let Some(op) = self.state.ops.get_mut(&id) {
             task.clone_into(&mut op.task);
@@ -430,11 +456,16 @@ impl Step<'_> {
         if !self.state.auto_failover() {
             return Err(Refusal::new(Code::AutoFailoverEnabled, "auto_failover is disabled"));
         }
-        let queue = |key| self.state.partitions.get(&key).is_some_and(|p| p.queue.is_empty());
-        let free: BTreeSet<PartitionKey> =
-            work.iter().map(|w| w.key).filter(|k| queue(*k)).collect();
-        let work = work.iter().filter(|piece| free.contains(&piece.key));
-        work.for_each(|piece| self.enqueue_work(None, piece));
+
+        // The idle partitions are determined first, because one partition may get several operations.
+        let is_idle = |key: &PartitionKey| {
+            self.state.partitions.get(key).is_some_and(|partition| partition.queue.is_empty())
+        };
+        let idle: BTreeSet<PartitionKey> =
+            work.iter().map(|piece| piece.key).filter(is_idle).collect();
+        for piece in work.iter().filter(|piece| idle.contains(&piece.key)) {
+            self.enqueue_work(None, piece);
+        }
         Ok(Reply::Done)
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
-use stela_types::schema::{Added, Index, Table, WIDE_TABLES_LEVEL};
+use stela_types::schema::{Added, Column, Index, Table, Ttl, WIDE_TABLES_LEVEL};
 
 use super::ops::OpParams;
 use super::{Outcome, Step};
@@ -66,11 +66,11 @@ impl Step<'_> {
     }
 
     fn table_of(&self, table: &TableRef) -> Result<&Table, Refusal> {
-        let found = match table {
+        let resolved = match table {
             TableRef::Name { db, name } => self.state.table(db, name),
-            TableRef::Id(tid) => self.state.tables.get(tid).filter(|t| t.hidden.is_none()),
+            TableRef::Id(tid) => self.state.tables.get(tid).filter(|table| table.hidden.is_none()),
         };
-        found.ok_or_else(|| Code::TableNotFound.into())
+        resolved.ok_or_else(|| Code::TableNotFound.into())
     }
 
     fn key_of(&self, table: &TableRef, pid: u32) -> Result<PartitionKey, Refusal> {
@@ -83,24 +83,25 @@ impl Step<'_> {
         self.state.tablet(endpoint).map(|(id, _)| id).ok_or_else(|| Code::EndpointNotFound.into())
     }
 
-    /// Returns the healthy tablet at `endpoint`, or fails with `otherwise`.
-    fn healthy_at(&self, endpoint: &str, otherwise: Code) -> Result<TabletId, Refusal> {
-        let found = self.state.tablet(endpoint).filter(|(_, t)| t.healthy);
-        found.map(|(id, _)| id).ok_or_else(|| otherwise.into())
+    /// Returns the healthy tablet at `endpoint`, or fails with `error_code`.
+    fn healthy_at(&self, endpoint: &str, error_code: Code) -> Result<TabletId, Refusal> {
+        let healthy = self.state.tablet(endpoint).filter(|(_, tablet)| tablet.healthy);
+        healthy.map(|(id, _)| id).ok_or_else(|| error_code.into())
     }
 
     /// Returns the tablet at `endpoint` from which a replica is to be removed. From level 2 on, it may be offline.
-    fn source_at(&self, endpoint: &str, otherwise: Code) -> Result<TabletId, Refusal> {
+    fn source_at(&self, endpoint: &str, error_code: Code) -> Result<TabletId, Refusal> {
         if self.state.level < Level(2) {
-            return self.healthy_at(endpoint, otherwise);
+            return self.healthy_at(endpoint, error_code);
         }
-        self.state.tablet(endpoint).map(|(id, _)| id).ok_or_else(|| otherwise.into())
+        self.state.tablet(endpoint).map(|(id, _)| id).ok_or_else(|| error_code.into())
     }
 
     fn add_replicas(&mut self, table: &TableRef, pids: &[u32], endpoint: &str) -> Outcome {
         let tid = self.table_of(table)?.tid;
         let to = self.healthy_at(endpoint, Code::TabletNotHealthy)?;
         let keys = keys(tid, pids);
+
         for key in &keys {
             let partition = self.partition(*key).map_err(|_| Code::InvalidParameter)?;
             if partition.replica(to).is_some() || self.is_replica_pending(partition, to) {
@@ -108,6 +109,7 @@ impl Step<'_> {
                 return Err(Refusal::new(Code::PidExists, text));
             }
         }
+
         for key in keys {
             let params = OpParams { to: Some(to), ..OpParams::tablet(to) };
             self.enqueue(OpKind::AddReplica, key, params);
@@ -125,6 +127,7 @@ impl Step<'_> {
         let tid = self.table_of(table)?.tid;
         let from = self.source_at(endpoint, Code::TabletNotHealthy)?;
         let keys = keys(tid, pids);
+
         for key in &keys {
             let partition = self.partition(*key).map_err(|_| {
                 Refusal::new(Code::InvalidParameter, "max pid is greater than partition size")
@@ -138,6 +141,7 @@ impl Step<'_> {
                 return Err(Refusal::new(Code::TableIsLeader, text));
             }
         }
+
         for key in keys {
             self.enqueue(OpKind::DelReplica, key, OpParams::tablet(from));
         }
@@ -149,8 +153,9 @@ impl Step<'_> {
         let source = self.source_at(from, Code::SourceNotHealthy)?;
         let destination = self.healthy_at(to, Code::DestinationNotHealthy)?;
         let table = self.table_of(table)?;
-        let (tid, name) = (table.tid, table.name.clone());
-        let keys = keys(tid, pids);
+        let name = table.name.clone();
+        let keys = keys(table.tid, pids);
+
         for key in &keys {
             let failed = |text: String| Err(Refusal::new(Code::MigrateFailed, text));
             let pid = key.pid;
@@ -175,6 +180,7 @@ impl Step<'_> {
                 ));
             }
         }
+
         for key in keys {
             let params = OpParams { to: Some(destination), ..OpParams::tablet(source) };
             self.enqueue(OpKind::Migrate, key, params);
@@ -192,36 +198,41 @@ impl Step<'_> {
         if !always {
             self.require_manual_mode()?;
         }
+
         let key = self.key_of(table, pid)?;
         let partition = self.partition(key)?;
-        let runs = self.state.is_leader_running(partition);
-        if partition.replicas.len() < 2 && runs {
+        let has_leader = self.state.is_leader_running(partition);
+        if partition.replicas.len() < 2 && has_leader {
             return Err(Refusal::new(Code::HasNoFollower, "no follower"));
         }
         if *candidate == Candidate::IfNobodyLeads
-            && runs
+            && has_leader
             && self.state.is_alive(partition, partition.leader)
         {
             return Err(Code::LeaderIsAlive.into());
         }
-        let is_candidate =
-            |id: TabletId| self.state.may_lead(partition, id) && (!runs || id != partition.leader);
+
+        let is_candidate = |id: TabletId| {
+            self.state.may_lead(partition, id) && (!has_leader || id != partition.leader)
+        };
         let to = match candidate {
             Candidate::Endpoint(endpoint) => {
                 let to = self.state.tablet(endpoint).map(|(id, _)| id);
                 // A replica that is not in sync catches up first, if the partition has a leader (R22).
-                let fit = |id: &TabletId| {
-                    let led = runs && *id != partition.leader;
-                    is_candidate(*id) || (led && self.check_switch_target(partition, *id).is_ok())
+                let is_acceptable = |id: &TabletId| {
+                    let can_catch_up = has_leader && *id != partition.leader;
+                    is_candidate(*id)
+                        || (can_catch_up && self.check_switch_target(partition, *id).is_ok())
                 };
-                Some(to.filter(fit).ok_or(Code::CreateOpFailed)?)
+                Some(to.filter(is_acceptable).ok_or(Code::CreateOpFailed)?)
             }
-            _ if partition.replicas.iter().any(|r| is_candidate(r.tablet)) => None,
+            _ if partition.replicas.iter().any(|replica| is_candidate(replica.tablet)) => None,
             _ => {
                 let text = Code::NoAliveFollower.text();
                 return Err(Refusal::new(Code::NoAliveFollower, text));
             }
         };
+
         let params = OpParams { to, ..OpParams::tablet(to.unwrap_or(partition.leader)) };
         self.enqueue(OpKind::ChangeLeader, key, params);
         Ok(Reply::Done)
@@ -233,14 +244,16 @@ impl Step<'_> {
         if concurrency > MAX_CONCURRENCY {
             return Err(Code::InvalidParameter.into());
         }
+
         for key in self.keys_on(tablet) {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            let led = self.state.is_leader_running(partition);
-            let others = partition.replicas.iter().map(|r| r.tablet).filter(|id| *id != tablet);
+            let has_leader = self.state.is_leader_running(partition);
+            let others =
+                partition.replicas.iter().map(|replica| replica.tablet).filter(|id| *id != tablet);
             let mut others = others.filter(|id| self.state.may_lead(partition, *id));
             let kind = if partition.replicas.len() == 1 {
                 OpKind::UpdatePartitionStatus
-            } else if led && partition.leader != tablet {
+            } else if has_leader && partition.leader != tablet {
                 OpKind::OfflineReplica
             } else if others.next().is_some() {
                 OpKind::ChangeLeader
@@ -248,6 +261,7 @@ impl Step<'_> {
                 // No other replica could lead, so nothing would be gained.
                 continue;
             };
+
             let hold = kind == OpKind::ChangeLeader;
             self.enqueue(kind, key, OpParams { hold, ..OpParams::tablet(tablet) });
         }
@@ -268,18 +282,20 @@ impl Step<'_> {
         if concurrency > MAX_CONCURRENCY {
             return Err(Code::InvalidParameter.into());
         }
+
         for key in self.keys_on(tablet) {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            let single = partition.replicas.len() == 1;
-            if self.state.is_alive(partition, tablet) && !single {
+            let is_only_replica = partition.replicas.len() == 1;
+            if self.state.is_alive(partition, tablet) && !is_only_replica {
                 continue;
             }
-            let led = partition.replica(tablet).is_some_and(|r| r.was_leader);
-            let about = OpParams { limit: concurrency, ..OpParams::tablet(tablet) };
-            self.enqueue(OpKind::RecoverTable, key, about);
-            if need_restore && led {
-                let about = OpParams { to: Some(tablet), limit: concurrency, ..about };
-                self.enqueue(OpKind::ChangeLeader, key, about);
+
+            let was_leader = partition.replica(tablet).is_some_and(|replica| replica.was_leader);
+            let params = OpParams { limit: concurrency, ..OpParams::tablet(tablet) };
+            self.enqueue(OpKind::RecoverTable, key, params);
+            if need_restore && was_leader {
+                let params = OpParams { to: Some(tablet), limit: concurrency, ..params };
+                self.enqueue(OpKind::ChangeLeader, key, params);
             }
         }
         Ok(Reply::Done)
@@ -292,10 +308,12 @@ impl Step<'_> {
         if !self.state.is_healthy(tablet) {
             return Err(Code::TabletNotHealthy.into());
         }
+
         let key = self.key_of(table, pid)?;
         if self.partition(key)?.replica(tablet).is_none() {
             return Err(Code::PidNotFound.into());
         }
+
         self.enqueue(OpKind::RecoverTable, key, OpParams::tablet(tablet));
         Ok(Reply::Done)
     }
@@ -312,16 +330,22 @@ impl Step<'_> {
         self.require_manual_mode()?;
         let tid = self.table_of(table)?.tid;
         let tablet = self.tablet_at(endpoint)?;
-        let here = self.keys_on(tablet).into_iter();
-        let keys: Vec<PartitionKey> =
-            here.filter(|k| k.tid == tid && pid.is_none_or(|pid| pid == k.pid.0)).collect();
+        let keys_on_tablet = self.keys_on(tablet).into_iter();
+        let keys: Vec<PartitionKey> = keys_on_tablet
+            .filter(|key| key.tid == tid && pid.is_none_or(|pid| pid == key.pid.0))
+            .collect();
         if keys.is_empty() {
             return Err(Code::NoPidUpdated.into());
         }
+
         if !alive {
-            keys.into_iter().for_each(|key| self.hold(key, tablet));
+            for key in keys {
+                self.hold(key, tablet);
+            }
             return Ok(Reply::Done);
         }
+
+        // The leaders are chosen before anything changes, because one partition without any rejects the whole order.
         let mut elections = Vec::new();
         for key in &keys {
             let partition = self.partition(*key)?;
@@ -336,7 +360,10 @@ impl Step<'_> {
             };
             elections.push((*key, leader));
         }
-        keys.iter().for_each(|key| self.release(*key, tablet));
+
+        for key in keys {
+            self.release(key, tablet);
+        }
         for (key, leader) in elections {
             self.elect_manually(key, leader)?;
         }
@@ -350,26 +377,33 @@ impl Step<'_> {
         if !self.state.is_healthy(tablet) {
             return Some(format!("{endpoint} is offline: start it first"));
         }
+
         let member = partition.member(tablet);
-        let registered = self.state.tablets.get(&tablet).map(|t| t.incarnation);
-        let is_trusted = member.is_some_and(|m| !m.untrusted && Some(m.incarnation) == registered);
+        let registered = self.state.tablets.get(&tablet).map(|tablet| tablet.incarnation);
+        let is_trusted = member
+            .is_some_and(|member| !member.untrusted && Some(member.incarnation) == registered);
         if is_trusted || partition.is_confirmed_eligible(tablet) {
             return None;
         }
-        let able = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
+
+        // The message names the replicas that the operator could choose instead.
+        let intact =
+            partition.in_sync.iter().filter(|member| !member.untrusted).map(|member| member.tablet);
         let eligible = partition
             .eligibility
             .replicas
             .iter()
             .copied()
             .filter(|id| partition.is_confirmed_eligible(*id));
-        let able: Vec<String> = able.chain(eligible).map(|t| self.state.endpoint(t)).collect();
-        Some(if able.is_empty() {
+        let intact: Vec<String> =
+            intact.chain(eligible).map(|id| self.state.endpoint(id)).collect();
+
+        Some(if intact.is_empty() {
             format!(
                 "{endpoint} may lack acknowledged writes, and so may all others; stela ops elect --unclean decides"
             )
         } else {
-            format!("{endpoint} may lack acknowledged writes, {} does not", able.join(" or "))
+            format!("{endpoint} may lack acknowledged writes, {} does not", intact.join(" or "))
         })
     }
 
@@ -383,7 +417,7 @@ impl Step<'_> {
             partition
                 .replicas
                 .iter()
-                .map(|r| r.tablet)
+                .map(|replica| replica.tablet)
                 .filter(|id| self.state.may_lead(partition, *id))
         };
         let member = others().find(|id| partition.member(*id).is_some());
@@ -392,8 +426,8 @@ impl Step<'_> {
 
     fn elect_manually(&mut self, key: PartitionKey, leader: TabletId) -> Outcome {
         let expected = self.partition(key)?.version;
-        let chosen = (leader, self.tablet_of(leader)?.incarnation);
-        let elect = Elect { auto: false, ..Elect::automatic(key, expected, chosen) };
+        let candidate = (leader, self.tablet_of(leader)?.incarnation);
+        let elect = Elect { auto: false, ..Elect::automatic(key, expected, candidate) };
         self.elect::<crate::mutations::NoMutations>(&elect)
     }
 
@@ -403,35 +437,43 @@ impl Step<'_> {
         self.require_manual_mode()?;
         let key = self.key_of(table, pid)?;
         let partition = self.partition(key)?.clone();
-        let mut named = BTreeSet::new();
+
+        let mut listed = BTreeSet::new();
         for row in rows {
-            named.insert(self.tablet_at(&row.endpoint)?);
+            listed.insert(self.tablet_at(&row.endpoint)?);
         }
-        let existing: BTreeSet<TabletId> = partition.replicas.iter().map(|r| r.tablet).collect();
-        if named != existing || named.len() != rows.len() {
+        let existing: BTreeSet<TabletId> =
+            partition.replicas.iter().map(|replica| replica.tablet).collect();
+        if listed != existing || listed.len() != rows.len() {
             let text = "other replicas than there are: use addreplica and delreplica";
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
-        let leads = rows.iter().find(|r| r.leader && r.alive);
-        let leader = leads.map(|r| self.tablet_at(&r.endpoint)).transpose()?;
-        let runs = self.state.is_leader_running(&partition);
-        if let Some(leader) = leader.filter(|_| !runs)
+
+        // Without a running leader, the listed one is elected immediately. Otherwise it takes over by a switch.
+        let leader_row = rows.iter().find(|row| row.leader && row.alive);
+        let leader = leader_row.map(|row| self.tablet_at(&row.endpoint)).transpose()?;
+        let has_leader = self.state.is_leader_running(&partition);
+        if !has_leader
+            && let Some(leader) = leader
             && let Some(reason) = self.ineligibility_reason(&partition, leader)
         {
             return Err(Refusal::new(Code::InvalidParameter, reason));
         }
-        if leader.is_some_and(|l| runs && l != partition.leader && !self.state.is_healthy(l)) {
+        if leader
+            .is_some_and(|id| has_leader && id != partition.leader && !self.state.is_healthy(id))
+        {
             return Err(Code::TabletNotHealthy.into());
         }
+
         for row in rows {
             let tablet = self.tablet_at(&row.endpoint)?;
             if row.alive { self.release(key, tablet) } else { self.hold(key, tablet) }
         }
         match leader {
-            Some(leader) if !runs => self.elect_manually(key, leader),
+            Some(leader) if !has_leader => self.elect_manually(key, leader),
             Some(leader) if leader != partition.leader => {
-                let about = OpParams { to: Some(leader), ..OpParams::tablet(leader) };
-                self.enqueue(OpKind::ChangeLeader, key, about);
+                let params = OpParams { to: Some(leader), ..OpParams::tablet(leader) };
+                self.enqueue(OpKind::ChangeLeader, key, params);
                 Ok(Reply::Done)
             }
             _ => Ok(Reply::Done),
@@ -453,29 +495,8 @@ impl Step<'_> {
     fn alter(&mut self, table: &TableRef, change: &Alter) -> Outcome {
         let mut table = self.table_of(table)?.clone();
         match change {
-            Alter::Ttl { ttl, index } => {
-                let named = |name: &str| index.is_empty() || name == index;
-                if !table.indexes.iter().any(|i| named(&i.name)) {
-                    return Err(Code::IndexNotFound.into());
-                }
-                for index in table.indexes.iter_mut().filter(|i| named(&i.name)) {
-                    index.ttl = *ttl;
-                }
-                if table.stream.is_some() && self.state.level >= stela_standby::REPAIR_LEVEL {
-                    table.ttl_changed = self.now;
-                }
-            }
-            Alter::AddColumn(column) => {
-                if table.column(&column.name).is_some() {
-                    return Err(Code::ColumnExists.into());
-                }
-                // Replies are part of the state, so released levels keep the text of this one.
-                let is_full = table.columns.len() >= table.max_columns(self.state.level);
-                if is_full && self.state.level < WIDE_TABLES_LEVEL {
-                    return Err(Code::TooManyColumns.into());
-                }
-                table.add_missing_columns(std::slice::from_ref(column), self.state.level)?;
-            }
+            Alter::Ttl { ttl, index } => self.set_ttl(&mut table, *ttl, index)?,
+            Alter::AddColumn(column) => self.add_column(&mut table, column)?,
             Alter::AddColumns(columns, sources) => {
                 let first = table.columns.len();
                 if table.add_missing_columns(columns, self.state.level)?.is_empty() {
@@ -483,57 +504,102 @@ impl Step<'_> {
                 }
                 table.record_sources(first, sources);
             }
-            Alter::AddIndex(index) => {
-                if table.index(&index.name).is_some() {
-                    return Err(Code::IndexExists.into());
-                }
-                if table.filling().is_some() {
-                    return Err(Code::OpExists.into());
-                }
-                // Without a schema, the new index keys of existing rows are unknown.
-                let added = Added { version: table.version() + 1, filling: table.has_schema() };
-                let mut index =
-                    Index { added, escaped: self.uses_escaped_keys(index), ..index.clone() };
-                // The new index can use the request's timestamp only if another index does.
-                let timed = table.live_indexes().all(|(_, i)| i.ts.is_some());
-                if index.ts.is_none() && timed {
-                    index.ts = table.first_index().and_then(|at| table.indexes[at].ts.clone());
-                }
-                // Append at a position that was never used, so that a server with the old definition does not mistake
-                // the new index's rows for those of another index.
-                table.indexes.push(index);
-                table.share_time_units();
-            }
-            Alter::DeleteIndex(name) => {
-                let Some(at) = table.index(name) else {
-                    return Err(Refusal::new(Code::IndexNotFound, "index doesn't exist!"));
-                };
-                if at == 0 {
-                    return Err(Code::IndexIsNeeded.into());
-                }
-                // Another index may currently be backfilled from this one.
-                if table.filling().is_some_and(|(filling, _)| filling != at) {
-                    return Err(Code::IndexFilling.into());
-                }
-                table.indexes[at].deleted = true;
-            }
+            Alter::AddIndex(index) => self.add_index(&mut table, index)?,
+            Alter::DeleteIndex(name) => delete_index(&mut table, name)?,
         }
-        table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
+
+        table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
         let tid = table.tid;
-        let fills = matches!(change, Alter::AddIndex(_)) && table.filling().is_some();
+        let needs_backfill = matches!(change, Alter::AddIndex(_)) && table.filling().is_some();
         self.redefine(table);
-        if fills {
+        if needs_backfill {
             self.start_backfill(tid);
         }
         Ok(Reply::Done)
     }
 
+    /// Sets the TTL of one index, or of all indexes if `index_name` is empty.
+    fn set_ttl(&self, table: &mut Table, ttl: Ttl, index_name: &str) -> Result<(), Refusal> {
+        let is_selected = |index: &Index| index_name.is_empty() || index.name == index_name;
+        if !table.indexes.iter().any(is_selected) {
+            return Err(Code::IndexNotFound.into());
+        }
+
+        for index in table.indexes.iter_mut().filter(|index| is_selected(index)) {
+            index.ttl = ttl;
+        }
+        if table.stream.is_some() && self.state.level >= stela_standby::REPAIR_LEVEL {
+            table.ttl_changed = self.now;
+        }
+        Ok(())
+    }
+
+    fn add_column(&self, table: &mut Table, column: &Column) -> Result<(), Refusal> {
+        if table.column(&column.name).is_some() {
+            return Err(Code::ColumnExists.into());
+        }
+
+        // Replies are part of the state, so released levels keep the text of this one.
+        let is_full = table.columns.len() >= table.max_columns(self.state.level);
+        if is_full && self.state.level < WIDE_TABLES_LEVEL {
+            return Err(Code::TooManyColumns.into());
+        }
+
+        table.add_missing_columns(std::slice::from_ref(column), self.state.level)?;
+        Ok(())
+    }
+
+    fn add_index(&self, table: &mut Table, index: &Index) -> Result<(), Refusal> {
+        if table.index(&index.name).is_some() {
+            return Err(Code::IndexExists.into());
+        }
+        if table.filling().is_some() {
+            return Err(Code::OpExists.into());
+        }
+
+        // Without a schema, the new index keys of existing rows are unknown.
+        let added = Added { version: table.version() + 1, filling: table.has_schema() };
+        let mut index = Index { added, escaped: self.uses_escaped_keys(index), ..index.clone() };
+
+        // The new index can use the request's timestamp only if another index does.
+        let needs_ts_column = table.live_indexes().all(|(_, other)| other.ts.is_some());
+        if index.ts.is_none() && needs_ts_column {
+            index.ts = table.first_index().and_then(|position| table.indexes[position].ts.clone());
+        }
+
+        // Append at a position that was never used, so that a server with the old definition does not mistake
+        // the new index's rows for those of another index.
+        table.indexes.push(index);
+        table.share_time_units();
+        Ok(())
+    }
+}
+
+/// Marks an index as deleted. It keeps its position.
+fn delete_index(table: &mut Table, name: &str) -> Result<(), Refusal> {
+    let Some(position) = table.index(name) else {
+        return Err(Refusal::new(Code::IndexNotFound, "index doesn't exist!"));
+    };
+    if position == 0 {
+        return Err(Code::IndexIsNeeded.into());
+    }
+    // Another index may currently be backfilled from this one.
+    if table.filling().is_some_and(|(filling, _)| filling != position) {
+        return Err(Code::IndexFilling.into());
+    }
+
+    table.indexes[position].deleted = true;
+    Ok(())
+}
+
+impl Step<'_> {
     fn set_sdk_endpoint(&mut self, server: &str, endpoint: &str) -> Outcome {
         let tablet = self.healthy_at(server, Code::ServerNotFound)?;
         let mut others = self.state.tablets.iter().filter(|(id, _)| **id != tablet);
-        if !endpoint.is_empty() && others.any(|(_, t)| t.sdk_endpoint == endpoint) {
+        if !endpoint.is_empty() && others.any(|(_, other)| other.sdk_endpoint == endpoint) {
             return Err(Code::SdkEndpointTaken.into());
         }
+
         if let Some(tablet) = self.state.tablets.get_mut(&tablet) {
             endpoint.clone_into(&mut tablet.sdk_endpoint);
         }
@@ -552,9 +618,10 @@ impl Step<'_> {
         if self.state.ops.get(&id).is_none_or(|op| op.status.is_final()) {
             return Err(Code::OpNotOpen.into());
         }
+
         let queue = automatic
             .and_then(|op| self.state.partitions.get(&op.key))
-            .map_or(&[][..], |p| &p.queue);
+            .map_or(&[][..], |partition| &partition.queue);
         let steps = queue
             .iter()
             .filter(|step| **step > id && self.state.ops.get(step).filter(is_automatic).is_some());
@@ -575,6 +642,7 @@ impl Step<'_> {
                 self.state.ops.iter().filter(|(_, op)| is_match(op)).map(|(id, _)| *id).collect()
             }
         };
+
         for id in ids {
             self.end_op(id, OpStatus::Canceled, "deleted by an operator");
             self.forget_op(id);
@@ -584,8 +652,12 @@ impl Step<'_> {
 
     /// Returns the partitions that have a replica on `tablet`.
     pub(super) fn keys_on(&self, tablet: TabletId) -> Vec<PartitionKey> {
-        let here = self.state.partitions.iter().filter(|(_, p)| p.replica(tablet).is_some());
-        here.map(|(key, _)| *key).collect()
+        let partitions = self
+            .state
+            .partitions
+            .iter()
+            .filter(|(_, partition)| partition.replica(tablet).is_some());
+        partitions.map(|(key, _)| *key).collect()
     }
 }
 

@@ -31,6 +31,7 @@ impl Step<'_> {
         if !db.is_empty() && !self.state.databases.contains_key(db) {
             return Err(Code::DatabaseNotFound.into());
         }
+
         let current = self.state.quotas().find(|(name, _)| *name == db);
         let current = current.map(|(_, quota)| quota).unwrap_or_default();
         let quota = Quota {
@@ -42,6 +43,7 @@ impl Step<'_> {
             self.remove_quota(db);
             return Ok(Reply::Done);
         }
+
         let value = serde_json::to_string(&quota)
             .map_err(|error| Refusal::new(Code::InvalidParameter, error.to_string()))?;
         let key = format!("{QUOTA_PREFIX}{db}");

@@ -33,7 +33,26 @@ struct DiskEvidence<'a> {
     corrupt: &'a [PartitionKey],
 }
 
-impl DiskEvidence<'_> {
+impl<'a> DiskEvidence<'a> {
+    /// Compares a registration with the record of the tablet's previous incarnation.
+    fn new<R: Mutations>(previous: &Tablet, register: &'a Register) -> Self {
+        // Below level 3, neither log position is known.
+        let is_rolled_back = !register.log_end.is_start()
+            && register.log_end < previous.synced
+            && !R::TRUST_OLD_DISK;
+        let names_predecessor = register.starts.contains(&previous.incarnation)
+            || previous.incarnation == UNKNOWN_INCARNATION;
+        let is_same_boot = !register.boot_id.is_empty() && register.boot_id == previous.boot_id;
+
+        Self {
+            same_disk: previous.dir_uuid == register.dir_uuid
+                && !is_rolled_back
+                && names_predecessor,
+            no_tail_lost: register.clean || is_same_boot,
+            corrupt: &register.corrupt,
+        }
+    }
+
     /// Returns the doubt that remains about the replica of the given partition.
     fn doubt(&self, key: PartitionKey, may_lose_tail: bool) -> Option<Doubt> {
         if !self.same_disk {
@@ -50,10 +69,10 @@ impl DiskEvidence<'_> {
 
 impl Step<'_> {
     pub(super) fn register<R: Mutations>(&mut self, register: &Register) -> Outcome {
-        let own = registering_incarnation(register)?;
-        let outcome = self.admit::<R>(register, own)?;
+        let incarnation = registering_incarnation(register)?;
+        let reply = self.register_incarnation::<R>(register, incarnation)?;
         self.reserve_table_ids(register.highest);
-        Ok(outcome)
+        Ok(reply)
     }
 
     /// Advances the table id counter, so that a recreated or restored catalog never assigns an id for which replicas
@@ -64,51 +83,57 @@ impl Step<'_> {
         }
     }
 
-    fn admit<R: Mutations>(&mut self, register: &Register, own: Incarnation) -> Outcome {
-        let Some((id, known)) = self.state.registered(&register.endpoint, &register.dir_uuid)
+    /// Handles the registration of a new tablet, of the current incarnation, or of a restarted tablet.
+    fn register_incarnation<R: Mutations>(
+        &mut self,
+        register: &Register,
+        incarnation: Incarnation,
+    ) -> Outcome {
+        let Some((id, previous)) = self.state.registered(&register.endpoint, &register.dir_uuid)
         else {
-            return self.add_tablet(register, own);
+            return self.add_tablet(register, incarnation);
         };
-        if known.incarnation == own {
-            let (moves, returns) = (known.endpoint != register.endpoint, !known.healthy);
-            if moves {
+
+        // The same process registers again, so its replicas need no new evidence.
+        if previous.incarnation == incarnation {
+            let has_moved = previous.endpoint != register.endpoint;
+            let was_offline = !previous.healthy;
+            if has_moved {
                 // A late registration of another tablet had taken its address.
                 self.vacate(&register.endpoint);
                 self.set_endpoint(id, &register.endpoint);
             }
-            if returns {
+            if was_offline {
                 self.set_health(id, true);
                 self.bump_out_of_sync_partitions(id);
             }
             return Ok(Reply::Registered(id));
         }
-        if known.starts.contains(&own) || known.past.contains(&own) {
+        if previous.starts.contains(&incarnation) || previous.past.contains(&incarnation) {
             return Err(stale("late registration of a run that was superseded"));
         }
-        // Below level 3, neither log position is known.
-        let older =
-            !register.log_end.is_start() && register.log_end < known.synced && !R::TRUST_OLD_DISK;
-        let proof = DiskEvidence {
-            same_disk: known.dir_uuid == register.dir_uuid
-                && !older
-                && (register.starts.contains(&known.incarnation)
-                    || known.incarnation == UNKNOWN_INCARNATION),
-            no_tail_lost: register.clean
-                || (!register.boot_id.is_empty() && register.boot_id == known.boot_id),
-            corrupt: &register.corrupt,
-        };
-        let mut past = known.past.clone();
-        past.extend(known.starts.iter().filter(|run| !register.starts.contains(run)));
+
+        // The tablet has restarted. Incarnations that its disk no longer lists are kept, so that they stay superseded.
+        let evidence = DiskEvidence::new::<R>(previous, register);
+        let mut past = previous.past.clone();
+        past.extend(previous.starts.iter().filter(|start| !register.starts.contains(start)));
         past.drain(..past.len().saturating_sub(MAX_PAST_INCARNATIONS));
-        let (sdk_endpoint, locality) = (known.sdk_endpoint.clone(), known.locality.clone());
+
+        let sdk_endpoint = previous.sdk_endpoint.clone();
+        let locality = previous.locality.clone();
         // Draining lasts until an operator ends it. At lower levels, a restart ends it.
-        let leaving = known.leaving && self.state.level >= Level(4);
-        if known.endpoint != register.endpoint {
+        let leaving = previous.leaving && self.state.level >= Level(4);
+
+        if previous.endpoint != register.endpoint {
             self.vacate(&register.endpoint);
         }
-        self.rebind::<R>(id, own, &proof);
-        let tablet =
-            Tablet { sdk_endpoint, leaving, locality, ..self.tablet_record(register, own, past) };
+        self.rebind::<R>(id, incarnation, &evidence);
+        let tablet = Tablet {
+            sdk_endpoint,
+            leaving,
+            locality,
+            ..self.tablet_record(register, incarnation, past)
+        };
         self.state.tablets.insert(id, tablet);
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))
@@ -117,9 +142,9 @@ impl Step<'_> {
     /// Frees an endpoint to which a tablet has moved. The previous tablet at that endpoint is offline until it
     /// registers from another one.
     fn vacate(&mut self, endpoint: &str) {
-        let Some((before, _)) = self.state.tablet(endpoint) else { return };
-        self.set_health(before, false);
-        self.set_endpoint(before, &format!("{DISPLACED_PREFIX}{before}.{endpoint}"));
+        let Some((displaced, _)) = self.state.tablet(endpoint) else { return };
+        self.set_health(displaced, false);
+        self.set_endpoint(displaced, &format!("{DISPLACED_PREFIX}{displaced}.{endpoint}"));
     }
 
     fn set_endpoint(&mut self, id: TabletId, endpoint: &str) {
@@ -132,11 +157,11 @@ impl Step<'_> {
     }
 
     /// Adds a tablet that registers for the first time.
-    fn add_tablet(&mut self, register: &Register, own: Incarnation) -> Outcome {
+    fn add_tablet(&mut self, register: &Register, incarnation: Incarnation) -> Outcome {
         let number = self.state.counters.tablet.checked_add(1).ok_or(Code::InvalidParameter)?;
         let id = TabletId(number);
         self.state.counters.tablet = number;
-        self.state.tablets.insert(id, self.tablet_record(register, own, Vec::new()));
+        self.state.tablets.insert(id, self.tablet_record(register, incarnation, Vec::new()));
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))
     }
@@ -144,12 +169,12 @@ impl Step<'_> {
     fn tablet_record(
         &self,
         register: &Register,
-        own: Incarnation,
+        incarnation: Incarnation,
         past: Vec<Incarnation>,
     ) -> Tablet {
         Tablet {
             endpoint: register.endpoint.clone(),
-            incarnation: own,
+            incarnation,
             starts: register.starts.clone(),
             dir_uuid: register.dir_uuid.clone(),
             boot_id: register.boot_id.clone(),
@@ -169,30 +194,39 @@ impl Step<'_> {
     /// eligibility. With `auto_failover` off, its replicas are held until an operator recovers them (R21). Every
     /// partition with a replica on the tablet gets a new version, because proposals about the old incarnation are
     /// stale.
-    fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &DiskEvidence<'_>) {
+    fn rebind<R: Mutations>(
+        &mut self,
+        id: TabletId,
+        incarnation: Incarnation,
+        evidence: &DiskEvidence<'_>,
+    ) {
         let version = self.version();
         let hold = !self.state.allows_automatic_changes();
         for (key, partition) in &mut self.state.partitions {
-            let Some(replica) = partition.replicas.iter_mut().find(|r| r.tablet == id) else {
+            let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.tablet == id)
+            else {
                 continue;
             };
             replica.held |= hold;
-            if let Some(member) = partition.in_sync.iter_mut().find(|m| m.tablet == id) {
+
+            if let Some(member) = partition.in_sync.iter_mut().find(|member| member.tablet == id) {
                 // If an untrusted member has no recorded doubt, assume the worst.
-                let known = member.untrusted.then(|| replica.doubt.unwrap_or(Doubt::Disk));
-                let doubt = known.max(proof.doubt(*key, partition.may_lose_tail));
+                let earlier_doubt = member.untrusted.then(|| replica.doubt.unwrap_or(Doubt::Disk));
+                let doubt = earlier_doubt.max(evidence.doubt(*key, partition.may_lose_tail));
                 if doubt.is_none() || R::TRUST_ALL {
-                    member.incarnation = own;
+                    member.incarnation = incarnation;
                 } else {
                     member.untrusted = true;
                     replica.doubt = doubt;
                 }
             }
+
             // Before it learns of the current epoch, the new incarnation may obey a former leader and truncate its log.
             partition.confirmed_eligible.retain(|tablet| *tablet != id);
-            if proof.doubt(*key, partition.may_lose_tail).is_some() && !R::KEEP_ELIGIBILITY {
+            if evidence.doubt(*key, partition.may_lose_tail).is_some() && !R::KEEP_ELIGIBILITY {
                 partition.revoke_eligibility(&[id]);
             }
+
             partition.version = version;
             self.changed.insert(Key::Partition(*key));
         }
@@ -208,8 +242,11 @@ fn registering_incarnation(register: &Register) -> Result<Incarnation, Refusal> 
     {
         return Err(Code::InvalidParameter.into());
     }
+
     match register.starts.as_slice() {
-        [known @ .., own] if own.0 != 0 && !known.contains(own) => Ok(*own),
+        [earlier @ .., incarnation] if incarnation.0 != 0 && !earlier.contains(incarnation) => {
+            Ok(*incarnation)
+        }
         _ => Err(Refusal::new(Code::InvalidParameter, "invalid list of starts")),
     }
 }

@@ -17,7 +17,7 @@ impl Step<'_> {
     /// Adds an empty replica. The leader adds it to the set when it has caught up (R8).
     pub(super) fn add_replica(&mut self, key: PartitionKey, to: TabletId) -> Result<(), OpError> {
         let version = self.version();
-        if self.state.removals.get(&key).is_some_and(|gone| gone.contains_key(&to)) {
+        if self.state.removals.get(&key).is_some_and(|removals| removals.contains_key(&to)) {
             return Err(OpError::RemovalPending);
         }
         let Some(partition) = self.state.partitions.get_mut(&key) else {
@@ -26,6 +26,7 @@ impl Step<'_> {
         if partition.replica(to).is_some() {
             return Err(OpError::ReplicaExists);
         }
+
         partition.replicas.push(Replica {
             tablet: to,
             was_leader: false,
@@ -44,7 +45,7 @@ impl Step<'_> {
         from: TabletId,
     ) -> Result<(), OpError> {
         let version = self.version();
-        let created_index = self.state.tables.get(&key.tid).map_or(0, |t| t.created_index);
+        let created_index = self.state.tables.get(&key.tid).map_or(0, |table| table.created_index);
         let Some(partition) = self.state.partitions.get(&key) else {
             return Err(Code::PidNotFound.into());
         };
@@ -57,13 +58,18 @@ impl Step<'_> {
         if !self.state.is_leader_running(partition) {
             return Err(OpError::NoLeader);
         }
+
+        // The remaining replicas must still be able to meet the table's minimums.
         let min_insync =
-            self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync as usize);
+            self.state.tables.get(&key.tid).map_or(1, |table| table.options.min_insync as usize);
         if partition.replicas.len() <= min_insync {
             return Err(OpError::BelowMinInSync { min_insync });
         }
-        let zones =
-            self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync_zones as usize);
+        let zones = self
+            .state
+            .tables
+            .get(&key.tid)
+            .map_or(1, |table| table.options.min_insync_zones as usize);
         let tablets = partition.replicas.iter().map(|replica| replica.tablet);
         let remaining = self.state.zone_count(tablets.clone().filter(|tablet| *tablet != from));
         // A replica that is not in sync contributes no zone, so it can always be replaced.
@@ -72,13 +78,17 @@ impl Step<'_> {
         {
             return Err(OpError::BelowMinZones { zones });
         }
+
         if let Some(partition) = self.state.partitions.get_mut(&key) {
-            let stay = partition.in_sync.iter().filter(|m| m.tablet != from).copied().collect();
-            partition.replicas.retain(|r| r.tablet != from);
-            partition.set_in_sync(stay, self.state.level);
+            let in_sync =
+                partition.in_sync.iter().filter(|member| member.tablet != from).copied().collect();
+            partition.replicas.retain(|replica| replica.tablet != from);
+            partition.set_in_sync(in_sync, self.state.level);
             partition.version = version;
             self.changed.insert(Key::Partition(key));
         }
+
+        // The removal stays on record until the tablet confirms that it has deleted the data.
         let removal = Removal { created_index, version };
         self.state.removals.entry(key).or_default().insert(from, removal);
         self.changed.insert(Key::Removal(key));
@@ -87,10 +97,10 @@ impl Step<'_> {
 
     /// Records that a tablet has deleted a removed replica. An unexpected confirmation succeeds without a change.
     pub(super) fn confirm_removed(&mut self, key: PartitionKey, tablet: TabletId) -> Outcome {
-        if let Some(gone) = self.state.removals.get_mut(&key)
-            && gone.remove(&tablet).is_some()
+        if let Some(removals) = self.state.removals.get_mut(&key)
+            && removals.remove(&tablet).is_some()
         {
-            if gone.is_empty() {
+            if removals.is_empty() {
                 self.state.removals.remove(&key);
             }
             self.changed.insert(Key::Removal(key));
@@ -101,15 +111,26 @@ impl Step<'_> {
     /// Holds a replica, which leaves the in-sync set if another replica leads (R22).
     pub(super) fn hold(&mut self, key: PartitionKey, tablet: TabletId) {
         let version = self.version();
-        let led = self.state.partitions.get(&key).is_some_and(|p| self.state.is_leader_running(p));
+        let has_leader = self
+            .state
+            .partitions
+            .get(&key)
+            .is_some_and(|partition| self.state.is_leader_running(partition));
         let Some(partition) = self.state.partitions.get_mut(&key) else { return };
-        let Some(replica) = partition.replicas.iter_mut().find(|r| r.tablet == tablet) else {
+        let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.tablet == tablet)
+        else {
             return;
         };
+
         replica.held = true;
-        if led && partition.leader != tablet {
-            let stay = partition.in_sync.iter().filter(|m| m.tablet != tablet).copied().collect();
-            partition.set_in_sync(stay, self.state.level);
+        if has_leader && partition.leader != tablet {
+            let in_sync = partition
+                .in_sync
+                .iter()
+                .filter(|member| member.tablet != tablet)
+                .copied()
+                .collect();
+            partition.set_in_sync(in_sync, self.state.level);
         }
         partition.version = version;
         self.changed.insert(Key::Partition(key));
@@ -119,15 +140,17 @@ impl Step<'_> {
     pub(super) fn release(&mut self, key: PartitionKey, tablet: TabletId) {
         let version = self.version();
         let Some(partition) = self.state.partitions.get_mut(&key) else { return };
-        let member = partition.member(tablet).is_some();
-        let Some(replica) = partition.replicas.iter_mut().find(|r| r.tablet == tablet) else {
+        let is_member = partition.member(tablet).is_some();
+        let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.tablet == tablet)
+        else {
             return;
         };
         if !replica.held {
             return;
         }
+
         replica.held = false;
-        replica.was_leader &= !member;
+        replica.was_leader &= !is_member;
         partition.version = version;
         self.changed.insert(Key::Partition(key));
     }

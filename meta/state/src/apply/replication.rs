@@ -53,6 +53,7 @@ impl State {
     pub fn check_new_standby(&self, alias: &str) -> Result<(), Refusal> {
         self.site_id()?;
         check_name("standby", alias).map_err(|error| invalid(error.to_string()))?;
+
         let Some(replication) = self.replication() else { return Ok(()) };
         replication.check_writable()?;
         if replication.membership.find(alias).is_some() {
@@ -124,49 +125,30 @@ impl Step<'_> {
             }
             ReplicationChange::Leave(ordered_in) => self.leave(*ordered_in)?,
             ReplicationChange::Observe { group, generation, primary } => {
-                self.update_replication(|r| {
-                    if r.group == *group && *generation > r.role.generation() {
-                        r.role.observe(*generation);
-                        r.membership
-                            .sites
-                            .entry(generation.primary)
-                            .or_insert_with(|| primary.clone());
-                    }
-                    Ok(())
-                })?
+                self.observe_generation(*group, *generation, primary)?
             }
             ReplicationChange::SetNameservers(cluster, nameservers) => {
-                self.update_replication(|r| {
-                    r.check_writable()?;
-                    let site = r.membership.sites.get_mut(cluster).ok_or(Code::InvalidParameter)?;
+                self.update_replication(|replication| {
+                    replication.check_writable()?;
+                    let site = replication
+                        .membership
+                        .sites
+                        .get_mut(cluster)
+                        .ok_or(Code::InvalidParameter)?;
                     site.nameservers.clone_from(nameservers);
                     Ok(())
                 })?
             }
-            ReplicationChange::BeginSwitchover(_)
-                if !self.state.divergence().repairs.is_empty() =>
-            {
-                return Err(invalid(
-                    "a table is being repaired: wait for the repair, or cancel it",
-                ));
+
+            ReplicationChange::BeginSwitchover(alias) => self.begin_switchover(alias)?,
+            ReplicationChange::CompleteSwitchover(sealed) => {
+                self.update_role(|role| role.complete_switchover([Some(*sealed)]))?
             }
-            ReplicationChange::BeginSwitchover(alias) => self.update_replication(|r| {
-                let (successor, _) =
-                    r.membership.find(alias).ok_or_else(|| unknown_alias(alias))?;
-                r.role.begin_switchover(successor).map_err(|error| role_error(r, error))
-            })?,
-            ReplicationChange::CompleteSwitchover(sealed) => self.update_replication(|r| {
-                r.role.complete_switchover([Some(*sealed)]).map_err(|error| role_error(r, error))
-            })?,
-            ReplicationChange::AbortSwitchover(expected) => self.update_replication(|r| {
-                if expected.is_some_and(|expected| expected != r.role.generation()) {
-                    return Err(role_error(r, RoleError::NoSwitchover));
-                }
-                r.role.abort_switchover().map_err(|error| role_error(r, error))
-            })?,
-            ReplicationChange::FailOver(shown) => self.update_replication(|r| {
-                r.role.fail_over(*shown).map_err(|error| role_error(r, error))
-            })?,
+            ReplicationChange::AbortSwitchover(expected) => self.abort_switchover(*expected)?,
+            ReplicationChange::FailOver(expected) => {
+                self.update_role(|role| role.fail_over(*expected))?
+            }
+
             ReplicationChange::Mirror(version, change) => self.mirror(*version, change)?,
             ReplicationChange::RecordWatermarks(watermarks) => {
                 self.standby()?;
@@ -180,6 +162,7 @@ impl Step<'_> {
                 });
             }
             ReplicationChange::AdvanceCatalog(seen) => self.advance_catalog(*seen)?,
+
             ReplicationChange::RecordDivergence(partitions) => {
                 self.record_divergence(partitions)?
             }
@@ -190,6 +173,57 @@ impl Step<'_> {
             ReplicationChange::CancelRepair(id) => self.cancel_repair(*id),
         }
         Ok(Reply::Done)
+    }
+
+    /// Follows a newer generation of this cluster's group. Any other generation is ignored.
+    fn observe_generation(
+        &mut self,
+        group: u64,
+        generation: Generation,
+        primary: &Site,
+    ) -> Result<(), Refusal> {
+        self.update_replication(|replication| {
+            if replication.group == group && generation > replication.role.generation() {
+                replication.role.observe(generation);
+                let sites = &mut replication.membership.sites;
+                sites.entry(generation.primary).or_insert_with(|| primary.clone());
+            }
+            Ok(())
+        })
+    }
+
+    fn begin_switchover(&mut self, alias: &str) -> Result<(), Refusal> {
+        if !self.state.divergence().repairs.is_empty() {
+            return Err(invalid("a table is being repaired: wait for the repair, or cancel it"));
+        }
+
+        self.update_replication(|replication| {
+            let (successor, _) =
+                replication.membership.find(alias).ok_or_else(|| unknown_alias(alias))?;
+            replication
+                .role
+                .begin_switchover(successor)
+                .map_err(|error| role_error(replication, error))
+        })
+    }
+
+    fn abort_switchover(&mut self, expected: Option<Generation>) -> Result<(), Refusal> {
+        self.update_role(|role| {
+            if expected.is_some_and(|expected| expected != role.generation()) {
+                return Err(RoleError::NoSwitchover);
+            }
+            role.abort_switchover()
+        })
+    }
+
+    /// Like [`Self::update_replication`], for a change that concerns only the role.
+    fn update_role(
+        &mut self,
+        change: impl FnOnce(&mut Role) -> Result<(), RoleError>,
+    ) -> Result<(), Refusal> {
+        self.update_replication(|replication| {
+            change(&mut replication.role).map_err(|error| role_error(replication, error))
+        })
     }
 
     /// Returns the replication metadata of a standby.
@@ -230,10 +264,11 @@ impl Step<'_> {
         }
         self.store_setting(REPLICATION, &replication);
         self.count_failovers(replication.role.generation());
+
         match (was_standby, replication.is_standby()) {
             (true, false) => {
                 self.remove_setting(WATERMARKS);
-                self.link_tables();
+                self.assign_streams();
                 self.take_over_catalog();
             }
             (false, true) => self.cancel_backfills(),
@@ -245,12 +280,14 @@ impl Step<'_> {
     /// Gives the replicated partitions the failover count of a generation, so that a watch or a read token from before a
     /// failover is not applied to other entries at the same offsets (R35).
     pub(super) fn count_failovers(&mut self, generation: Generation) {
-        let (failovers, version) = (generation.lineage.failovers, self.version());
+        let failovers = generation.lineage.failovers;
+        let version = self.version();
         for (key, partition) in &mut self.state.partitions {
             let is_replicated =
                 self.state.tables.get(&key.tid).is_some_and(|table| table.stream.is_some());
             if is_replicated && partition.failovers < failovers {
-                (partition.failovers, partition.version) = (failovers, version);
+                partition.failovers = failovers;
+                partition.version = version;
                 self.changed.insert(Key::Partition(*key));
             }
         }
@@ -276,21 +313,23 @@ impl Step<'_> {
         site: &Site,
     ) -> Result<(), Refusal> {
         self.state.check_new_standby(&site.alias)?;
-        let own = self.state.site_id()?;
-        let generation = Generation::first(own);
+
+        let own_id = self.state.site_id()?;
+        let generation = Generation::first(own_id);
         let mut replication = self.state.replication().unwrap_or_else(|| Replication {
             group,
-            role: Role::new(own, generation),
+            role: Role::new(own_id, generation),
             membership: membership.clone(),
             mirrored: None,
             reconciled: generation.lineage,
         });
-        if replication.group != group || cluster == own {
+        if replication.group != group || cluster == own_id {
             return Err(invalid("the standbys have changed in the meantime: repeat the command"));
         }
+
         replication.membership.sites.insert(cluster, site.clone());
         self.store_setting(REPLICATION, &replication);
-        self.link_tables();
+        self.assign_streams();
         self.revise_catalog();
         Ok(())
     }
@@ -298,12 +337,15 @@ impl Step<'_> {
     fn remove_standby(&mut self, alias: &str) -> Result<(), Refusal> {
         let mut replication = self.state.replication().ok_or_else(|| unknown_alias(alias))?;
         replication.check_writable()?;
-        let found =
+        let standby =
             replication.membership.find(alias).filter(|(id, _)| *id != replication.role.cluster());
-        let (cluster, _) = found.ok_or_else(|| unknown_alias(alias))?;
+        let (cluster, _) = standby.ok_or_else(|| unknown_alias(alias))?;
+
         replication.membership.sites.remove(&cluster);
         self.remove_repairs(|repair| repair.from == cluster);
         self.update_peer_record(|record| _ = record.removed.insert(cluster));
+
+        // The group ends with its last standby.
         if replication.membership.sites.len() > 1 {
             self.store_setting(REPLICATION, &replication);
         } else {
@@ -319,30 +361,35 @@ impl Step<'_> {
         generation: Generation,
         membership: &Membership,
     ) -> Result<(), Refusal> {
-        let own = self.state.site_id()?;
-        if own == generation.primary {
+        let own_id = self.state.site_id()?;
+        if own_id == generation.primary {
             return Err(invalid(
                 "cur nameserver is leader cluster: a cluster cannot be its own standby; give the nameservers of another cluster",
             ));
         }
+
         match self.state.replication() {
-            Some(r) if !r.is_standby() => {
+            Some(current) if !current.is_standby() => {
                 return Err(invalid(
                     "cur nameserver is leader cluster: the other cluster is a primary, and loops and chains are not allowed; remove its standbys first",
                 ));
             }
-            Some(r) if r.group == group && r.role.generation() <= generation => return Ok(()),
+            Some(current) if current.group == group && current.role.generation() <= generation => {
+                return Ok(());
+            }
             // The primary may have failed to record an earlier attempt, in which case nothing has been copied.
-            Some(r)
-                if r.role.generation().primary == generation.primary && r.mirrored.is_none() => {}
-            Some(r) => {
+            Some(current)
+                if current.role.generation().primary == generation.primary
+                    && current.mirrored.is_none() => {}
+            Some(current) => {
                 return Err(invalid(format!(
                     "already join zone: the other cluster is a standby of {}; run stela replication remove --detach there first",
-                    r.membership.alias_of(r.role.generation().primary)
+                    current.membership.alias_of(current.role.generation().primary)
                 )));
             }
             None => {}
         }
+
         let mut tables = self.state.tables.values();
         if let Some(table) =
             tables.find(|table| table.hidden.is_none() && membership.covers(&table.db))
@@ -355,9 +402,10 @@ impl Step<'_> {
                 ),
             ));
         }
+
         let replication = Replication {
             group,
-            role: Role::new(own, generation),
+            role: Role::new(own_id, generation),
             membership: membership.clone(),
             mirrored: None,
             reconciled: generation.lineage,
@@ -380,8 +428,11 @@ impl Step<'_> {
     fn end_replication(&mut self) {
         self.remove_setting(REPLICATION);
         self.remove_setting(WATERMARKS);
-        divergence::SETTINGS.into_iter().for_each(|key| self.remove_setting(key));
+        for key in divergence::SETTINGS {
+            self.remove_setting(key);
+        }
         self.resume_backfills();
+
         for table in self.state.tables.values_mut() {
             if table.stream.take().is_some() {
                 self.changed.insert(Key::Table(table.tid));
@@ -390,22 +441,28 @@ impl Step<'_> {
     }
 
     /// On a primary, starts replicating the tables that have become visible in a replicated database.
-    pub(super) fn link_tables(&mut self) {
-        let Some(replication) = self.state.replication().filter(|r| r.role.mode() != Mode::Standby)
+    pub(super) fn assign_streams(&mut self) {
+        let Some(replication) =
+            self.state.replication().filter(|replication| replication.role.mode() != Mode::Standby)
         else {
             return;
         };
+
         // The Raft index and the table ID repeat after a rollback, but not together with the time.
         let salt = if self.state.level >= REPAIR_LEVEL { self.now } else { 0 };
-        let unlinked =
-            self.state.tables.values_mut().filter(|t| t.stream.is_none() && t.hidden.is_none());
-        for table in unlinked.filter(|table| replication.membership.covers(&table.db)) {
+        let unreplicated = self
+            .state
+            .tables
+            .values_mut()
+            .filter(|table| table.stream.is_none() && table.hidden.is_none());
+        for table in unreplicated.filter(|table| replication.membership.covers(&table.db)) {
             let origin = [replication.role.cluster().0, self.index, table.tid.0.into()];
             let hash =
                 murmur64(origin.map(u64::to_le_bytes).as_flattened(), replication.group ^ salt);
             table.stream = Some(StreamId(hash.max(1)));
             self.changed.insert(Key::Table(table.tid));
         }
+
         self.count_failovers(replication.role.generation());
         self.resume_backfills();
     }
@@ -415,7 +472,7 @@ impl Step<'_> {
         let unfinished = self
             .state
             .replicated_tables()
-            .filter(|(_, t)| t.hidden.is_none() && t.filling().is_some());
+            .filter(|(_, table)| table.hidden.is_none() && table.filling().is_some());
         for tid in unfinished.map(|(_, table)| table.tid).collect::<Vec<_>>() {
             if !self.is_backfill_running(tid) {
                 self.start_backfill(tid);

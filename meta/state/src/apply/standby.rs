@@ -26,6 +26,7 @@ impl Step<'_> {
         {
             return Err(stale("the standby has a newer catalog"));
         }
+
         match change {
             MirrorChange::Membership(membership) => {
                 let previous = std::mem::replace(&mut replication.membership, membership.clone());
@@ -50,14 +51,15 @@ impl Step<'_> {
                 self.update_catalog_record(|stored| stored.clone_from(record))
             }
         }
+
         replication.mirrored = Some(version);
         self.store_setting(REPLICATION, &replication);
         Ok(())
     }
 
     fn replicated_table(&self, stream: Option<StreamId>) -> Result<&Table, Refusal> {
-        let found = self.state.replicated_tables().find(|(id, _)| Some(*id) == stream);
-        found.map(|(_, table)| table).ok_or_else(|| Code::TableNotFound.into())
+        let entry = self.state.replicated_tables().find(|(id, _)| Some(*id) == stream);
+        entry.map(|(_, table)| table).ok_or_else(|| Code::TableNotFound.into())
     }
 
     pub(super) fn create_mirror(
@@ -68,11 +70,13 @@ impl Step<'_> {
         if self.replicated_table(source.stream).is_ok() {
             return Err(Code::TableExists.into());
         }
+
         // The rows keep the key encoding and the index numbers that they have on the primary.
         if let Reply::Created(tid) = self.create_table(source, placement)?
             && let Some(table) = self.state.tables.get_mut(&tid)
         {
-            (table.stream, table.indexes) = (source.stream, source.indexes.clone());
+            table.stream = source.stream;
+            table.indexes.clone_from(&source.indexes);
             table.ttl_changed = source.ttl_changed;
         }
         Ok(())
@@ -93,7 +97,8 @@ impl Step<'_> {
                 return Err(Code::TableExists.into());
             }
         }
-        table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
+        table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
+
         let table = Table { before: local.before.clone(), ..table.clone() };
         self.note_sync_option(&table);
         self.redefine(table);
@@ -106,6 +111,7 @@ impl Step<'_> {
         if table.hidden.is_none() {
             self.hide(tid)?;
         }
+
         self.state.tables.entry(tid).and_modify(|table| table.stream = None);
         self.changed.insert(Key::Table(tid));
         self.forget_divergence(stream);
@@ -124,7 +130,9 @@ impl Step<'_> {
         if !is_repair {
             self.standby()?;
         }
-        let (partition, version) = (self.partition(key)?, self.version());
+
+        let partition = self.partition(key)?;
+        let version = self.version();
         let leader = partition.leader;
         if partition.epoch != epoch
             || partition.switch.is_some()
@@ -133,13 +141,16 @@ impl Step<'_> {
         {
             return Err(stale("the leader has changed, or is about to change"));
         }
+
         let Some(partition) = self.state.partitions.get_mut(&key) else { return Ok(()) };
         partition.epoch = epoch.next().next();
-        partition
-            .set_in_sync(partition.member(leader).copied().into_iter().collect(), self.state.level);
+        let in_sync = partition.member(leader).copied().into_iter().collect();
+        partition.set_in_sync(in_sync, self.state.level);
         partition.revoke_all_eligibility();
-        (partition.version, partition.last_unclean) = (version, partition.epoch);
+        partition.version = version;
+        partition.last_unclean = partition.epoch;
         partition.resets += 1;
+
         partition.history.push(Leadership {
             epoch: partition.epoch,
             leader,
@@ -149,6 +160,7 @@ impl Step<'_> {
         });
         partition.history.drain(..partition.history.len().saturating_sub(MAX_HISTORY_EPOCHS));
         self.changed.insert(Key::Partition(key));
+
         let remark = if is_repair {
             "the partition is repaired from another cluster"
         } else {

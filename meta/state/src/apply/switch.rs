@@ -47,6 +47,7 @@ impl Step<'_> {
         if partition.switch.is_some() {
             return refused("the leader is being changed already; showopstatus shows it");
         }
+
         match target {
             Some(target) if target == partition.leader => return refused("it leads already"),
             Some(target) => {
@@ -55,6 +56,7 @@ impl Step<'_> {
             None if partition.replicas.len() < 2 => return refused("there is no other replica"),
             None => {}
         }
+
         // Without a running leader there is nothing to drain, and an election is needed instead.
         if self.state.is_leader_running(partition) {
             Ok(())
@@ -64,8 +66,8 @@ impl Step<'_> {
     }
 
     pub(super) fn end_switch(&mut self, key: PartitionKey, op: OpId, reason: &str) -> Outcome {
-        let wanted = self.state.partitions.get(&key).and_then(|p| p.switch);
-        if wanted.is_none_or(|s| s.op != op) {
+        let switch = self.state.partitions.get(&key).and_then(|partition| partition.switch);
+        if switch.is_none_or(|switch| switch.op != op) {
             return Err(stale("that switch is over"));
         }
         self.end_op(op, OpStatus::Failed, reason);

@@ -43,6 +43,7 @@ impl Step<'_> {
             tablet.locality.clone_from(locality);
             self.changed.insert(Key::Tablet(id));
         }
+
         let version = self.version();
         for (key, partition) in &mut self.state.partitions {
             if changes_zone && partition.replica(id).is_some() {
@@ -62,20 +63,28 @@ impl Step<'_> {
         if tablet.healthy {
             return refused(format!("{endpoint} is healthy: stop it first"));
         }
-        let replicas = self.state.partitions.values().filter(|p| p.replica(id).is_some()).count();
+        let replicas = self
+            .state
+            .partitions
+            .values()
+            .filter(|partition| partition.replica(id).is_some())
+            .count();
         if replicas > 0 {
             return refused(format!(
                 "{endpoint} still has {replicas} replicas: stela ops scalein --endpoints {endpoint} moves them to other tablets"
             ));
         }
+
         self.state.tablets.remove(&id);
         self.changed.insert(Key::Tablet(id));
+
         // Stop waiting for this tablet to confirm deletions.
-        let removed = self.state.removals.iter().filter(|(_, gone)| gone.contains_key(&id));
+        let removed = self.state.removals.iter().filter(|(_, removals)| removals.contains_key(&id));
         for key in removed.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.confirm_removed(key, id)?;
         }
-        let dropped = self.state.tombstones.iter().filter(|(_, t)| t.waiting.contains(&id));
+        let dropped =
+            self.state.tombstones.iter().filter(|(_, tombstone)| tombstone.waiting.contains(&id));
         for tid in dropped.map(|(tid, _)| *tid).collect::<Vec<_>>() {
             self.confirm_dropped(tid, id)?;
         }
