@@ -40,10 +40,13 @@ impl Layout<'_> {
     /// Moves replicas from the fullest tablets to the emptiest ones.
     pub(crate) fn balance_replicas(&mut self, tolerance: Tolerance, limit: usize) {
         let mut sources: Vec<TabletIndex> =
-            (0..self.tablets.len()).filter(|t| self.tablets[*t].is_eligible()).collect();
+            (0..self.tablets.len()).filter(|tablet| self.tablets[*tablet].is_eligible()).collect();
+
         while self.planned() < limit {
             let shortlist = self.shortlist(Purpose::Relief);
             sources.sort_by_cached_key(|tablet| (self.fullness(*tablet), Reverse(*tablet)));
+
+            // The fullest source is tried first. One without a useful move is not tried again.
             loop {
                 let Some(from) = sources.last().copied() else { return };
                 let mut moves = shortlist
@@ -66,10 +69,13 @@ impl Layout<'_> {
         to: Candidate,
         tolerance: Tolerance,
     ) -> Option<PartitionIndex> {
-        let (source, target) = (self.utilizations(from), self.utilizations(to.tablet));
+        // No replica needs to be examined unless the target is emptier in at least one resource.
+        let source = self.utilizations(from);
+        let target = self.utilizations(to.tablet);
         if source.iter().zip(target).all(|(source, target)| target >= source * tolerance.factor()) {
             return None;
         }
+
         let useful = self.tablets[from].replicas.iter().filter_map(|index| {
             let partition = &self.partitions[*index];
             let gain = self.gain(*index, from, to.tablet, tolerance)?;
@@ -78,6 +84,7 @@ impl Layout<'_> {
                 && self.can_release(*index, from, Purpose::Relief);
             is_allowed.then_some((*index, gain))
         });
+
         let best = useful.min_by_key(|(index, gain)| {
             let replicas = |tablet| self.table_replicas(self.table_of(*index), tablet);
             let surplus = replicas(from).saturating_sub(replicas(to.tablet));
@@ -103,6 +110,8 @@ impl Layout<'_> {
         {
             return None;
         }
+
+        // A small replica moves only if that also evens out the number of replicas.
         let count = self.tablets[from].replicas.len();
         let totals = self.tablets[from].stored.weighted(count);
         let is_significant = size

@@ -98,6 +98,7 @@ impl Resources {
             self.disk_free.checked_sub(percent(self.disk_reserve, headroom.reserve_percent))?;
         let above_data_share =
             self.disk_free.checked_sub(percent(data_bytes, headroom.data_percent))?;
+
         // A new replica takes its own size, and also raises the required share of free space.
         let disk = above_reserve.min(above_data_share / (100 + headroom.data_percent) * 100);
         Some(Footprint { memory, disk })
@@ -128,15 +129,18 @@ fn percent(bytes: u64, percent: u64) -> u64 {
 /// Returns the capacities to balance by. Nearly equal capacities become equal, and an unknown one becomes the median of
 /// the others, or `default` if none is known.
 pub(super) fn normalize(capacities: &[Option<u64>], default: f64) -> Vec<f64> {
-    let mut known: Vec<u64> = capacities.iter().flatten().copied().collect();
-    known.sort_unstable_by(|a, b| b.cmp(a));
+    let mut reported: Vec<u64> = capacities.iter().flatten().copied().collect();
+    reported.sort_unstable_by(|a, b| b.cmp(a));
+
+    // Each class of nearly equal capacities is represented by its largest one.
     let mut classes: Vec<f64> = Vec::new();
-    for capacity in known.iter().map(|bytes| (*bytes).max(1) as f64) {
+    for capacity in reported.iter().map(|bytes| (*bytes).max(1) as f64) {
         if classes.last().is_none_or(|class| capacity < class * EQUAL_CAPACITY_FRACTION) {
             classes.push(capacity);
         }
     }
-    let median = known.get(known.len() / 2).copied();
+
+    let median = reported.get(reported.len() / 2).copied();
     let class_of =
         |bytes: u64| classes[classes.partition_point(|class| *class >= bytes.max(1) as f64) - 1];
     capacities.iter().map(|capacity| capacity.or(median).map_or(default, class_of)).collect()

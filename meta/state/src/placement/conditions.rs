@@ -78,7 +78,7 @@ impl<'a> Conditions<'a> {
             Impairment::Slow
         } else if self.upgrading.contains(&tablet)
             || self.observed.phase(self.state, tablet) == Some(Phase::Stopping)
-            || self.state.tablets.get(&tablet).is_none_or(|t| t.leaving)
+            || self.state.tablets.get(&tablet).is_none_or(|tablet| tablet.leaving)
         {
             Impairment::Draining
         } else {
@@ -87,9 +87,13 @@ impl<'a> Conditions<'a> {
     }
 
     pub(crate) fn suitability(&self, tid: TableId, tablet: TabletId) -> Suitability {
-        let preferred = self.state.tables.get(&tid).map_or(Zone::NONE, |t| t.options.leader_zone);
-        let is_outside =
-            || self.observed.locality(self.state, tablet).is_none_or(|l| l.zone != preferred);
+        let preferred =
+            self.state.tables.get(&tid).map_or(Zone::NONE, |table| table.options.leader_zone);
+        let is_outside = || {
+            self.observed
+                .locality(self.state, tablet)
+                .is_none_or(|locality| locality.zone != preferred)
+        };
         Suitability {
             impairment: self.impairment(tablet),
             outside_zone: !preferred.is_none() && is_outside(),
@@ -104,6 +108,7 @@ impl<'a> Conditions<'a> {
         let members: Vec<_> = members
             .map(|id| (id, numbers.domains(locality_of(self.state, self.observed, id))))
             .collect();
+
         let without = |excluded: TabletId| {
             let others = members.iter().filter(move |(id, _)| *id != excluded);
             Concentration::of(others.map(|(_, domains)| *domains), NO_ZONE)
@@ -112,11 +117,11 @@ impl<'a> Conditions<'a> {
     }
 
     /// Ranks equally suitable candidates by the partitions that they already lead. Lower is better.
-    pub(crate) fn balance_rank(&self, led: LeaderCount) -> LeaderCount {
+    pub(crate) fn balance_rank(&self, count: LeaderCount) -> LeaderCount {
         if self.leaders_together {
-            LeaderCount { table: 0, total: usize::MAX - led.total }
+            LeaderCount { table: 0, total: usize::MAX - count.total }
         } else {
-            led
+            count
         }
     }
 }
@@ -126,7 +131,8 @@ fn upgrading_tablets(state: &State) -> BTreeSet<TabletId> {
     let mut upgrading = BTreeSet::new();
     for job in state.jobs.values().filter(|job| job.status != OpStatus::Canceled) {
         let has_restarted = |id: &TabletId| {
-            job.status.is_final() && state.tablets.get(id).is_some_and(|t| t.version > job.version)
+            job.status.is_final()
+                && state.tablets.get(id).is_some_and(|tablet| tablet.version > job.version)
         };
         match job.kind {
             JobKind::PreUpgrade => {

@@ -30,11 +30,15 @@ pub(super) fn place_without(
 ) -> Option<Vec<Vec<TabletId>>> {
     let mut layout = Layout::new(state, observed, Initiator::Operator);
     let eligible: Vec<TabletIndex> = (0..layout.tablets.len())
-        .filter(|t| layout.tablets[*t].is_eligible() && !excluded.contains(&layout.tablets[*t].id))
+        .filter(|index| {
+            layout.tablets[*index].is_eligible() && !excluded.contains(&layout.tablets[*index].id)
+        })
         .collect();
     if table.replica_num == 0 || eligible.len() < table.replica_num as usize {
         return None;
     }
+
+    // Each partition is added to the layout, so that the next one is placed with it in mind.
     layout.add_table(table, table.partition_num as usize);
     let mut placement = Vec::new();
     for pid in 0..table.partition_num {
@@ -45,7 +49,7 @@ pub(super) fn place_without(
             table: layout.tables.len() - 1,
             replicas: tablets
                 .iter()
-                .map(|t| ReplicaModel { tablet: *t, electable: true })
+                .map(|index| ReplicaModel { tablet: *index, electable: true })
                 .collect(),
             leader: *tablets.first()?,
             size: Footprint::default(),
@@ -68,15 +72,17 @@ impl Layout<'_> {
         let leader = self.place_leader(table, eligible)?;
         let distance =
             |tablet: TabletIndex| (tablet + self.tablets.len() - leader) % self.tablets.len();
-        let mut chosen = vec![leader];
-        while chosen.len() < table.replication_factor {
-            let domains = chosen.iter().map(|tablet| self.tablets[*tablet].domains);
-            let so_far = Concentration::of(domains.clone(), table.leader_zone);
-            let free = eligible.iter().copied().filter(|tablet| !chosen.contains(tablet));
-            let follower = free.min_by_key(|index| {
+
+        // Followers are chosen one at a time, by failure domains first and by balance last.
+        let mut replicas = vec![leader];
+        while replicas.len() < table.replication_factor {
+            let domains = replicas.iter().map(|tablet| self.tablets[*tablet].domains);
+            let concentration = Concentration::of(domains.clone(), table.leader_zone);
+            let unused = eligible.iter().copied().filter(|tablet| !replicas.contains(tablet));
+            let follower = unused.min_by_key(|index| {
                 let tablet = &self.tablets[*index];
                 (
-                    so_far.with(tablet.domains, domains.clone(), table.leader_zone),
+                    concentration.with(tablet.domains, domains.clone(), table.leader_zone),
                     tablet.impairment,
                     tablet.room(Headroom::AMPLE).is_none(),
                     self.relative_to_capacity(self.table_replicas(table, *index), *index),
@@ -84,28 +90,32 @@ impl Layout<'_> {
                     distance(*index),
                 )
             })?;
-            chosen.push(follower);
+            replicas.push(follower);
         }
-        chosen.sort_by_key(|tablet| distance(*tablet));
-        Some(chosen)
+
+        replicas.sort_by_key(|tablet| distance(*tablet));
+        Some(replicas)
     }
 
     fn place_leader(&self, table: &TableModel, eligible: &[TabletIndex]) -> Option<TabletIndex> {
-        let mut zones =
-            eligible.iter().map(|t| self.tablets[*t].domains.zone).filter(|zone| *zone != NO_ZONE);
+        let mut zones = eligible
+            .iter()
+            .map(|index| self.tablets[*index].domains.zone)
+            .filter(|zone| *zone != NO_ZONE);
         let spans_zones = table.replication_factor > 1
             && zones.next().is_some_and(|first| zones.any(|zone| zone != first));
         let together = self.conditions.state.leaders_together();
+
         eligible.iter().copied().min_by_key(|index| {
             let tablet = &self.tablets[*index];
-            let led = self.leader_count(table, *index);
+            let leader_count = self.leader_count(table, *index);
             (
                 // A tablet without a zone may share one with every follower.
                 spans_zones && tablet.domains.zone == NO_ZONE,
                 self.suitability(table, *index),
                 tablet.room(Headroom::AMPLE).is_none(),
-                if together { 0 } else { self.relative_to_capacity(led.table, *index) },
-                self.conditions.balance_rank(led),
+                if together { 0 } else { self.relative_to_capacity(leader_count.table, *index) },
+                self.conditions.balance_rank(leader_count),
                 self.table_replicas(table, *index),
                 self.coarse_fullness(*index),
             )

@@ -73,6 +73,7 @@ impl TabletModel {
             // A tablet of an earlier version reports only whether it is low on space.
             return Some(Footprint { memory: u64::MAX, disk: u64::MAX });
         };
+
         let mut expected = resources.after(self.incoming, Footprint::default());
         // The report may be older than the last completed copy.
         expected.memory_used = expected.memory_used.max(self.stored.memory);
@@ -126,7 +127,10 @@ impl PartitionModel {
 
     /// Returns the followers that may be elected.
     pub(super) fn successors(&self) -> impl Iterator<Item = TabletIndex> {
-        let others = self.replicas.iter().filter(|r| r.electable && r.tablet != self.leader);
+        let others = self
+            .replicas
+            .iter()
+            .filter(|replica| replica.electable && replica.tablet != self.leader);
         others.map(|replica| replica.tablet)
     }
 }
@@ -163,18 +167,20 @@ impl<'a> Layout<'a> {
             work: Vec::new(),
             planned: 0,
         };
+
         layout.load_tablets();
         layout.load_partitions();
         layout
     }
 
     fn load_tablets(&mut self) {
-        let (state, observed) = (self.conditions.state, self.conditions.observed);
+        let Conditions { state, observed, .. } = self.conditions;
         let mut tablets: Vec<_> = state.tablets.iter().collect();
         tablets.sort_unstable_by_key(|(_, tablet)| &tablet.endpoint);
-        let capacities = |of: fn(&Resources) -> u64, default| {
+
+        let capacities = |capacity_of: fn(&Resources) -> u64, default| {
             let reported: Vec<_> =
-                tablets.iter().map(|(id, _)| observed.resources.get(id).map(of)).collect();
+                tablets.iter().map(|(id, _)| observed.resources.get(id).map(capacity_of)).collect();
             capacity::normalize(&reported, default)
         };
         let memory = capacities(|resources| resources.memory_limit, DEFAULT_CAPACITY[0]);
@@ -216,28 +222,31 @@ impl<'a> Layout<'a> {
     }
 
     fn load_partitions(&mut self) {
-        let (state, observed) = (self.conditions.state, self.conditions.observed);
+        let Conditions { state, observed, .. } = self.conditions;
         let indexes: BTreeMap<TabletId, TabletIndex> =
             self.tablets.iter().zip(0..).map(|(tablet, index)| (tablet.id, index)).collect();
         let is_automatic = self.initiator == Initiator::Cluster;
         let switched_by_jobs = switched_by_jobs(state);
         let mut reports = observed.replicas.iter().peekable();
+
         for table in state.tables.values() {
             self.add_table(table, state.partitions_of(table.tid).count());
             for (pid, partition) in state.partitions_of(table.tid) {
                 let key = PartitionKey { tid: table.tid, pid };
-                let (mut size, mut file_bytes) = (Footprint::default(), 0);
+
+                // Reports are sorted by partition, so one pass over them finds the largest sizes of each.
+                let mut size = Footprint::default();
+                let mut file_bytes = 0;
                 while let Some(((reported, _), report)) =
                     reports.next_if(|((reported, _), _)| *reported <= key)
                 {
                     if *reported == key {
-                        size = Footprint {
-                            memory: size.memory.max(report.memory),
-                            disk: size.disk.max(report.live_bytes()),
-                        };
+                        size.memory = size.memory.max(report.memory);
+                        size.disk = size.disk.max(report.live_bytes());
                         file_bytes = report.disk.max(file_bytes);
                     }
                 }
+
                 let replicas = partition.replicas.iter().filter_map(|replica| {
                     let electable = state.is_electable(partition, replica.tablet);
                     Some(ReplicaModel { tablet: *indexes.get(&replica.tablet)?, electable })
@@ -247,6 +256,7 @@ impl<'a> Layout<'a> {
                     level if level < Level(3) => !partition.failed_over(),
                     _ => partition.is_leader_chosen() && !switched_by_jobs.contains(&key),
                 };
+
                 let index = self.add_partition(PartitionModel {
                     key,
                     table: self.tables.len() - 1,
@@ -271,6 +281,7 @@ impl<'a> Layout<'a> {
             tablet.replicas.push(index);
             tablet.stored = tablet.stored.plus(partition.size);
         }
+
         if let Some(leader) = self.tablets.get_mut(partition.leader) {
             leader.led.push(index);
         }
@@ -293,8 +304,9 @@ impl<'a> Layout<'a> {
                 Some(to) if op.kind.is_switch() => self.set_leader(index, to),
                 _ => {}
             }
-            if let (OpKind::Migrate | OpKind::DelReplica, Some(from)) =
-                (op.kind, indexes.get(&op.tablet))
+
+            if matches!(op.kind, OpKind::Migrate | OpKind::DelReplica)
+                && let Some(from) = indexes.get(&op.tablet)
             {
                 self.remove_replica(index, *from);
             }
@@ -302,18 +314,21 @@ impl<'a> Layout<'a> {
     }
 
     pub(super) fn add_replica(&mut self, index: PartitionIndex, to: TabletIndex) {
-        let (partition, tablet) = (&mut self.partitions[index], &mut self.tablets[to]);
+        let partition = &mut self.partitions[index];
+        let tablet = &mut self.tablets[to];
         tablet.incoming = tablet.incoming.plus(partition.copy_size);
         if let Err(position) = tablet.replicas.binary_search(&index) {
             tablet.replicas.insert(position, index);
             tablet.stored = tablet.stored.plus(partition.size);
         }
+
         partition.replicas.retain(|replica| replica.tablet != to);
         partition.replicas.push(ReplicaModel { tablet: to, electable: true });
     }
 
     pub(super) fn remove_replica(&mut self, index: PartitionIndex, from: TabletIndex) {
-        let (partition, tablet) = (&mut self.partitions[index], &mut self.tablets[from]);
+        let partition = &mut self.partitions[index];
+        let tablet = &mut self.tablets[from];
         if let Ok(position) = tablet.replicas.binary_search(&index) {
             tablet.replicas.remove(position);
             tablet.stored = tablet.stored.minus(partition.size);
@@ -340,8 +355,13 @@ impl<'a> Layout<'a> {
         to: Option<TabletIndex>,
     ) {
         let partition = &mut self.partitions[index];
-        self.planned += usize::from(!std::mem::replace(&mut partition.busy, true));
-        let (tablet, to) = (self.tablets[tablet].id, to.map(|to| self.tablets[to].id));
+        if !partition.busy {
+            partition.busy = true;
+            self.planned += 1;
+        }
+
+        let tablet = self.tablets[tablet].id;
+        let to = to.map(|to| self.tablets[to].id);
         self.work.push(Work { kind, key: partition.key, tablet, to });
     }
 
@@ -356,7 +376,8 @@ impl<'a> Layout<'a> {
         let partition = &self.partitions[index];
         let bytes =
             if kind == MoveKind::Replica && to.is_some() { partition.copy_size.disk } else { 0 };
-        let (from, to) = (self.tablets[from].id, to.map(|to| self.tablets[to].id));
+        let from = self.tablets[from].id;
+        let to = to.map(|to| self.tablets[to].id);
         self.moves.push(Move { key: partition.key, kind, from, to, bytes });
     }
 
@@ -385,12 +406,14 @@ impl<'a> Layout<'a> {
         for partition in &mut self.partitions {
             partition.busy = self.tables[partition.table].restoring;
         }
+
         for tablet in &mut self.tablets {
-            let (incoming, outgoing) =
-                (std::mem::take(&mut tablet.incoming), std::mem::take(&mut tablet.outgoing));
+            let incoming = std::mem::take(&mut tablet.incoming);
+            let outgoing = std::mem::take(&mut tablet.outgoing);
             tablet.resources =
                 tablet.resources.map(|resources| resources.after(incoming, outgoing));
         }
+
         self.work.clear();
         self.planned = 0;
     }
@@ -403,6 +426,7 @@ impl<'a> Layout<'a> {
             if !state.is_healthy(stored.leader) || partition.successors().next().is_some() {
                 continue;
             }
+
             for replica in &mut partition.replicas {
                 let tablet = &self.tablets[replica.tablet];
                 replica.electable |= tablet.healthy && !stored.is_held(tablet.id);

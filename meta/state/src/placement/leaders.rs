@@ -34,25 +34,24 @@ impl Layout<'_> {
         &self,
         index: PartitionIndex,
     ) -> impl Iterator<Item = TabletIndex> {
-        let (partition, table) = (&self.partitions[index], self.table_of(index));
+        let partition = &self.partitions[index];
+        let table = self.table_of(index);
+        let shed = &self.conditions.observed.shed;
         let current = self.suitability(table, partition.leader);
+
         partition.successors().filter(move |next| {
             current.impairment == Impairment::None
                 && self.suitability(table, *next) == current
                 && (self.initiator == Initiator::Operator
-                    || !self
-                        .conditions
-                        .observed
-                        .shed
-                        .contains(&(partition.key, self.tablets[*next].id)))
+                    || !shed.contains(&(partition.key, self.tablets[*next].id)))
         })
     }
 
     /// Moves leaders off tablets that delay or reject writes, even if an operator chose them.
     pub(crate) fn evacuate_leaders(&mut self, limit: usize) {
         for index in 0..self.partitions.len() {
-            let (partition, leader) =
-                (&self.partitions[index], &self.tablets[self.partitions[index].leader]);
+            let partition = &self.partitions[index];
+            let leader = &self.tablets[partition.leader];
             if self.planned() < limit
                 && !partition.busy
                 && leader.healthy
@@ -89,6 +88,7 @@ impl Layout<'_> {
         if self.conditions.state.leaders_together() || (respects_load && loads.may_be_changing()) {
             return;
         }
+
         for index in 0..self.partitions.len() {
             if self.planned() >= limit {
                 return;
@@ -96,11 +96,12 @@ impl Layout<'_> {
             if !self.is_leader_movable(index) {
                 continue;
             }
-            let (table, from) = (self.table_of(index), self.partitions[index].leader);
-            let current = self.leader_count(table, from);
-            let counted =
+
+            let table = self.table_of(index);
+            let current = self.leader_count(table, self.partitions[index].leader);
+            let peers =
                 self.peers_of_leader(index).map(|next| (self.leader_count(table, next), next));
-            let useful = counted.filter(|(count, next)| {
+            let useful = peers.filter(|(count, next)| {
                 evens_out(current, *count)
                     && (!respects_load || loads.tolerates(self, index, *next))
             });
@@ -122,11 +123,13 @@ impl Layout<'_> {
         let sources = self.tablets.iter().filter(|tablet| tablets.contains(&tablet.id));
         let led: Vec<PartitionIndex> =
             sources.flat_map(|tablet| tablet.led.iter().copied()).collect();
+
         for index in led {
             let partition = &self.partitions[index];
             if self.planned() >= limit || partition.busy {
                 continue;
             }
+
             let successor = self.best_successor(index);
             let is_full =
                 |tablet: TabletIndex| self.tablets[tablet].impairment == Impairment::LowOnSpace;
@@ -134,15 +137,16 @@ impl Layout<'_> {
                 Some(next) => is_full(next) && !is_full(partition.leader),
                 None => partition.replicas.len() == 1 && !allow_single_replica,
             };
-            let choose = || {
-                self.choose_target(
+
+            // If the temporary replica fits nowhere, a follower that is low on space leads after all.
+            if needs_copy
+                && let Some(to) = self.choose_target(
                     index,
                     partition.leader,
                     Purpose::Removal,
                     &self.shortlist(Purpose::Removal),
                 )
-            };
-            if let Some(to) = needs_copy.then(choose).flatten() {
+            {
                 self.plan_operation(index, OpKind::AddReplica, to, Some(to));
                 self.add_replica(index, to);
                 self.move_leader(index, to);

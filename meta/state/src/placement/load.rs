@@ -52,6 +52,7 @@ impl Loads {
             let shares = observed.load_shares.get(&tablet.id);
             let reported: u32 = shares.into_iter().flat_map(|shares| shares.values()).sum();
             let others = tablet.led.len().saturating_sub(shares.map_or(0, |shares| shares.len()));
+
             TabletLoad {
                 measured,
                 expected: measured.unwrap_or_default(),
@@ -131,23 +132,25 @@ impl Layout<'_> {
         if loads.are_stale {
             return;
         }
+
         let mut overloaded: Vec<TabletIndex> = (0..self.tablets.len())
-            .filter(|t| {
-                self.tablets[*t].healthy
-                    && loads.tablets[*t].expected >= f64::from(SHED_LOAD_PERCENT)
+            .filter(|index| {
+                self.tablets[*index].healthy
+                    && loads.tablets[*index].expected >= f64::from(SHED_LOAD_PERCENT)
             })
             .collect();
+
         // A tablet of an earlier version does not report which partitions cause its load, so a busy one could move on
         // endlessly. Only consolidated leaders must be shed in any case.
-        let (observed, together) =
-            (self.conditions.observed, self.conditions.state.leaders_together());
-        overloaded.retain(|t| {
-            together
-                || observed
-                    .load_shares
-                    .get(&self.tablets[*t].id)
-                    .is_some_and(|shares| !shares.is_empty())
-        });
+        let together = self.conditions.state.leaders_together();
+        if !together {
+            let load_shares = &self.conditions.observed.load_shares;
+            overloaded.retain(|index| {
+                load_shares.get(&self.tablets[*index].id).is_some_and(|shares| !shares.is_empty())
+            });
+        }
+
+        // Only one tablet sheds in a pass: the busiest one that can.
         overloaded.sort_by_key(|tablet| Reverse(ordered(loads.tablets[*tablet].expected)));
         let planned = self.planned();
         for from in overloaded {
@@ -156,8 +159,10 @@ impl Layout<'_> {
                 return;
             }
         }
-        let is_measured =
-            |t: TabletIndex| !self.tablets[t].healthy || loads.tablets[t].measured.is_some();
+
+        let is_measured = |index: TabletIndex| {
+            !self.tablets[index].healthy || loads.tablets[index].measured.is_some()
+        };
         if together && (0..self.tablets.len()).all(is_measured) {
             self.consolidate(&loads, limit);
         }
@@ -168,6 +173,7 @@ impl Layout<'_> {
         let mut led = self.tablets[from].led.clone();
         led.retain(|index| self.is_leader_movable(*index) && !loads.is_idle(self, *index));
         led.sort_by_key(|index| Reverse(ordered(loads.share(self, *index))));
+
         let pairs =
             led.iter().flat_map(|index| self.peers_of_leader(*index).map(move |to| (*index, to)));
         let useful = pairs.filter(|(index, to)| {
@@ -178,6 +184,8 @@ impl Layout<'_> {
         let target =
             useful.map(|(_, to)| to).min_by_key(|to| (ordered(loads.tablets[*to].expected), *to));
         let Some(to) = target else { return };
+
+        // Only the first move must clear the minimum gap.
         let mut gap = MIN_LOAD_GAP_PERCENT;
         for index in led {
             if self.planned() < limit
@@ -198,14 +206,16 @@ impl Layout<'_> {
         for index in (0..self.partitions.len()).filter(|index| self.is_leader_movable(*index)) {
             let from = self.partitions[index].leader;
             for to in self.peers_of_leader(index).filter(|to| rank(*to) < rank(from)) {
-                let (source, target) = (loads.tablets[from], loads.tablets[to]);
-                if source.expected * source.threads / target.threads + target.expected
-                    <= MERGE_LOAD_PERCENT
-                {
+                let source = loads.tablets[from];
+                let target = loads.tablets[to];
+                let combined_load =
+                    source.expected * source.threads / target.threads + target.expected;
+                if combined_load <= MERGE_LOAD_PERCENT {
                     pairs.insert((Reverse(rank(from)), rank(to)));
                 }
             }
         }
+
         let Some((Reverse((_, from)), (_, to))) = pairs.pop_first() else { return };
         for index in self.tablets[from].led.clone() {
             if self.planned() < limit

@@ -2,11 +2,11 @@
 //! balancing and elections all use it.
 //!
 //! Its goals, in order of priority:
-//! 1. **Failure domains** (`spread`). The replicas of a partition are in different zones, then on different hosts.
-//! 2. **Capacity** (`capacity`). A copy starts only if it fits. Leaders, and then replicas, leave a tablet that is
+//! 1. **Failure domains** ([`spread`]). The replicas of a partition are in different zones, then on different hosts.
+//! 2. **Capacity** ([`capacity`]). A copy starts only if it fits. Leaders, and then replicas, leave a tablet that is
 //!    running out of space.
-//! 3. **Balance** of bytes relative to capacity (`balance`), of each table's leaders (`leaders`), and of CPU load
-//!    (`load`).
+//! 3. **Balance** of bytes relative to capacity ([`balance`]), of each table's leaders ([`leaders`]), and of CPU load
+//!    ([`load`]).
 //!
 //! **Invariants**
 //! * The policy is a pure function of the state and the observations. Ties are broken by endpoint.

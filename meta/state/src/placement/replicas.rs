@@ -44,20 +44,16 @@ impl Layout<'_> {
         let sources = self.tablets.iter().filter(|tablet| tablets.contains(&tablet.id));
         let affected: BTreeSet<PartitionIndex> =
             sources.flat_map(|tablet| tablet.replicas.iter().copied()).collect();
-        let (mut shortlist, mut deferred) = (self.shortlist(Purpose::Removal), 0);
+
+        let mut shortlist = self.shortlist(Purpose::Removal);
+        let mut deferred = 0;
         for index in affected {
             if self.planned() >= limit {
                 return;
             }
+            let Some(from) = self.replica_to_drain(index, tablets) else { continue };
+
             let partition = &self.partitions[index];
-            // The replica of a lost leader stays until another one is elected, because it may be the only intact one.
-            let must_stay =
-                |t: TabletIndex| t == partition.leader && self.initiator == Initiator::Cluster;
-            let holders = partition.replicas.iter().map(|replica| replica.tablet);
-            let sources =
-                holders.filter(|t| tablets.contains(&self.tablets[*t].id) && !must_stay(*t));
-            let source = sources.min_by_key(|t| (*t == partition.leader, self.tablets[*t].healthy));
-            let Some(from) = source.filter(|_| partition.is_movable()) else { continue };
             let is_surplus = partition.replicas.len() > self.table_of(index).replication_factor;
             if is_surplus && !self.tablets[from].healthy && from != partition.leader {
                 if may_remove(partition.key, self.tablets[from].id) {
@@ -78,6 +74,26 @@ impl Layout<'_> {
                 }
             }
         }
+    }
+
+    /// Returns which of `tablets` gives up its replica of a partition next: followers first, and offline ones first.
+    fn replica_to_drain(
+        &self,
+        index: PartitionIndex,
+        tablets: &BTreeSet<TabletId>,
+    ) -> Option<TabletIndex> {
+        let partition = &self.partitions[index];
+        if !partition.is_movable() {
+            return None;
+        }
+
+        // The replica of a lost leader stays until another one is elected, because it may be the only intact one.
+        let must_stay =
+            |from: TabletIndex| from == partition.leader && self.initiator == Initiator::Cluster;
+        let holders = partition.replicas.iter().map(|replica| replica.tablet);
+        let sources =
+            holders.filter(|from| tablets.contains(&self.tablets[*from].id) && !must_stay(*from));
+        sources.min_by_key(|from| (*from == partition.leader, self.tablets[*from].healthy))
     }
 
     /// Counts the replicas that a drain has left on the given tablets, by table and cause. Tables that are being
@@ -123,17 +139,23 @@ impl Layout<'_> {
     pub(crate) fn evacuate_replicas(&mut self, limit: usize) {
         let exhausted = &self.conditions.observed.exhausted;
         let sources: Vec<TabletIndex> = (0..self.tablets.len())
-            .filter(|t| self.tablets[*t].healthy && exhausted.contains(&self.tablets[*t].id))
+            .filter(|tablet| {
+                self.tablets[*tablet].healthy && exhausted.contains(&self.tablets[*tablet].id)
+            })
             .collect();
+
         let mut shortlist = self.shortlist(Purpose::Relief);
         for from in sources {
-            let lacks_memory =
-                self.tablets[from].resources.is_some_and(|r| r.lacks_memory(Headroom::RELIEVED));
+            // Replicas are compared in the resource that the tablet lacks.
+            let lacks_memory = self.tablets[from]
+                .resources
+                .is_some_and(|resources| resources.lacks_memory(Headroom::RELIEVED));
             let mut replicas = self.tablets[from].replicas.clone();
             replicas.sort_by_key(|index| {
                 let Footprint { memory, disk } = self.partitions[*index].copy_size;
                 Reverse(if lacks_memory { memory } else { disk })
             });
+
             for index in replicas {
                 if self.planned() >= limit || self.will_be_relieved(from) {
                     break;
@@ -168,6 +190,7 @@ impl Layout<'_> {
         if self.is_partly_zoned() {
             return;
         }
+
         let mut ideal = IdealConcentrations::default();
         let mut shortlist = self.shortlist(Purpose::Repair);
         for index in 0..self.partitions.len() {
@@ -178,9 +201,11 @@ impl Layout<'_> {
             if !partition.is_movable() || !ideal.is_misplaced(self, index) {
                 continue;
             }
+
+            // Among the moves that spread equally well, a follower on the fullest tablet is preferred.
             let holders = partition.replicas.iter().map(|replica| replica.tablet);
-            let sources = holders.filter(|t| {
-                self.tablets[*t].healthy && self.can_release(index, *t, Purpose::Repair)
+            let sources = holders.filter(|tablet| {
+                self.tablets[*tablet].healthy && self.can_release(index, *tablet, Purpose::Repair)
             });
             let moves = sources.filter_map(|from| {
                 Some((from, self.choose_target(index, from, Purpose::Repair, &shortlist)?))
@@ -189,6 +214,7 @@ impl Layout<'_> {
                 let concentration = self.concentration_after(index, *from, *to, |_| true);
                 (concentration, *from == partition.leader, Reverse(self.fullness(*from)))
             });
+
             if let Some((from, to)) = best {
                 self.move_replica(index, from, to);
                 shortlist = self.shortlist(Purpose::Repair);
@@ -197,8 +223,11 @@ impl Layout<'_> {
     }
 
     fn is_partly_zoned(&self) -> bool {
-        let mut zoned =
-            self.tablets.iter().filter(|t| t.is_eligible()).map(|t| t.domains.zone != NO_ZONE);
+        let mut zoned = self
+            .tablets
+            .iter()
+            .filter(|tablet| tablet.is_eligible())
+            .map(|tablet| tablet.domains.zone != NO_ZONE);
         zoned.next().is_some_and(|first| zoned.any(|other| other != first))
     }
 
@@ -215,6 +244,7 @@ impl Layout<'_> {
         if !partition.is_movable() || (is_voluntary && !self.tablets[partition.leader].healthy) {
             return false;
         }
+
         let worst =
             if is_voluntary { self.tablets[from].impairment } else { Impairment::LowOnSpace };
         partition.leader != from
@@ -253,6 +283,7 @@ impl Layout<'_> {
             self.record_move(index, MoveKind::Replica, from, Some(to));
             self.plan_operation(index, OpKind::Migrate, from, Some(to));
         }
+
         self.add_replica(index, to);
         self.remove_replica(index, from);
     }

@@ -44,14 +44,17 @@ pub fn table_survival(state: &State, observed: &Observed) -> BTreeMap<TableId, S
         state.tablets.keys().map(|id| (*id, locality_of(state, observed, *id))).collect();
     let survival = |table: &Table| {
         let partitions = state.partitions_of(table.tid).map(|(_, partition)| {
-            let members =
-                partition.in_sync.iter().filter(|m| state.is_electable(partition, m.tablet));
+            let members = partition
+                .in_sync
+                .iter()
+                .filter(|member| state.is_electable(partition, member.tablet));
             let members: Vec<&Locality> =
-                members.filter_map(|m| localities.get(&m.tablet)).collect();
-            Survival::of(&members, |left| !left.is_empty())
+                members.filter_map(|member| localities.get(&member.tablet)).collect();
+            Survival::of(&members, |survivors| !survivors.is_empty())
         });
         (table.tid, partitions.min().unwrap_or(Survival::Nothing))
     };
+
     state.tables.values().filter(|table| table.hidden.is_none()).map(survival).collect()
 }
 
@@ -63,16 +66,19 @@ pub fn table_safety(state: &State, observed: &Observed) -> BTreeMap<TableId, Tab
     let by_id: BTreeMap<TabletId, usize> =
         layout.tablets.iter().zip(0..).map(|(tablet, index)| (tablet.id, index)).collect();
     let survival = table_survival(state, observed);
-    let (mut ideal, mut achievable) = (IdealConcentrations::default(), BTreeMap::new());
+
+    // The best achievable survival is cached by replication factor.
+    let mut achievable = BTreeMap::new();
+    let mut ideal = IdealConcentrations::default();
     let mut tables = BTreeMap::new();
     for (table, model) in state.tables.values().zip(&layout.tables) {
         let Some(survives) = survival.get(&table.tid).copied() else { continue };
         let achievable = *achievable.entry(model.replication_factor).or_insert_with(|| {
             let tablets = layout.ideal_placement(model.replication_factor, model.leader_zone);
-            Survival::of(&tablets.iter().map(|t| &localities[*t]).collect::<Vec<_>>(), |left| {
-                !left.is_empty()
-            })
+            let servers: Vec<&Locality> = tablets.iter().map(|index| &localities[*index]).collect();
+            Survival::of(&servers, |survivors| !survivors.is_empty())
         });
+
         let mut safety = TableSafety {
             survives,
             accepts_writes: survives,
@@ -85,22 +91,24 @@ pub fn table_safety(state: &State, observed: &Observed) -> BTreeMap<TableId, Tab
             in_sync_zones: usize::MAX,
             leaders_outside_zone: 0,
         };
+
+        // The weakest partition determines the table's values.
         for (_, partition) in state.partitions_of(table.tid) {
-            let members =
-                partition.in_sync.iter().filter(|m| state.is_electable(partition, m.tablet));
+            let members = partition
+                .in_sync
+                .iter()
+                .filter(|member| state.is_electable(partition, member.tablet));
             let members: Vec<usize> =
-                members.filter_map(|m| by_id.get(&m.tablet).copied()).collect();
+                members.filter_map(|member| by_id.get(&member.tablet).copied()).collect();
             let servers: Vec<&Locality> =
                 members.iter().map(|member| &localities[*member]).collect();
-            safety.accepts_writes = safety
-                .accepts_writes
-                .min(Survival::of(&servers, |left| accepts_writes(table, left)));
-            safety.in_sync_zones = safety
-                .in_sync_zones
-                .min(zone_count(members.iter().map(|m| layout.tablets[*m].domains)));
-            safety.leaders_outside_zone += usize::from(
-                layout.conditions.suitability(table.tid, partition.leader).outside_zone,
-            );
+            let writable = Survival::of(&servers, |survivors| accepts_writes(table, survivors));
+            let zones = zone_count(members.iter().map(|member| layout.tablets[*member].domains));
+            let suitability = layout.conditions.suitability(table.tid, partition.leader);
+
+            safety.accepts_writes = safety.accepts_writes.min(writable);
+            safety.in_sync_zones = safety.in_sync_zones.min(zones);
+            safety.leaders_outside_zone += usize::from(suitability.outside_zone);
         }
         tables.insert(table.tid, safety);
     }
@@ -119,7 +127,8 @@ fn accepts_writes(table: &Table, replicas: &[&Locality]) -> bool {
 
 impl Layout<'_> {
     fn localities(&self) -> Vec<Locality> {
-        let (state, observed) = (self.conditions.state, self.conditions.observed);
+        let state = self.conditions.state;
+        let observed = self.conditions.observed;
         self.tablets.iter().map(|tablet| locality_of(state, observed, tablet.id)).collect()
     }
 
@@ -131,8 +140,9 @@ impl Layout<'_> {
                 self.partitions[index].replicas.iter().filter(|replica| replica.electable);
             let members: Vec<&Locality> =
                 members.map(|replica| &localities[replica.tablet]).collect();
-            Survival::of(&members, |left| !left.is_empty())
+            Survival::of(&members, |survivors| !survivors.is_empty())
         };
+
         let tables = self.conditions.state.tables.keys().zip(&self.tables);
         tables
             .filter_map(|(tid, table)| Some((*tid, table.partitions.clone().map(survival).min()?)))

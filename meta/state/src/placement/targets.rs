@@ -51,7 +51,8 @@ impl Layout<'_> {
     /// by the replica's share of the cluster's capacity and summed over memory and disk.
     pub(super) fn cost(&self, tablet: TabletIndex, size: Footprint, fraction: f64) -> f64 {
         let tablet = &self.tablets[tablet];
-        let (stored, size) = (tablet.stored.weighted(tablet.replicas.len()), size.weighted(1));
+        let stored = tablet.stored.weighted(tablet.replicas.len());
+        let size = size.weighted(1);
         let cost = |resource: usize| {
             let utilization =
                 (stored[resource] + fraction * size[resource]) / tablet.capacity[resource];
@@ -86,33 +87,42 @@ impl Layout<'_> {
     /// Returns the most promising candidates of each zone, on as many hosts as possible and emptiest first. Testing
     /// only these keeps a pass fast when many replicas should move but cannot.
     pub(super) fn shortlist(&self, purpose: Purpose) -> Vec<Candidate> {
-        let mut all: Vec<Candidate> = self.candidates(purpose).collect();
-        if all.len() > 2 * SHORTLIST_TABLETS {
-            all.sort_by_key(|c| {
-                std::cmp::Reverse(c.room.memory.min(c.room.disk / DISK_BYTES_PER_MEMORY_BYTE))
+        let mut candidates: Vec<Candidate> = self.candidates(purpose).collect();
+        if candidates.len() > 2 * SHORTLIST_TABLETS {
+            candidates.sort_by_key(|candidate| {
+                std::cmp::Reverse(
+                    candidate.room.memory.min(candidate.room.disk / DISK_BYTES_PER_MEMORY_BYTE),
+                )
             });
-            let mut selected = self.first_of_each_zone(&all);
-            all.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
-            selected.extend(self.first_of_each_zone(&all));
+            let mut selected = self.first_of_each_zone(&candidates);
+
+            candidates.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
+            selected.extend(self.first_of_each_zone(&candidates));
+
             selected.sort_by_key(|candidate| candidate.tablet);
             selected.dedup_by_key(|candidate| candidate.tablet);
-            all = selected;
+            candidates = selected;
         }
-        all.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
-        all
+
+        candidates.sort_by_cached_key(|candidate| self.fullness(candidate.tablet));
+        candidates
     }
 
     /// Selects candidates round-robin over the zones, and within each zone round-robin over the hosts.
     fn first_of_each_zone(&self, candidates: &[Candidate]) -> Vec<Candidate> {
-        let (mut per_host, mut per_zone) =
-            (BTreeMap::<Domains, usize>::new(), BTreeMap::<ZoneId, usize>::new());
+        let mut per_host = BTreeMap::<Domains, usize>::new();
+        let mut per_zone = BTreeMap::<ZoneId, usize>::new();
         let next = |count: &mut usize| std::mem::replace(count, *count + 1);
         let domains = |candidate: &Candidate| self.tablets[candidate.tablet].domains;
+
+        // A stable sort by the position within each host interleaves the hosts.
         let mut ranked: Vec<(usize, Candidate)> = candidates
             .iter()
-            .map(|c| (next(per_host.entry(domains(c)).or_default()), *c))
+            .map(|candidate| (next(per_host.entry(domains(candidate)).or_default()), *candidate))
             .collect();
         ranked.sort_by_key(|(rank, _)| *rank);
+
+        // The zones are interleaved in the same way, which keeps that order within each zone.
         for (rank, candidate) in &mut ranked {
             *rank = next(per_zone.entry(domains(candidate).zone).or_default());
         }
@@ -152,14 +162,14 @@ impl Layout<'_> {
         {
             return false;
         }
-        let has_failed = self
-            .conditions
-            .observed
-            .failed_copies
-            .contains(&(partition.key, self.tablets[to.tablet].id));
+
+        // The cluster avoids a target to which the copy has failed, but an operator's job may try it again.
+        let failed_copies = &self.conditions.observed.failed_copies;
+        let has_failed = failed_copies.contains(&(partition.key, self.tablets[to.tablet].id));
         if has_failed && self.initiator == Initiator::Cluster {
             return false;
         }
+
         let change = || {
             self.concentration_after(index, from, to.tablet, |_| true)
                 .cmp(&self.concentration(index))
@@ -199,16 +209,17 @@ impl Layout<'_> {
         to: TabletIndex,
     ) -> bool {
         let replicas = &self.partitions[index].replicas;
-        if replicas.iter().all(|r| r.electable)
-            || replicas.iter().any(|r| r.tablet == from && !r.electable)
+        if replicas.iter().all(|replica| replica.electable)
+            || replicas.iter().any(|replica| replica.tablet == from && !replica.electable)
         {
             return true;
         }
+
         let before = Concentration::of(
-            self.domains(index, |r| r.electable),
+            self.domains(index, |replica| replica.electable),
             self.table_of(index).leader_zone,
         );
-        self.concentration_after(index, from, to, |r| r.electable) <= before
+        self.concentration_after(index, from, to, |replica| replica.electable) <= before
     }
 
     /// Returns the best tablet for the replica on `from`, or `None` if no tablet on the shortlist is acceptable.
@@ -223,6 +234,8 @@ impl Layout<'_> {
         if !shortlist.iter().any(is_acceptable) {
             return None;
         }
+
+        // The shortlist only shows that a target exists. The best one is chosen among all candidates.
         let stays = |replica: &ReplicaModel| !self.tablets[replica.tablet].leaving;
         self.candidates(purpose).filter(is_acceptable).map(|to| to.tablet).min_by_key(|to| {
             (
@@ -256,20 +269,21 @@ impl Layout<'_> {
     /// Returns the tablets of the best possible placement of a partition on the eligible tablets, regardless of their
     /// capacity. There are fewer than `replicas` if there are too few tablets.
     pub(super) fn ideal_placement(&self, replicas: usize, leader_zone: ZoneId) -> Vec<TabletIndex> {
-        let mut chosen: Vec<TabletIndex> = Vec::new();
-        while chosen.len() < replicas {
-            let domains = chosen.iter().map(|tablet| self.tablets[*tablet].domains);
-            let so_far = Concentration::of(domains.clone(), leader_zone);
-            let free = (0..self.tablets.len())
-                .filter(|t| self.tablets[*t].is_eligible() && !chosen.contains(t));
-            let best = free.min_by_key(|tablet| {
+        let mut placement: Vec<TabletIndex> = Vec::new();
+        while placement.len() < replicas {
+            let domains = placement.iter().map(|tablet| self.tablets[*tablet].domains);
+            let concentration = Concentration::of(domains.clone(), leader_zone);
+            let unused = (0..self.tablets.len()).filter(|tablet| {
+                self.tablets[*tablet].is_eligible() && !placement.contains(tablet)
+            });
+            let best = unused.min_by_key(|tablet| {
                 let added = self.tablets[*tablet].domains;
-                (so_far.with(added, domains.clone(), leader_zone), added.zone == NO_ZONE)
+                (concentration.with(added, domains.clone(), leader_zone), added.zone == NO_ZONE)
             });
             let Some(best) = best else { break };
-            chosen.push(best);
+            placement.push(best);
         }
-        chosen
+        placement
     }
 }
 
@@ -282,14 +296,16 @@ impl IdealConcentrations {
     /// Returns whether other tablets would spread the partition's replicas better.
     pub(super) fn is_misplaced(&mut self, layout: &Layout<'_>, index: PartitionIndex) -> bool {
         let current = layout.concentration(index);
-        let (replicas, leader_zone) =
-            (layout.partitions[index].replicas.len(), layout.table_of(index).leader_zone);
+        let replicas = layout.partitions[index].replicas.len();
+        let leader_zone = layout.table_of(index).leader_zone;
         let ideal = || match layout.ideal_placement(replicas, leader_zone) {
             tablets if tablets.len() < replicas => Concentration::WORST,
-            tablets => {
-                Concentration::of(tablets.iter().map(|t| layout.tablets[*t].domains), leader_zone)
-            }
+            tablets => Concentration::of(
+                tablets.iter().map(|tablet| layout.tablets[*tablet].domains),
+                leader_zone,
+            ),
         };
+
         current != Concentration::default()
             && current > *self.0.entry((replicas, leader_zone)).or_insert_with(ideal)
     }
