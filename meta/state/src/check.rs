@@ -43,6 +43,7 @@ macro_rules! holds {
 /// Returns the first violated invariant.
 pub fn state(state: &State) -> Result<(), InvariantViolation> {
     catalog(state)?;
+
     let mut switches = BTreeSet::new();
     for (key, partition) in &state.partitions {
         if let Some(switch) = partition.switch {
@@ -52,12 +53,16 @@ pub fn state(state: &State) -> Result<(), InvariantViolation> {
                 "the switch of {key} is not an op in progress"
             );
         }
-        let interval =
-            state.tables.get(&key.tid).is_some_and(|t| matches!(t.options.sync, Sync::Interval(_)));
+
+        let syncs_periodically = state
+            .tables
+            .get(&key.tid)
+            .is_some_and(|table| matches!(table.options.sync, Sync::Interval(_)));
         holds!(
-            partition.may_lose_tail || !interval,
+            partition.may_lose_tail || !syncs_periodically,
             "{key} may lose its tail and is not so marked"
         );
+
         holds!(state.tables.contains_key(&key.tid), "partition {key} of no table");
         shape(*key, partition)?;
         queue(state, *key, partition)?;
@@ -69,16 +74,31 @@ pub fn state(state: &State) -> Result<(), InvariantViolation> {
             partition.version
         );
     }
-    for (key, gone) in &state.removals {
+
+    for (key, removals) in &state.removals {
         let partition = state.partitions.get(key);
-        holds!(partition.is_some() && !gone.is_empty(), "a removal from {key}, which is not there");
-        let back = gone.keys().find(|t| partition.is_some_and(|p| p.replica(**t).is_some()));
-        holds!(back.is_none(), "{back:?} of {key} is there and taken away");
+        holds!(
+            partition.is_some() && !removals.is_empty(),
+            "a removal from {key}, which is not there"
+        );
+        let still_present = removals
+            .keys()
+            .find(|id| partition.is_some_and(|partition| partition.replica(**id).is_some()));
+        holds!(still_present.is_none(), "{still_present:?} of {key} is there and taken away");
     }
+
     for (id, tablet) in &state.tablets {
         incarnations(*id, tablet)?;
     }
-    records(state)
+
+    ops_and_jobs(state)?;
+    sessions(state)?;
+    holds!(
+        state.level >= TIMELINE_LEVEL || state.timeline.is_empty(),
+        "level {} has a timeline",
+        state.level
+    );
+    settings(state)
 }
 
 /// Checks that all queued operations are open, and that only the first one and recoveries have started.
@@ -87,28 +107,30 @@ fn queue(
     key: PartitionKey,
     partition: &Partition,
 ) -> Result<(), InvariantViolation> {
-    for (at, id) in partition.queue.iter().enumerate() {
+    for (position, id) in partition.queue.iter().enumerate() {
         let op = state.ops.get(id);
         holds!(
             op.is_some_and(|op| op.key == key && !op.status.is_final()),
             "op {id} is queued at {key} and has ended, or is another partition's"
         );
+
         let overtakes = |op: &Op| {
             state.level >= RECOVERY_PRECEDENCE_LEVEL
                 && (op.is_recovery() || op.kind == OpKind::ReAddReplica)
         };
         holds!(
-            at == 0 || op.is_some_and(|op| op.status == OpStatus::Inited || overtakes(op)),
+            position == 0 || op.is_some_and(|op| op.status == OpStatus::Inited || overtakes(op)),
             "op {id} of {key} has begun before its turn"
         );
-        holds!(!partition.queue[..at].contains(id), "op {id} is queued twice at {key}");
+        holds!(!partition.queue[..position].contains(id), "op {id} is queued twice at {key}");
     }
     Ok(())
 }
 
 /// Checks that names are unique, ids do not exceed their counters, and every table has all of its partitions (R37).
 fn catalog(state: &State) -> Result<(), InvariantViolation> {
-    let (mut names, mut streams) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut streams = BTreeSet::new();
     let replication = state.replication();
     for (tid, table) in &state.tables {
         holds!(
@@ -131,21 +153,30 @@ fn catalog(state: &State) -> Result<(), InvariantViolation> {
             table.created_index != 0 && table.created_index <= state.applied,
             "table {tid} was never created"
         );
-        let is_covered = replication.as_ref().is_some_and(|r| r.membership.covers(&table.db));
+
+        let is_covered = replication
+            .as_ref()
+            .is_some_and(|replication| replication.membership.covers(&table.db));
+        let has_valid_stream = match table.stream {
+            Some(stream) => is_covered && streams.insert(stream),
+            None => !is_covered || table.hidden.is_some(),
+        };
         holds!(
-            table.stream.map_or(!is_covered || table.hidden.is_some(), |id| is_covered
-                && streams.insert(id)),
+            has_valid_stream,
             "table {tid} has the stream ID {:?}, which does not match its database",
             table.stream
         );
+
         let pids = state.partitions_of(*tid).map(|(pid, _)| pid.0);
         holds!(pids.eq(0..table.partition_num), "table {tid} lacks partitions, or has more");
     }
+
     for (tid, tombstone) in &state.tombstones {
         holds!(!state.tables.contains_key(tid), "table {tid} is there and dropped");
         holds!(tid.0 <= state.counters.table, "dropped table {tid} was never numbered");
         holds!(!tombstone.waiting.is_empty(), "tombstone of {tid} waits for nobody");
     }
+
     let mut endpoints = BTreeSet::new();
     for (id, tablet) in &state.tablets {
         holds!(id.0 != 0 && id.0 <= state.counters.tablet, "tablet {id} was never numbered");
@@ -160,17 +191,18 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolat
     let distinct =
         |tablets: Vec<TabletId>| tablets.iter().collect::<BTreeSet<_>>().len() == tablets.len();
     holds!(
-        distinct(partition.replicas.iter().map(|r| r.tablet).collect()),
+        distinct(partition.replicas.iter().map(|replica| replica.tablet).collect()),
         "{key} has two replicas on one tablet"
     );
     holds!(
-        distinct(partition.in_sync.iter().map(|m| m.tablet).collect()),
+        distinct(partition.in_sync.iter().map(|member| member.tablet).collect()),
         "{key} has a member twice"
     );
     holds!(
         partition.member(partition.leader).is_some(),
         "the leader of {key} is not in sync: {partition:?}"
     );
+
     for member in &partition.in_sync {
         holds!(
             partition.replica(member.tablet).is_some(),
@@ -178,11 +210,14 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolat
             member.tablet
         );
         holds!(
-            partition.replica(member.tablet).is_none_or(|r| !r.was_leader || r.held),
+            partition
+                .replica(member.tablet)
+                .is_none_or(|replica| !replica.was_leader || replica.held),
             "member {} of {key} is shown as a former leader",
             member.tablet
         );
     }
+
     holds!(
         partition.last_unclean <= partition.epoch
             && (partition.last_unclean.0 == 0) == (partition.uncleans + partition.resets == 0),
@@ -190,9 +225,14 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolat
         partition.uncleans,
         partition.last_unclean
     );
-    let led = partition.replica(partition.leader);
-    holds!(led.is_none_or(|r| !r.was_leader), "the leader of {key} is shown as a former one");
+
+    let leader = partition.replica(partition.leader);
+    holds!(
+        leader.is_none_or(|replica| !replica.was_leader),
+        "the leader of {key} is shown as a former one"
+    );
     holds!(partition.epoch.0 != 0, "{key} has no epoch");
+
     let history = &partition.history;
     holds!(
         !history.is_empty() && history.len() <= MAX_HISTORY_EPOCHS,
@@ -200,12 +240,13 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), InvariantViolat
         history.len()
     );
     holds!(
-        history.windows(2).all(|w| w[0].epoch < w[1].epoch),
+        history.windows(2).all(|pair| pair[0].epoch < pair[1].epoch),
         "the epochs of {key} do not grow: {history:?}"
     );
-    let last =
-        history.last().is_some_and(|l| l.epoch == partition.epoch && l.leader == partition.leader);
-    holds!(last, "the history of {key} does not end with its epoch: {partition:?}");
+    let is_current = history.last().is_some_and(|leadership| {
+        leadership.epoch == partition.epoch && leadership.leader == partition.leader
+    });
+    holds!(is_current, "the history of {key} does not end with its epoch: {partition:?}");
     Ok(())
 }
 
@@ -222,16 +263,18 @@ fn members(
             replica.tablet
         );
     }
+
     for replica in &partition.replicas {
-        let marked = partition.member(replica.tablet).is_some_and(|m| m.untrusted);
+        let is_untrusted = partition.member(replica.tablet).is_some_and(|member| member.untrusted);
         holds!(
-            marked == replica.doubt.is_some(),
+            is_untrusted == replica.doubt.is_some(),
             "{} of {key} is marked without a reason, or doubted without a mark",
             replica.tablet
         );
     }
-    for member in partition.in_sync.iter().filter(|m| !m.untrusted) {
-        let registered = state.tablets.get(&member.tablet).map(|t| t.incarnation);
+
+    for member in partition.in_sync.iter().filter(|member| !member.untrusted) {
+        let registered = state.tablets.get(&member.tablet).map(|tablet| tablet.incarnation);
         holds!(
             registered == Some(member.incarnation),
             "member {} of {key} is trusted as run {}, registered is {registered:?}",
@@ -292,8 +335,8 @@ fn incarnations(id: TabletId, tablet: &Tablet) -> Result<(), InvariantViolation>
     Ok(())
 }
 
-/// Checks operations, jobs, sessions and settings.
-fn records(state: &State) -> Result<(), InvariantViolation> {
+/// Checks that open operations are queued, that jobs do not overlap, and that both stay within their limits.
+fn ops_and_jobs(state: &State) -> Result<(), InvariantViolation> {
     for (id, op) in &state.ops {
         holds!(id.0 != 0 && id.0 <= state.counters.op, "op {id} was never numbered");
         holds!(
@@ -303,10 +346,13 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
             op.status
         );
     }
+
+    // A backup belongs to no partition, so it is in no queue.
     let queued_kind = |op: &&Op| !op.status.is_final() && op.kind != OpKind::Backup;
     let open = state.ops.values().filter(queued_kind).count();
-    let queued: usize = state.partitions.values().map(|p| p.queue.len()).sum();
+    let queued: usize = state.partitions.values().map(|partition| partition.queue.len()).sum();
     holds!(open == queued, "{open} ops have not ended, and {queued} are queued");
+
     let open_kinds: Vec<JobKind> =
         state.jobs.values().filter(|job| !job.status.is_final()).map(|job| job.kind).collect();
     let open_jobs = open_kinds.len();
@@ -318,6 +364,11 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
         state.jobs.len()
     );
     holds!(state.ops.len() <= MAX_RETAINED_OPS.max(open), "{} ops are remembered", state.ops.len());
+    Ok(())
+}
+
+/// Checks that the sessions have a strict order of eviction, and stay within their limit.
+fn sessions(state: &State) -> Result<(), InvariantViolation> {
     let mut used = BTreeSet::new();
     for (client, session) in &state.sessions {
         holds!(session.used <= state.counters.session, "session {client} was used in the future");
@@ -328,11 +379,11 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
         "{} sessions are remembered",
         state.sessions.len()
     );
-    holds!(
-        state.level >= TIMELINE_LEVEL || state.timeline.is_empty(),
-        "level {} has a timeline",
-        state.level
-    );
+    Ok(())
+}
+
+/// Checks that every setting is known and may exist in this state.
+fn settings(state: &State) -> Result<(), InvariantViolation> {
     for (key, setting) in &state.config {
         if key == ROSTER {
             holds!(state.level >= TIMELINE_LEVEL, "level {} has a roster", state.level);
@@ -342,8 +393,9 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
             holds!(state.databases.contains_key(db), "the missing database {db} has defaults");
             continue;
         }
+
         let of_backups =
-            BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
+            BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|name| key == name);
         let is_known =
             [ACCESS, CLUSTER_ID, DEFAULT_MIN_INSYNC, REPLICATION, WATERMARKS, LEADER_MODE]
                 .contains(&&**key);
@@ -351,6 +403,8 @@ fn records(state: &State) -> Result<(), InvariantViolation> {
         if is_known || key.starts_with(QUOTA_PREFIX) || of_backups || of_divergence {
             continue;
         }
+
+        // The remaining settings are booleans.
         let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];
         holds!(switches.contains(&&**key), "unknown setting {key}");
         holds!(
@@ -382,67 +436,94 @@ pub fn step(before: &State, after: &State) -> Result<(), InvariantViolation> {
     );
     holds!(before.cluster.is_empty() || before.cluster == after.cluster, "the cluster was renamed");
     holds!(after.controller.epoch >= before.controller.epoch, "the controller epoch went back");
+
     counters(before, after)?;
-    for (key, was) in &before.partitions {
-        if let Some(is) = after.partitions.get(key) {
-            let gone = was.replicas.iter().map(|r| r.tablet).filter(|t| is.replica(*t).is_none());
-            let removed = |t| after.removals.get(key).is_some_and(|gone| gone.contains_key(&t));
-            let lost = gone.into_iter().find(|t| !removed(*t));
-            holds!(lost.is_none(), "replica {lost:?} of {key} is forgotten");
-            epochs(*key, was, is)?;
-            let runs = (before.tablets.get(&is.leader), after.tablets.get(&is.leader));
-            let restoring = |table: &Table| matches!(table.hidden, Some(Hidden::Restoring(_)));
-            if before.tables.get(&key.tid).is_some_and(restoring) {
-                // A table that is being restored has no acknowledged writes to lose.
-            } else if was.resets != is.resets {
-                holds!(
-                    (was.leader, is.in_sync.len(), is.last_unclean) == (is.leader, 1, is.epoch),
-                    "the reset of {key} did not leave its leader alone in an unclean epoch"
-                );
-            } else if was.epoch == is.epoch {
-                same_epoch(after, *key, was, is)?
-            } else {
-                elected(runs, *key, was, is)?
-            }
-        } else {
-            holds!(
-                !after.tables.contains_key(&key.tid),
-                "partition {key} is gone, its table is not"
-            );
-        }
+    for (key, old) in &before.partitions {
+        partition_step(before, after, *key, old)?;
     }
-    for (id, was) in &before.tablets {
-        let Some(is) = after.tablets.get(id) else {
-            let used = before.partitions.values().any(|p| p.replica(*id).is_some());
-            holds!(after.level >= Level(2) && !was.healthy && !used, "tablet {id} is forgotten");
+    tablets_step(before, after)
+}
+
+/// Checks the transition of one partition, according to whether it was dropped, reset or given a new leader.
+fn partition_step(
+    before: &State,
+    after: &State,
+    key: PartitionKey,
+    old: &Partition,
+) -> Result<(), InvariantViolation> {
+    let Some(new) = after.partitions.get(&key) else {
+        holds!(!after.tables.contains_key(&key.tid), "partition {key} is gone, its table is not");
+        return Ok(());
+    };
+
+    // A removed replica must stay on record, so that its tablet deletes the data.
+    let is_recorded =
+        |id| after.removals.get(&key).is_some_and(|removals| removals.contains_key(&id));
+    let mut tablets = old.replicas.iter().map(|replica| replica.tablet);
+    let lost = tablets.find(|id| new.replica(*id).is_none() && !is_recorded(*id));
+    holds!(lost.is_none(), "replica {lost:?} of {key} is forgotten");
+    epochs(key, old, new)?;
+
+    let is_restoring = |table: &Table| matches!(table.hidden, Some(Hidden::Restoring(_)));
+    if before.tables.get(&key.tid).is_some_and(is_restoring) {
+        // A table that is being restored has no acknowledged writes to lose.
+        Ok(())
+    } else if old.resets != new.resets {
+        holds!(
+            old.leader == new.leader && new.in_sync.len() == 1 && new.last_unclean == new.epoch,
+            "the reset of {key} did not leave its leader alone in an unclean epoch"
+        );
+        Ok(())
+    } else if old.epoch == new.epoch {
+        same_epoch(after, key, old, new)
+    } else {
+        elected(before, after, key, old, new)
+    }
+}
+
+/// Checks that only unused, offline tablets are forgotten, and that none returns to a superseded incarnation.
+fn tablets_step(before: &State, after: &State) -> Result<(), InvariantViolation> {
+    for (id, old) in &before.tablets {
+        let Some(new) = after.tablets.get(id) else {
+            let has_replicas =
+                before.partitions.values().any(|partition| partition.replica(*id).is_some());
+            holds!(
+                after.level >= Level(2) && !old.healthy && !has_replicas,
+                "tablet {id} is forgotten"
+            );
             continue;
         };
-        holds!(after.level >= Level(2) || was.endpoint == is.endpoint, "tablet {id} moved");
-        let late = was.incarnation != is.incarnation
-            && (was.starts.contains(&is.incarnation) || was.past.contains(&is.incarnation));
-        holds!(!late, "tablet {id} went back to run {}", is.incarnation);
+
+        holds!(after.level >= Level(2) || old.endpoint == new.endpoint, "tablet {id} moved");
+        let is_superseded = old.incarnation != new.incarnation
+            && (old.starts.contains(&new.incarnation) || old.past.contains(&new.incarnation));
+        holds!(!is_superseded, "tablet {id} went back to run {}", new.incarnation);
     }
     Ok(())
 }
 
 /// Checks that ids are never reused, and that a drop stays on record until it is confirmed (R37).
 fn counters(before: &State, after: &State) -> Result<(), InvariantViolation> {
-    let (was, is) = (&before.counters, &after.counters);
-    let grow = is.table >= was.table
-        && is.tablet >= was.tablet
-        && is.op >= was.op
-        && is.session >= was.session;
-    holds!(grow, "a counter went back: {was:?} to {is:?}");
+    let old = &before.counters;
+    let new = &after.counters;
+    let are_monotonic = new.table >= old.table
+        && new.tablet >= old.tablet
+        && new.op >= old.op
+        && new.session >= old.session;
+    holds!(are_monotonic, "a counter went back: {old:?} to {new:?}");
+
     for (tid, table) in &after.tables {
-        let known = before.tables.get(tid).map(|t| t.created_index);
+        let created_index = before.tables.get(tid).map(|table| table.created_index);
         holds!(
             // An adopted table keeps its id.
-            known.map_or(tid.0 > was.table || table.created_index <= before.applied, |index| {
-                index == table.created_index
-            }),
+            created_index
+                .map_or(tid.0 > old.table || table.created_index <= before.applied, |index| {
+                    index == table.created_index
+                }),
             "number {tid} was given to a second table"
         );
     }
+
     for (tid, table) in before.tables.iter().filter(|(tid, _)| !after.tables.contains_key(tid)) {
         holds!(
             after.tombstones.contains_key(tid),
@@ -450,17 +531,22 @@ fn counters(before: &State, after: &State) -> Result<(), InvariantViolation> {
             table.name
         );
     }
+
     for (tid, tombstone) in &after.tombstones {
-        let fewer =
-            before.tombstones.get(tid).is_none_or(|was| tombstone.waiting.is_subset(&was.waiting));
-        holds!(fewer, "the tombstone of {tid} waits for more than before");
+        let is_subset =
+            before.tombstones.get(tid).is_none_or(|old| tombstone.waiting.is_subset(&old.waiting));
+        holds!(is_subset, "the tombstone of {tid} waits for more than before");
     }
+
     for (id, op) in before.ops.iter().filter(|(_, op)| op.status.is_final()) {
-        holds!(after.ops.get(id).is_none_or(|now| now == op), "op {id} changed after its end");
+        holds!(
+            after.ops.get(id).is_none_or(|current| current == op),
+            "op {id} changed after its end"
+        );
     }
     for (client, session) in &before.sessions {
         holds!(
-            after.sessions.get(client).is_none_or(|now| now.seq >= session.seq),
+            after.sessions.get(client).is_none_or(|current| current.seq >= session.seq),
             "session {client} went back"
         );
     }
@@ -468,39 +554,53 @@ fn counters(before: &State, after: &State) -> Result<(), InvariantViolation> {
 }
 
 /// Checks that epochs and versions never decrease, and that the record of an epoch never changes.
-fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), InvariantViolation> {
+fn epochs(key: PartitionKey, old: &Partition, new: &Partition) -> Result<(), InvariantViolation> {
     holds!(
-        is.epoch >= was.epoch,
+        new.epoch >= old.epoch,
         "the epoch of {key} went back from {} to {}",
-        was.epoch,
-        is.epoch
+        old.epoch,
+        new.epoch
     );
     holds!(
-        is.version >= was.version,
+        new.version >= old.version,
         "the version of {key} went back from {} to {}",
-        was.version,
-        is.version
+        old.version,
+        new.version
     );
-    let decided = |p: &Partition| {
-        (p.epoch, p.leader, p.leader_incarnation, p.in_sync.clone(), p.eligibility.clone())
+
+    let decided = |partition: &Partition| {
+        (
+            partition.epoch,
+            partition.leader,
+            partition.leader_incarnation,
+            partition.in_sync.clone(),
+            partition.eligibility.clone(),
+        )
     };
     holds!(
-        is.version > was.version || decided(is) == decided(was),
+        new.version > old.version || decided(new) == decided(old),
         "{key} changed within version {}",
-        is.version
+        new.version
     );
+
     holds!(
-        is.uncleans_known() >= was.uncleans_known() && is.last_unclean >= was.last_unclean,
+        new.uncleans_known() >= old.uncleans_known() && new.last_unclean >= old.last_unclean,
         "an unclean epoch of {key} was forgotten"
     );
-    holds!(is.may_lose_tail || !was.may_lose_tail, "{key} is trusted more than it was (R14)");
-    for old in &was.history {
-        let kept = is.history.iter().find(|l| l.epoch == old.epoch);
-        let same = kept.is_none_or(|new| {
-            (new.leader, new.unclean, new.surrendered) == (old.leader, old.unclean, old.surrendered)
-                && (old.start.is_none() || new.start == old.start)
+    holds!(new.may_lose_tail || !old.may_lose_tail, "{key} is trusted more than it was (R14)");
+
+    for original in &old.history {
+        let retained = new.history.iter().find(|leadership| leadership.epoch == original.epoch);
+        let is_unchanged = retained.is_none_or(|current| {
+            (current.leader, current.unclean, current.surrendered)
+                == (original.leader, original.unclean, original.surrendered)
+                && (original.start.is_none() || current.start == original.start)
         });
-        holds!(same, "epoch {} of {key} was rewritten: {old:?} to {kept:?}", old.epoch);
+        holds!(
+            is_unchanged,
+            "epoch {} of {key} was rewritten: {original:?} to {retained:?}",
+            original.epoch
+        );
     }
     Ok(())
 }
@@ -510,24 +610,30 @@ fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), Inva
 fn same_epoch(
     after: &State,
     key: PartitionKey,
-    was: &Partition,
-    is: &Partition,
+    old: &Partition,
+    new: &Partition,
 ) -> Result<(), InvariantViolation> {
-    let leader = |p: &Partition| (p.leader, p.leader_incarnation);
-    holds!(leader(was) == leader(is), "epoch {} of {key} has two leaders", is.epoch);
-    holds!(was.uncleans == is.uncleans, "epoch {} of {key} became unclean later", is.epoch);
-    for member in &is.in_sync {
-        match was.member(member.tablet) {
+    let leader = |partition: &Partition| (partition.leader, partition.leader_incarnation);
+    holds!(leader(old) == leader(new), "epoch {} of {key} has two leaders", new.epoch);
+    holds!(old.uncleans == new.uncleans, "epoch {} of {key} became unclean later", new.epoch);
+
+    for member in &new.in_sync {
+        match old.member(member.tablet) {
             None => {
                 let tablet = after.tablets.get(&member.tablet);
-                let fit =
-                    tablet.is_some_and(|t| member.untrusted || t.incarnation == member.incarnation);
-                let held = is.is_held(member.tablet) && was.is_held(member.tablet);
-                holds!(fit && !held, "{} was added to {key} as {member:?}", member.tablet);
-            }
-            Some(known) => {
+                let is_registered = tablet.is_some_and(|tablet| {
+                    member.untrusted || tablet.incarnation == member.incarnation
+                });
+                let is_held = new.is_held(member.tablet) && old.is_held(member.tablet);
                 holds!(
-                    member.untrusted || !known.untrusted,
+                    is_registered && !is_held,
+                    "{} was added to {key} as {member:?}",
+                    member.tablet
+                );
+            }
+            Some(former) => {
+                holds!(
+                    member.untrusted || !former.untrusted,
                     "{} of {key} is trusted again by itself",
                     member.tablet
                 );
@@ -540,43 +646,48 @@ fn same_epoch(
 /// Checks a transition to the next epoch: unless the election is unclean, the leader is a trusted member of the old set
 /// or an eligible replica, and the set gains no other member (R13).
 fn elected(
-    (before, after): (Option<&Tablet>, Option<&Tablet>),
+    before: &State,
+    after: &State,
     key: PartitionKey,
-    was: &Partition,
-    is: &Partition,
+    old: &Partition,
+    new: &Partition,
 ) -> Result<(), InvariantViolation> {
-    holds!(is.epoch == was.epoch.next(), "{key} went from epoch {} to {}", was.epoch, is.epoch);
-    let unclean = is.history.last().is_some_and(|l| l.unclean);
+    holds!(new.epoch == old.epoch.next(), "{key} went from epoch {} to {}", old.epoch, new.epoch);
+    let unclean = new.history.last().is_some_and(|leadership| leadership.unclean);
     holds!(
-        is.uncleans == was.uncleans + u64::from(unclean)
-            && unclean == (is.last_unclean == is.epoch),
+        new.uncleans == old.uncleans + u64::from(unclean)
+            && unclean == (new.last_unclean == new.epoch),
         "epoch {} of {key} is not counted as it began",
-        is.epoch
+        new.epoch
     );
     holds!(
-        !unclean || is.in_sync.len() == 1,
+        !unclean || new.in_sync.len() == 1,
         "after an unclean election {key} has {:?}",
-        is.in_sync
+        new.in_sync
     );
-    let member = was.member(is.leader);
+
+    let member = old.member(new.leader);
     let is_from_outside =
-        was.is_eligible(is.leader) && is.in_sync.len() == 1 && is.eligibility.awaits_fencing;
+        old.is_eligible(new.leader) && new.in_sync.len() == 1 && new.eligibility.awaits_fencing;
     holds!(
-        unclean || is_from_outside || member.is_some_and(|m| !m.untrusted),
+        unclean || is_from_outside || member.is_some_and(|member| !member.untrusted),
         "{key} elected {} out of {:?}",
-        is.leader,
-        was.in_sync
+        new.leader,
+        old.in_sync
     );
+
     // The next incarnation may have registered later in the same batch.
-    let registered =
-        before.into_iter().chain(after).any(|t| t.incarnation == is.leader_incarnation);
-    holds!(registered, "{key} elected run {} of {}", is.leader_incarnation, is.leader);
-    let subset = is.in_sync.iter().all(|m| was.member(m.tablet).is_some());
+    let mut records =
+        [before, after].into_iter().filter_map(|state| state.tablets.get(&new.leader));
+    let registered = records.any(|tablet| tablet.incarnation == new.leader_incarnation);
+    holds!(registered, "{key} elected run {} of {}", new.leader_incarnation, new.leader);
+
+    let subset = new.in_sync.iter().all(|member| old.member(member.tablet).is_some());
     holds!(
         unclean || is_from_outside || subset,
         "an election brought a member into {key}: {:?} to {:?}",
-        was.in_sync,
-        is.in_sync
+        old.in_sync,
+        new.in_sync
     );
     Ok(())
 }

@@ -27,9 +27,10 @@ impl Partition {
 
     /// Updates the eligible replicas after the in-sync set has changed from `former`, or a replica has been removed.
     pub(crate) fn update_eligibility(&mut self, former: &[Member], level: Level) {
-        let trusted =
-            former.iter().filter(|member| !member.untrusted && level >= ELIGIBILITY_LEVEL);
-        self.eligibility.replicas.extend(trusted.map(|member| member.tablet));
+        if level >= ELIGIBILITY_LEVEL {
+            let trusted = former.iter().filter(|member| !member.untrusted);
+            self.eligibility.replicas.extend(trusted.map(|member| member.tablet));
+        }
 
         let is_obsolete =
             |tablet: &TabletId| self.member(*tablet).is_some() || self.replica(*tablet).is_none();

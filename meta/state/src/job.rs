@@ -2,7 +2,8 @@
 //!
 //! Invariants: a job describes a desired state, and its next step follows from the metadata ([`crate::plan`]). It
 //! therefore continues under the next controller, and interrupting the operator's CLI leaves nothing half-done. A job
-//! acts only through operations and never changes the `auto_failover` setting. At most one job is open at a time.
+//! acts only through operations and never changes the `auto_failover` setting. At most one job is open at a time,
+//! except that `recoverdata` may run beside another one (R22b).
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{PartitionKey, TabletId, Version};

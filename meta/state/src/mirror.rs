@@ -110,6 +110,8 @@ pub fn plan(
 ) -> MirrorPlan {
     let mut plan = MirrorPlan::default();
     let Some(replication) = state.replication() else { return plan };
+
+    // Databases are created before their tables, and dropped after them.
     if replication.membership != catalog.membership {
         plan.changes.push(MirrorChange::Membership(catalog.membership.clone()));
     }
@@ -121,23 +123,25 @@ pub fn plan(
         plan.copy_table_defaults(state, catalog);
     }
 
-    let known = StandbyRecords {
+    let records = StandbyRecords {
         record: state.catalog_record(),
         divergence: state.divergence(),
         has_failed_over: replication.reconciled != catalog.version.generation.lineage,
         can_repair: state.level >= REPAIR_LEVEL,
     };
     for (stream, local) in state.replicated_tables() {
-        plan.choose_fate(&known, catalog, stream, local, readiness(local.tid));
+        plan.choose_fate(&records, catalog, stream, local, readiness(local.tid));
     }
+
     let is_filling = plan.redefine_followed_tables(state, catalog, readiness, now);
     let follows_all = plan.followed.len() == state.replicated_tables().count();
-    if known.has_failed_over && follows_all {
+    if records.has_failed_over && follows_all {
         plan.changes.push(MirrorChange::Reconciled);
     }
     plan.add_missing_tables(state, catalog, place);
 
-    let is_unused = |db: &String| state.tables.values().all(|t| t.db != *db || t.hidden.is_some());
+    let is_unused =
+        |db: &String| state.tables.values().all(|table| table.db != *db || table.hidden.is_some());
     let surplus = state.databases.keys().filter(|db| {
         catalog.membership.covers(db) && !catalog.databases.contains(*db) && is_unused(db)
     });
@@ -151,13 +155,14 @@ pub fn plan(
         held: plan.held.clone(),
         declared: declared_durability(state, catalog),
     };
-    if known.can_repair && record != known.record {
+    if records.can_repair && record != records.record {
         plan.changes.insert(0, MirrorChange::Record(record));
     }
+
     plan.is_current = is_applied
         && plan.changes.is_empty()
         && !is_filling
-        && known.divergence == Divergence::default();
+        && records.divergence == Divergence::default();
     plan
 }
 
@@ -188,6 +193,7 @@ impl StandbyRecords {
             Some(Conflict::Ttl) => return Some(Conflict::Ttl),
             _ => {}
         }
+
         match catalog.tables.get(&stream) {
             None => Some(Conflict::Missing),
             Some(source) if !extends(source, local) => Some(Conflict::Definition),
@@ -211,38 +217,38 @@ impl MirrorPlan {
     /// Decides whether a table follows the catalog, is held, or is dropped (X15).
     fn choose_fate(
         &mut self,
-        known: &StandbyRecords,
+        records: &StandbyRecords,
         catalog: &Catalog,
         stream: StreamId,
         local: &Table,
-        ready: TableReadiness,
+        readiness: TableReadiness,
     ) {
-        let Some(conflict) = known.conflict(catalog, stream, local) else {
+        let Some(conflict) = records.conflict(catalog, stream, local) else {
             self.followed.insert(stream);
             return;
         };
 
-        let has_diverged = known.record.held.contains_key(&stream)
-            || known.divergence.partitions.contains_key(&stream);
+        let has_diverged = records.record.held.contains_key(&stream)
+            || records.divergence.partitions.contains_key(&stream);
         // The catalog of a primary at format level 4 has no history that could show a rollback.
         let is_unverified = catalog.revisions.ids().is_empty() && local.hidden.is_none();
         let facts = TableFacts {
             is_dropped: local.hidden.is_some(),
-            was_known: !has_diverged && catalog.revisions.continues(&known.record.revisions),
-            may_have_lost_writes: known.has_failed_over || is_unverified,
+            was_known: !has_diverged && catalog.revisions.continues(&records.record.revisions),
+            may_have_lost_writes: records.has_failed_over || is_unverified,
         };
         let surplus = Surplus::of_table(conflict, facts);
         if surplus == Surplus::Unexplained {
             self.held.insert(stream, conflict);
         }
 
-        let has_consent = !known.can_repair || known.divergence.repairs.contains_key(&stream);
+        let has_consent = !records.can_repair || records.divergence.repairs.contains_key(&stream);
         match surplus.disposal(has_consent) {
             Disposal::Keep => {}
             Disposal::Discard if matches!(conflict, Conflict::Ttl | Conflict::Dropped) => {
                 _ = self.followed.insert(stream)
             }
-            Disposal::Save if !ready.is_saved => _ = self.abandoned.insert(stream),
+            Disposal::Save if !readiness.is_saved => _ = self.abandoned.insert(stream),
             Disposal::Save | Disposal::Discard => self.changes.push(MirrorChange::Unlink(stream)),
         }
     }
@@ -272,6 +278,7 @@ impl MirrorPlan {
                 self.changes.push(MirrorChange::Redefine(mirrored));
                 continue;
             }
+
             let namesake = state.table(&mirrored.db, &mirrored.name).and_then(|table| table.stream);
             if namesake.is_some_and(|other| self.held.contains_key(&other)) {
                 self.problems.insert(stream, NAME_IN_USE.to_owned());
@@ -283,6 +290,7 @@ impl MirrorPlan {
             }
             visible.push(MirrorChange::Redefine(mirrored));
         }
+
         self.changes.append(&mut visible);
         is_filling
     }
@@ -296,8 +304,11 @@ impl MirrorPlan {
     ) {
         let existing: BTreeSet<StreamId> = state.replicated_tables().map(|(id, _)| id).collect();
         // A table that the primary has dropped is copied only if it is undropped.
-        let missing =
-            catalog.tables.iter().filter(|(id, t)| !existing.contains(id) && t.hidden.is_none());
+        let missing = catalog
+            .tables
+            .iter()
+            .filter(|(id, table)| !existing.contains(id) && table.hidden.is_none());
+
         for (stream, source) in missing {
             let table = new_copy(state, source, 0);
             let replica_num = table.replica_num;
@@ -339,6 +350,7 @@ pub fn restored(held: &Table, own: &Table) -> Option<Table> {
     } else {
         return None;
     };
+
     for (index, held) in table.indexes.iter_mut().zip(&held.indexes) {
         index.ttl = held.ttl;
     }
@@ -373,8 +385,9 @@ fn extends(source: &Table, local: &Table) -> bool {
 /// until the standby has received its backfill.
 fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
     let mut indexes = source.indexes.clone();
-    for (at, index) in indexes.iter_mut().enumerate() {
-        let was_filled = local.indexes.get(at).is_some_and(|known| !known.added.filling);
+    for (position, index) in indexes.iter_mut().enumerate() {
+        let was_filled =
+            local.indexes.get(position).is_some_and(|local_index| !local_index.added.filling);
         let needs_backfill = source.has_schema() && !index.deleted;
         index.added.filling |=
             needs_backfill && !was_filled && index.added.version > filled_version;
@@ -387,6 +400,7 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         options.ack = local.options.ack;
         options.sync = local.options.sync;
     }
+
     Table {
         name: source.name.clone(),
         columns: source.columns.clone(),

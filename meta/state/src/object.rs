@@ -140,17 +140,23 @@ impl State {
                 self.applied = meta.applied;
                 self.level = meta.level;
             }
-            (Key::Database(name), Object::Database(it)) => drop(self.databases.insert(name, it)),
-            (Key::Table(tid), Object::Table(it)) => drop(self.tables.insert(tid, it)),
-            (Key::Partition(key), Object::Partition(it)) => drop(self.partitions.insert(key, it)),
-            (Key::Tablet(id), Object::Tablet(it)) => drop(self.tablets.insert(id, it)),
-            (Key::Tombstone(tid), Object::Tombstone(it)) => drop(self.tombstones.insert(tid, it)),
-            (Key::Removal(key), Object::Removal(it)) => drop(self.removals.insert(key, it)),
-            (Key::Op(id), Object::Op(it)) => drop(self.ops.insert(id, it)),
-            (Key::Job(id), Object::Job(it)) => drop(self.jobs.insert(id, it)),
-            (Key::Config(key), Object::Config(it)) => drop(self.config.insert(key, it)),
-            (Key::Session(id), Object::Session(it)) => drop(self.sessions.insert(id, it)),
-            (Key::Event(id), Object::Event(it)) => drop(self.timeline.insert(id, it)),
+            (Key::Database(name), Object::Database(value)) => {
+                self.databases.insert(name, value);
+            }
+            (Key::Table(tid), Object::Table(value)) => drop(self.tables.insert(tid, value)),
+            (Key::Partition(key), Object::Partition(value)) => {
+                drop(self.partitions.insert(key, value))
+            }
+            (Key::Tablet(id), Object::Tablet(value)) => drop(self.tablets.insert(id, value)),
+            (Key::Tombstone(tid), Object::Tombstone(value)) => {
+                drop(self.tombstones.insert(tid, value))
+            }
+            (Key::Removal(key), Object::Removal(value)) => drop(self.removals.insert(key, value)),
+            (Key::Op(id), Object::Op(value)) => drop(self.ops.insert(id, value)),
+            (Key::Job(id), Object::Job(value)) => drop(self.jobs.insert(id, value)),
+            (Key::Config(key), Object::Config(value)) => drop(self.config.insert(key, value)),
+            (Key::Session(id), Object::Session(value)) => drop(self.sessions.insert(id, value)),
+            (Key::Event(id), Object::Event(value)) => drop(self.timeline.insert(id, value)),
             (key, _) => return Err(Mismatch(key)),
         }
         Ok(())

@@ -90,7 +90,8 @@ impl Observed {
     #[must_use]
     pub fn locality<'a>(&'a self, state: &'a State, id: TabletId) -> Option<&'a Locality> {
         let tablet = state.tablets.get(&id)?;
-        let reported = self.localities.get(&id).filter(|(run, _)| *run == tablet.incarnation);
+        let reported =
+            self.localities.get(&id).filter(|(incarnation, _)| *incarnation == tablet.incarnation);
         Some(reported.map_or(&tablet.locality, |(_, locality)| locality))
     }
 
@@ -109,9 +110,12 @@ impl Observed {
     ) -> impl Iterator<Item = (PartitionKey, &'s Partition, Option<&'o Report>)> {
         let mut reports = self.replicas.iter().peekable();
         state.partitions.iter().map(move |(key, partition)| {
-            let wanted = (*key, partition.leader);
-            while reports.next_if(|(at, _)| **at < wanted).is_some() {}
-            let report = reports.peek().filter(|(at, _)| **at == wanted).map(|(_, report)| *report);
+            let leader = (*key, partition.leader);
+            while reports.next_if(|(replica, _)| **replica < leader).is_some() {}
+            let report = reports
+                .peek()
+                .filter(|(replica, _)| **replica == leader)
+                .map(|(_, report)| *report);
             (*key, partition, report)
         })
     }

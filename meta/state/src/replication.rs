@@ -270,7 +270,8 @@ impl State {
     /// Returns whether OpenMLDB's mode is `leader`.
     #[must_use]
     pub fn is_leader_mode(&self) -> bool {
-        self.replication().map_or(self.config.contains_key(LEADER_MODE), |r| !r.is_standby())
+        self.replication()
+            .map_or(self.config.contains_key(LEADER_MODE), |replication| !replication.is_standby())
     }
 
     /// Returns the identity of this cluster among others.
@@ -295,14 +296,17 @@ impl State {
     /// Returns a count that increases whenever a partition of the table may have lost committed entries.
     #[must_use]
     pub fn rollbacks(&self, tid: TableId) -> u64 {
-        self.partitions_of(tid).map(|(_, p)| p.uncleans_known()).fold(0, u64::wrapping_add)
+        self.partitions_of(tid)
+            .map(|(_, partition)| partition.uncleans_known())
+            .fold(0, u64::wrapping_add)
     }
 
     /// Returns the stored time up to which each table is complete, unless it is outdated.
     #[must_use]
     pub fn watermarks(&self, lineage: Lineage) -> BTreeMap<TableId, u64> {
         let stored = self.config.get(WATERMARKS);
-        let stored = stored.and_then(|s| serde_json::from_str::<Watermarks>(&s.value).ok());
+        let stored =
+            stored.and_then(|setting| serde_json::from_str::<Watermarks>(&setting.value).ok());
         let tables = stored.filter(|stored| stored.lineage == lineage).into_iter();
         tables
             .flat_map(|stored| stored.tables)

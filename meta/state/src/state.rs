@@ -399,20 +399,22 @@ impl State {
     /// Returns whether automatic failover is on.
     #[must_use]
     pub fn auto_failover(&self) -> bool {
-        self.config.get("auto_failover").is_none_or(|s| s.value == "true")
+        self.config.get("auto_failover").is_none_or(|setting| setting.value == "true")
     }
 
     /// Returns whether replicas and leaders are rebalanced automatically, for example when tablets are added.
     #[must_use]
     pub fn auto_balance(&self) -> bool {
-        self.level >= Level(3) && self.config.get(AUTO_BALANCE).is_none_or(|s| s.value == "true")
+        self.level >= Level(3)
+            && self.config.get(AUTO_BALANCE).is_none_or(|setting| setting.value == "true")
     }
 
     /// Returns whether leaders are kept together on few tablets.
     #[must_use]
     pub fn leaders_together(&self) -> bool {
-        let on = self.config.get(LEADERS_TOGETHER).is_some_and(|s| s.value == "true");
-        self.level >= Level(3) && on
+        let is_enabled =
+            self.config.get(LEADERS_TOGETHER).is_some_and(|setting| setting.value == "true");
+        self.level >= Level(3) && is_enabled
     }
 
     /// Returns the value of the setting [`DEFAULT_MIN_INSYNC`].
@@ -439,15 +441,15 @@ impl State {
     /// Returns whether the incarnation that was elected as leader (R1) is registered and healthy.
     #[must_use]
     pub fn is_leader_running(&self, partition: &Partition) -> bool {
-        self.tablets
-            .get(&partition.leader)
-            .is_some_and(|t| t.healthy && t.incarnation == partition.leader_incarnation)
+        self.tablets.get(&partition.leader).is_some_and(|tablet| {
+            tablet.healthy && tablet.incarnation == partition.leader_incarnation
+        })
     }
 
     /// Returns the address of a tablet, or an empty string if the tablet is unknown.
     #[must_use]
     pub fn endpoint(&self, tablet: TabletId) -> String {
-        self.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default()
+        self.tablets.get(&tablet).map(|tablet| tablet.endpoint.clone()).unwrap_or_default()
     }
 
     /// Returns the operation at the head of a partition's queue. Only recovery does not wait for it.
@@ -460,19 +462,24 @@ impl State {
     /// Returns whether an index of the table is being backfilled.
     #[must_use]
     pub fn is_filling(&self, tid: TableId) -> bool {
-        self.tables.get(&tid).is_some_and(|t| t.filling().is_some())
+        self.tables.get(&tid).is_some_and(|table| table.filling().is_some())
     }
 
     /// Returns the visible table with the given name.
     #[must_use]
     pub fn table(&self, db: &str, name: &str) -> Option<&Table> {
-        self.tables.values().find(|t| t.db == db && t.name == name && t.hidden.is_none())
+        self.tables
+            .values()
+            .find(|table| table.db == db && table.name == name && table.hidden.is_none())
     }
 
     /// Returns the tablet with the given address.
     #[must_use]
     pub fn tablet(&self, endpoint: &str) -> Option<(TabletId, &Tablet)> {
-        self.tablets.iter().find(|(_, t)| t.endpoint == endpoint).map(|(id, t)| (*id, t))
+        self.tablets
+            .iter()
+            .find(|(_, tablet)| tablet.endpoint == endpoint)
+            .map(|(id, tablet)| (*id, tablet))
     }
 
     /// Returns the known tablet that a registration with this address and directory belongs to. From level 2 on, a
@@ -480,9 +487,10 @@ impl State {
     /// that tablet with a new disk.
     #[must_use]
     pub fn registered(&self, endpoint: &str, dir_uuid: &str) -> Option<(TabletId, &Tablet)> {
-        let moves = self.level >= Level(2) && !dir_uuid.is_empty();
-        let same = self.tablets.iter().find(|(_, t)| moves && t.dir_uuid == dir_uuid);
-        same.map(|(id, t)| (*id, t)).or_else(|| self.tablet(endpoint))
+        let may_move = self.level >= Level(2) && !dir_uuid.is_empty();
+        let same_directory =
+            self.tablets.iter().find(|(_, tablet)| may_move && tablet.dir_uuid == dir_uuid);
+        same_directory.map(|(id, tablet)| (*id, tablet)).or_else(|| self.tablet(endpoint))
     }
 
     /// Returns the partitions of a table, in order.
@@ -494,7 +502,7 @@ impl State {
                     pid: PartitionId(u32::MAX),
                 },
             )
-            .map(|(k, p)| (k.pid, p))
+            .map(|(key, partition)| (key.pid, partition))
     }
 
     /// Returns whether a replica is alive: its tablet is healthy, and it is in the in-sync set and not held (R22).
@@ -509,16 +517,18 @@ impl State {
     pub fn is_electable(&self, partition: &Partition, tablet: TabletId) -> bool {
         let registered = self.tablets.get(&tablet);
         !partition.is_held(tablet)
-            && partition.member(tablet).is_some_and(|m| {
-                !m.untrusted
-                    && registered.is_some_and(|t| t.healthy && t.incarnation == m.incarnation)
+            && partition.member(tablet).is_some_and(|member| {
+                !member.untrusted
+                    && registered.is_some_and(|tablet| {
+                        tablet.healthy && tablet.incarnation == member.incarnation
+                    })
             })
     }
 
     /// Returns whether the tablet is known and healthy.
     #[must_use]
     pub fn is_healthy(&self, tablet: TabletId) -> bool {
-        self.tablets.get(&tablet).is_some_and(|t| t.healthy)
+        self.tablets.get(&tablet).is_some_and(|tablet| tablet.healthy)
     }
 
     /// Returns whether replicas on these tablets are as many, and in as many zones, as the table requires for writes
@@ -567,6 +577,7 @@ impl State {
         if zones.iter().all(Zone::is_none) {
             return Vec::new();
         }
+
         let number = |zone: &Zone| {
             let first = zones.iter().zip(1..).find(|(other, _)| *other == zone && !zone.is_none());
             first.map_or(0, |(_, number)| number)
@@ -579,21 +590,21 @@ impl Partition {
     /// Returns the member of the in-sync set on the given tablet.
     #[must_use]
     pub fn member(&self, tablet: TabletId) -> Option<&Member> {
-        self.in_sync.iter().find(|m| m.tablet == tablet)
+        self.in_sync.iter().find(|member| member.tablet == tablet)
     }
 
     /// Returns the replica on the given tablet.
     #[must_use]
     pub fn replica(&self, tablet: TabletId) -> Option<&Replica> {
-        self.replicas.iter().find(|r| r.tablet == tablet)
+        self.replicas.iter().find(|replica| replica.tablet == tablet)
     }
 
     /// Returns why the member on the given tablet is untrusted, or `None` if it is trusted or not a member. If no
     /// reason is recorded, the worst one is assumed.
     #[must_use]
     pub fn doubt(&self, tablet: TabletId) -> Option<Doubt> {
-        self.member(tablet).filter(|m| m.untrusted)?;
-        Some(self.replica(tablet).and_then(|r| r.doubt).unwrap_or(Doubt::Disk))
+        self.member(tablet).filter(|member| member.untrusted)?;
+        Some(self.replica(tablet).and_then(|replica| replica.doubt).unwrap_or(Doubt::Disk))
     }
 
     /// Replaces the in-sync set, and clears the doubts about members that leave it. From level 5 on, trusted members
@@ -602,27 +613,33 @@ impl Partition {
         let former = std::mem::replace(&mut self.in_sync, in_sync);
         self.update_eligibility(&former, level);
         for replica in &mut self.replicas {
-            let doubted = self.in_sync.iter().any(|m| m.tablet == replica.tablet && m.untrusted);
-            replica.doubt = replica.doubt.filter(|_| doubted);
+            let is_untrusted = self
+                .in_sync
+                .iter()
+                .any(|member| member.tablet == replica.tablet && member.untrusted);
+            replica.doubt = replica.doubt.filter(|_| is_untrusted);
         }
     }
 
     /// Returns whether the replica on the given tablet is held (R22).
     #[must_use]
     pub fn is_held(&self, tablet: TabletId) -> bool {
-        self.replica(tablet).is_some_and(|r| r.held)
+        self.replica(tablet).is_some_and(|replica| replica.held)
     }
 
     /// Returns whether the current leader was elected by a failover, as opposed to a planned switch.
     #[must_use]
     pub fn failed_over(&self) -> bool {
-        self.history.len() > 1 && self.history.last().is_some_and(|l| l.surrendered.is_none())
+        self.history.len() > 1
+            && self.history.last().is_some_and(|leadership| leadership.surrendered.is_none())
     }
 
     /// Returns whether an operator chose the current leader.
     #[must_use]
     pub fn is_leader_chosen(&self) -> bool {
-        self.history.last().is_some_and(|l| l.surrendered.is_some() && !l.spread)
+        self.history
+            .last()
+            .is_some_and(|leadership| leadership.surrendered.is_some() && !leadership.spread)
     }
 
     /// Returns the unclean election count that is sent to tablets and clients, which must never repeat (R35). After a
@@ -637,7 +654,7 @@ impl Partition {
 
     /// Returns the view of this partition without the zones of its replicas.
     fn view(&self, key: PartitionKey) -> View {
-        let began = self.history.last();
+        let current = self.history.last();
         View {
             key,
             epoch: self.epoch,
@@ -645,11 +662,16 @@ impl Partition {
             leader: self.leader,
             leader_incarnation: self.leader_incarnation,
             in_sync: self.in_sync.clone(),
-            replicas: self.replicas.iter().map(|r| r.tablet).collect(),
+            replicas: self.replicas.iter().map(|replica| replica.tablet).collect(),
             last_unclean: self.last_unclean,
             uncleans: self.uncleans_known(),
-            surrendered: began.and_then(|l| l.surrendered),
-            held: self.replicas.iter().filter(|r| r.held).map(|r| r.tablet).collect(),
+            surrendered: current.and_then(|leadership| leadership.surrendered),
+            held: self
+                .replicas
+                .iter()
+                .filter(|replica| replica.held)
+                .map(|replica| replica.tablet)
+                .collect(),
             zones: Vec::new(),
             eligibility: self.eligibility.clone(),
         }

@@ -75,7 +75,8 @@ fn from_level_4_only_an_operator_ends_draining() {
     for (level, survives) in [(3, false), (4, true)] {
         let mut w = World::new();
         w.done(Command::SetLevel { level: Level(level) });
-        let (_, drained) = (w.register("a:1"), w.register("b:1"));
+        w.register("a:1");
+        let drained = w.register("b:1");
         let start = |kind, endpoints| {
             Command::Order(crate::order::Order::StartJob {
                 kind,
@@ -96,7 +97,8 @@ fn from_level_4_only_an_operator_ends_draining() {
 
 #[test]
 fn the_cluster_id_is_set_once_and_keeps_foreign_directories_out() {
-    let (ours, theirs) = ("a".repeat(32), "b".repeat(32));
+    let ours = "a".repeat(32);
+    let theirs = "b".repeat(32);
     let mut w = World::new();
     w.refused(super::set("cluster_id", &ours), Code::InvalidParameter);
     w.done(Command::SetLevel { level: Level(4) });

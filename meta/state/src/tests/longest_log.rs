@@ -32,7 +32,8 @@ fn lose_power(w: &mut World, tablet: TabletId) {
 }
 
 fn report_log_end(w: &World, o: &mut Observed, key: PartitionKey, t: TabletId, log: (u64, u64)) {
-    let (last_epoch, offset) = (Epoch(log.0), Offset(log.1));
+    let last_epoch = Epoch(log.0);
+    let offset = Offset(log.1);
     let incarnation = w.incarnation(t);
     o.replicas.insert((key, t), Report { incarnation, last_epoch, offset, ..Report::default() });
 }

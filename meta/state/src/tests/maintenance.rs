@@ -118,7 +118,8 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
     }
     let grown = w.change(key, &[], &[c]);
     w.done(Command::ChangeInSync(grown));
-    let (kind, endpoints) = (JobKind::ScaleIn, vec!["b:1".to_owned()]);
+    let kind = JobKind::ScaleIn;
+    let endpoints = vec!["b:1".to_owned()];
     w.done(Command::Order(Order::StartJob { kind, endpoints, allow_single_replica: false }));
     for _ in 0..10 {
         for command in plan(&w.state, &reports(&w)) {

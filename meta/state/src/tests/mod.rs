@@ -247,7 +247,8 @@ pub(crate) fn set(key: &str, value: &str) -> Command {
 
 /// Returns the definition of a schemaless table in database `db`.
 pub(crate) fn table(name: &str, partitions: usize, replicas: usize) -> Table {
-    let (partitions, replicas) = (partitions.try_into().unwrap(), replicas.try_into().unwrap());
+    let partitions = partitions.try_into().unwrap();
+    let replicas = replicas.try_into().unwrap();
     Table { db: "db".into(), ..Table::new(name, partitions, replicas) }
 }
 

@@ -507,7 +507,8 @@ fn added_column_counter_does_not_panic_on_overflow() {
     let mut w = World::new();
     let a = w.register("a:1");
     let column = |name: &str| Column { name: name.into(), kind: ColumnType::Int, not_null: false };
-    let (columns, indexes) = (vec![column("x")], vec![Index::new("x", &["x"])]);
+    let columns = vec![column("x")];
+    let indexes = vec![Index::new("x", &["x"])];
     let table = Table { columns, indexes, added_columns: u32::MAX, ..super::table("t", 1, 1) };
     w.create_as(table, &[&[a]]);
     w.done(order(Order::Alter { table: t(), change: Alter::AddColumn(column("y")) }));

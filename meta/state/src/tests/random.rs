@@ -63,8 +63,8 @@ impl Outline {
             6..=9 => self.election(w, pick(&keys, self.at)?),
             10..=16 => Command::ChangeInSync(self.change(w, pick(&keys, self.at)?)),
             17 => {
-                let (partitions, replicas) =
-                    (1 + u32::from(self.at % 3), 1 + u32::from(self.who % 3));
+                let partitions = 1 + u32::from(self.at % 3);
+                let replicas = 1 + u32::from(self.who % 3);
                 let placement = placement::place(
                     &w.state,
                     &Default::default(),
@@ -153,7 +153,8 @@ impl Outline {
             _ => {
                 let job = JobId(1 + u64::from(self.at % 3));
                 let key = pick(&keys, self.at)?;
-                let (tablet, to) = (pick(&tablets, self.who)?, pick(&tablets, self.client));
+                let tablet = pick(&tablets, self.who)?;
+                let to = pick(&tablets, self.client);
                 let kind = [OpKind::Migrate, OpKind::AddReplica, OpKind::ChangeLeader]
                     [usize::from(self.twist % 3)];
                 match odd {
@@ -168,7 +169,8 @@ impl Outline {
 
     fn order(self, key: PartitionKey) -> Order {
         let table = TableRef::Id(key.tid);
-        let (pid, pids) = (key.pid.0, vec![key.pid.0]);
+        let pid = key.pid.0;
+        let pids = vec![pid];
         let endpoint = ENDPOINTS[usize::from(self.who) % ENDPOINTS.len()].to_owned();
         let to = ENDPOINTS[usize::from(self.client) % ENDPOINTS.len()].to_owned();
         match self.twist % 16 {
@@ -307,7 +309,8 @@ pub(super) fn all_reported(w: &World) -> Observed {
     let mut o = all_alive(w);
     for (key, p) in &w.state.partitions {
         for r in &p.replicas {
-            let (incarnation, offset) = (w.incarnation(r.tablet), Offset(r.tablet.0.into()));
+            let incarnation = w.incarnation(r.tablet);
+            let offset = Offset(r.tablet.0.into());
             let report = Report { incarnation, offset, ..Report::default() };
             o.replicas.insert((*key, r.tablet), report);
         }

@@ -18,7 +18,8 @@ fn reported(w: &World, key: PartitionKey, logs: &[(TabletId, u64)]) -> Observed 
     let mut observed = all_alive(w);
     for (tablet, offset) in logs {
         let incarnation = w.incarnation(*tablet);
-        let (offset, last_epoch) = (Offset(*offset), Epoch(if *offset == 0 { 0 } else { 2 }));
+        let last_epoch = Epoch(if *offset == 0 { 0 } else { 2 });
+        let offset = Offset(*offset);
         let report = Report { incarnation, offset, last_epoch, ..Report::default() };
         observed.replicas.insert((key, *tablet), report);
     }

@@ -22,7 +22,8 @@ fn restart_after_a_kill_stays_in_sync_as_the_new_incarnation() {
 fn incarnations_with_lost_registrations_count_as_superseded() {
     let (mut w, key, [_, b, _]) = three();
     // The registrations of two starts were lost. The third one arrives and lists them all.
-    let (known, lost) = (w.incarnation(b), [w.run(), w.run()]);
+    let known = w.incarnation(b);
+    let lost = [w.run(), w.run()];
     let mut registration = w.registration("b:1");
     registration.starts.splice(1..1, lost);
     assert_eq!(registration.starts[0], known);

@@ -58,7 +58,8 @@ fn r45_planner_deletes_no_replica_while_the_leader_is_corrupt() {
     let d = w.register("d:1");
     let holders = |w: &World| w.of(key).replicas.iter().map(|r| r.tablet).collect::<Vec<_>>();
     // The new replica of a migration is in sync, but the old one stays, even after the timeout.
-    let (from, to) = ("b:1".into(), "d:1".into());
+    let from = "b:1".into();
+    let to = "d:1".into();
     w.done(Command::Order(Order::Migrate { from, table: t(), pids: vec![0], to }));
     let begin = plan(&w.state, &reports(&w));
     w.propose(begin);

@@ -52,7 +52,8 @@ fn join() -> Command {
 
 /// Returns a primary and its standby.
 fn pair() -> [World; 2] {
-    let ([mut primary, mut standby], (cluster, site)) = ([1, 2].map(cluster), site(1));
+    let [mut primary, mut standby] = [1, 2].map(cluster);
+    let (cluster, site) = site(1);
     standby.done(join());
     primary.done(Command::Replication(ReplicationChange::AddStandby {
         group: GROUP,
@@ -68,7 +69,8 @@ fn generation(world: &World) -> Generation {
 }
 
 fn observe(world: &mut World, other: &World) {
-    let (generation, primary) = (generation(other), Site::default());
+    let generation = generation(other);
+    let primary = Site::default();
     world.done(Command::Replication(ReplicationChange::Observe {
         group: GROUP,
         generation,
@@ -100,7 +102,8 @@ fn column(name: &str) -> Column {
 }
 
 fn create(db: &str, name: &str) -> Command {
-    let (columns, indexes) = (vec![column("a"), column("b")], vec![Index::new("by_a", &["a"])]);
+    let columns = vec![column("a"), column("b")];
+    let indexes = vec![Index::new("by_a", &["a"])];
     Command::CreateTable {
         table: Table { db: db.into(), columns, indexes, ..table(name, 1, 1) },
         placement: vec![vec![TabletId(1)]],
@@ -171,7 +174,8 @@ proptest! {
             prop_assert!(follow(&mut standby, &primary, READY).is_current);
             prop_assert_eq!(visible(&standby), visible(&primary));
             if event == 2 {
-                let (successor, sealed) = (ALIASES[standby.state.site_id().unwrap().0 as usize - 1], generation(&primary));
+                let successor = ALIASES[standby.state.site_id().unwrap().0 as usize - 1];
+                let sealed = generation(&primary);
                 primary.done(Command::Replication(ReplicationChange::BeginSwitchover(successor.into())));
                 primary.refused(create("db", "v"), Code::Standby);
                 primary.done(Command::Replication(ReplicationChange::CompleteSwitchover(sealed)));

@@ -79,12 +79,7 @@ impl Evidence<'_> {
         let mut causes = removed.filter(|tablet| self.state.is_healthy(*tablet)).map(|tablet| {
             if self.is_corrupt(change.key, tablet) {
                 Some("has a corrupt replica")
-            } else if self
-                .observed
-                .tablets
-                .get(&tablet)
-                .is_some_and(|seen| seen.silent || seen.refused || seen.suspected)
-            {
+            } else if self.is_unresponsive(tablet) {
                 Some("does not respond")
             } else {
                 self.impairment(tablet)
@@ -118,6 +113,11 @@ impl Evidence<'_> {
             (self.observed.flapping.contains(&tablet), "keeps stalling or losing packets"),
         ];
         impairments.into_iter().find_map(|(applies, text)| applies.then_some(text))
+    }
+
+    fn is_unresponsive(&self, tablet: TabletId) -> bool {
+        let liveness = self.observed.tablets.get(&tablet);
+        liveness.is_some_and(|liveness| liveness.silent || liveness.refused || liveness.suspected)
     }
 
     fn is_corrupt(&self, key: PartitionKey, tablet: TabletId) -> bool {

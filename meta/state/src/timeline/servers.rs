@@ -37,32 +37,32 @@ pub(super) fn online(endpoint: String) -> Event {
 
 pub(super) fn registration(state: &State, register: &Register) -> Option<Event> {
     let endpoint = &register.endpoint;
-    let Some((_, known)) = state.registered(endpoint, &register.dir_uuid) else {
+    let Some((_, previous)) = state.registered(endpoint, &register.dir_uuid) else {
         return Some(server_event(endpoint, "tablet joined", "it registered for the first time"));
     };
-    if register.starts.last() == Some(&known.incarnation) {
-        return (!known.healthy).then(|| online(endpoint.clone()));
+    if register.starts.last() == Some(&previous.incarnation) {
+        return (!previous.healthy).then(|| online(endpoint.clone()));
     }
 
-    let has_shorter_log = !register.log_end.is_start() && register.log_end < known.synced;
-    let (reason, is_warning) = if known.dir_uuid != register.dir_uuid {
+    let has_shorter_log = !register.log_end.is_start() && register.log_end < previous.synced;
+    let (reason, is_warning) = if previous.dir_uuid != register.dir_uuid {
         ("it started with a new data directory", true)
-    } else if known.incarnation == UNKNOWN_INCARNATION {
+    } else if previous.incarnation == UNKNOWN_INCARNATION {
         ("it registered with the recovered nameservers", false)
-    } else if has_shorter_log || !register.starts.contains(&known.incarnation) {
+    } else if has_shorter_log || !register.starts.contains(&previous.incarnation) {
         ("it started from a stale copy of its disk", true)
     } else if register.clean {
         ("it restarted after a clean shutdown", false)
-    } else if known.boot_id != register.boot_id {
+    } else if previous.boot_id != register.boot_id {
         ("its machine restarted without a clean shutdown", true)
     } else {
         ("it restarted after its process had crashed or was killed", true)
     };
 
     let mut text =
-        if known.healthy { "tablet restarted" } else { "tablet is back online" }.to_owned();
-    if known.endpoint != *endpoint {
-        text += &format!(", formerly at {}", known.endpoint);
+        if previous.healthy { "tablet restarted" } else { "tablet is back online" }.to_owned();
+    if previous.endpoint != *endpoint {
+        text += &format!(", formerly at {}", previous.endpoint);
     }
     Some(server_event(endpoint, text, reason).warning_if(is_warning))
 }
@@ -126,6 +126,7 @@ pub(super) fn roster_changes(before: &Roster, after: &Roster) -> Vec<Event> {
                 "it started at a new address",
             ));
         }
+
         match (former.is_none_or(|former| former.is_online), status.is_online) {
             (true, false) => events.push(
                 event("nameserver went offline", "it does not respond to the leading nameserver")

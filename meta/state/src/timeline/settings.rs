@@ -35,6 +35,7 @@ pub(super) fn config(state: &State, key: &str, value: &str, client: &str) -> Opt
     } else {
         format!("{key} changed")
     };
+
     // The client's port differs for every connection, and identifies nobody.
     Some(match client.rsplit_once(':') {
         Some((host, _port)) => {
@@ -70,6 +71,7 @@ pub(super) fn quota(db: &str, max_bytes: Option<u64>, write_rate: Option<u64>) -
             limit => Some(format!("{name} {limit} {unit}")),
         })
         .collect();
+
     let database =
         if db.is_empty() { "the default database".to_owned() } else { format!("database {db}") };
     requested(format!("quota of {database} set: {}", limits.join(", ")))

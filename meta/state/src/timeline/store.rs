@@ -155,7 +155,12 @@ fn merge(mut group: Event, event: Event) -> Event {
     if group.partitions != event.partitions {
         group.partitions = Some(Partitions::Several);
     }
-    event.targets.listed.into_iter().for_each(|endpoint| group.targets.insert(endpoint));
-    event.tables.listed.into_iter().for_each(|name| group.tables.insert(name));
+
+    for endpoint in event.targets.listed {
+        group.targets.insert(endpoint);
+    }
+    for name in event.tables.listed {
+        group.tables.insert(name);
+    }
     group
 }
