@@ -7,7 +7,8 @@
 //! The modules form layers. Each module imports only modules that are listed before it.
 //!
 //! 1. **Records.** [`op`]: operations on one partition. [`job`]: work on many partitions. [`event`]: an event of the
-//!    timeline. [`roster`]: the status of the nameservers. [`reply`]: the result of a command.
+//!    timeline. [`roster`]: the status of the nameservers. [`reply`]: the result of a command. [`partition`]: the
+//!    replicas and leaders of one partition.
 //! 2. **State.** [`state`]: the replicated metadata. [`object`]: the same metadata as keyed records for storage.
 //!    [`observed`]: the tablets' reports, which are not replicated.
 //! 3. **Rules.** [`eligibility`]: replicas outside the in-sync set that may lead. [`queue`]: the operations that may
@@ -35,6 +36,7 @@ pub mod object;
 pub mod observed;
 pub mod op;
 pub mod order;
+mod partition;
 pub mod placement;
 pub mod plan;
 mod queue;

@@ -9,6 +9,7 @@
 
 mod access;
 mod adopt;
+mod alter;
 mod backup;
 mod catalog;
 mod config;
