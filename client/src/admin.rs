@@ -9,15 +9,15 @@ use std::time::Instant;
 
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change;
-
-use super::Shared;
-use super::nameservers::Client;
-use super::requests::Sending;
 use stela_types::code::{Code, Refusal};
 use stela_types::defaults::{MIN_INSYNC, Unspecified};
 use stela_types::schema::{self, OptionChanges};
 use stela_types::table::{Ack, Read, Sync, Table};
 use stela_types::wire;
+
+use crate::Shared;
+use crate::nameservers::Client;
+use crate::sending::Sending;
 
 /// Changes to the options of a table. Options that are `None` stay as they are.
 ///

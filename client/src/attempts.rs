@@ -4,34 +4,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stela_proto::tablet::{Target, answer, call};
-use stela_types::backoff::Backoff;
+use stela_types::code::{Code, Refusal};
 use tokio::sync::watch;
 
-use super::follower_reads::ReplicaChooser;
-use super::link::{CallFailure, Deadline, Link, OutgoingCall};
-use super::routing::Route;
-use super::{Shared, TableHandle};
-use stela_types::code::{Code, Refusal};
+use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
+use crate::follower_reads::ReplicaChooser;
+use crate::link::{CallFailure, Deadline, Link, OutgoingCall};
+use crate::routing::Route;
+use crate::{Shared, TableHandle};
 
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 /// The shortest interval between route refreshes while a tablet is silent. The interval grows with the silence, so that
 /// long queries cause few refreshes.
 const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long access denials are retried. New users and secrets reach every server within this time.
-pub(super) const DENIAL_RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// A read that has reserved more than this for its reply uses the link for large reads.
 const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
-
-/// Returns the delay before a retry. The delay doubles from 10 ms to 200 ms, and half of it is jitter so that callers
-/// do not retry in lockstep.
-pub(super) fn backoff(tries: u32) -> Duration {
-    let max_ms = RETRY_BACKOFF.delay_after(tries).as_millis() as u64;
-    Duration::from_millis(rand::random_range(max_ms / 2..=max_ms))
-}
 
 /// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,7 +14,7 @@ use stela_types::schema::{
 };
 use stela_types::wire;
 
-use super::TableHandle;
+use crate::TableHandle;
 
 /// How often to check whether an index backfill has finished.
 const BACKFILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,7 +101,7 @@ impl TableHandle {
     }
 
     /// Adds an index and waits until it is backfilled. `time` has the same meaning as for a [new
-    /// table](super::NewTable::index). The index inherits the TTL of the first index.
+    /// table](crate::NewTable::index). The index inherits the TTL of the first index.
     ///
     /// # Errors
     /// Fails like [`add_column`](Self::add_column). [`IndexFilling`](Code::IndexFilling) means that the index exists
@@ -185,7 +185,7 @@ impl TableHandle {
         self.alter(Change::DeleteIndex(name.to_owned())).await
     }
 
-    /// Changes table options atomically. Each is a name and a value as for a [new table](super::NewTable::option):
+    /// Changes table options atomically. Each is a name and a value as for a [new table](crate::NewTable::option):
     /// `set_options(&[("min_insync_zones", "2"), ("leader_zone", "west")])`.
     ///
     /// # Errors

@@ -11,18 +11,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use stela_proto::tablet as pb;
-
-use super::attempts::backoff;
-use super::key::ExactKeyMatcher;
-use super::metering::{Pacer, Reserved};
-use super::read::ScanOptions;
-use super::write::PartitionWrite;
-use super::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 use stela_types::code::Code;
 use stela_types::level::Level;
 use stela_types::route::partition_of;
 use stela_types::row;
 use stela_types::schema::{Table, limits};
+
+use crate::backoff::backoff;
+use crate::key::ExactKeyMatcher;
+use crate::metering::{Pacer, Reserved};
+use crate::read::ScanOptions;
+use crate::write::PartitionWrite;
+use crate::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 
 /// The format level from which a delete can have an idempotency key.
 const IDEMPOTENT_DELETE_LEVEL: Level = Level(4);

@@ -1,7 +1,7 @@
 //! The thread that owns the client's connections.
 //!
 //! Invariants:
-//! * One thread with a current-thread runtime owns every connection of a [`Client`](super::Client), so the calls of all
+//! * One thread with a current-thread runtime owns every connection of a [`Client`](crate::Client), so the calls of all
 //!   callers are batched into frames, encoded and decoded on that thread.
 //! * Timers and connections belong to this runtime, so callers may use any executor.
 //! * The thread exits when the last clone of the client is dropped.
@@ -18,9 +18,9 @@ use tokio::runtime::Handle;
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::in_flight::{Reservation, SharedBudget, TableBudget};
-use super::secure::Security;
-use super::site::Site;
+use crate::in_flight::{Reservation, SharedBudget, TableBudget};
+use crate::secure::Security;
+use crate::site::Site;
 
 /// The I/O thread, its connections, and the identity of their cluster.
 pub(super) struct Driver {

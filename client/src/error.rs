@@ -95,3 +95,10 @@ impl WriteError {
         }
     }
 }
+
+/// Builds the message for a list that has two unrelated clusters.
+pub(super) fn unrelated_clusters_message(first: &str, second: &str) -> String {
+    format!(
+        "{UNRELATED_CLUSTERS_PREFIX}{first} and {second} are neither one cluster nor a primary and its standby; list only the nameservers of the cluster that you mean, and none of a removed standby"
+    )
+}

@@ -7,7 +7,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
-use super::TableHandle;
+use crate::TableHandle;
 
 /// The format level that introduced filters. An older tablet would ignore a filter and return all rows.
 const FILTER_LEVEL: Level = Level(3);

@@ -11,10 +11,9 @@ use stela_types::code::{Code, Refusal};
 use stela_types::locality::Zone;
 use stela_types::route::murmur64;
 
-use super::link::Link;
-use super::read::ReadTarget;
-use super::routing::Replica;
-use super::{Client, Shared};
+use crate::link::Link;
+use crate::routing::{Replica, Routes};
+use crate::{Client, Shared};
 
 /// The maximum age of the routes. No error reveals that a replica has left or rejoined the in-sync set.
 const ROUTE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,7 +23,7 @@ const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
 impl Client {
     /// Names the zone in which this client runs, for all its clones and tables. An empty name removes the zone.
     ///
-    /// Reads with [`ReadFrom::Any`](super::ReadFrom::Any) or [`ReadFrom::After`](super::ReadFrom::After) then prefer the
+    /// Reads with [`ReadFrom::Any`](crate::ReadFrom::Any) or [`ReadFrom::After`](crate::ReadFrom::After) then prefer the
     /// in-sync replicas in this zone, including the leader. They go to other zones while no such replica responds. All other
     /// reads still go to the leader.
     ///
@@ -49,10 +48,15 @@ pub(super) struct ReplicaChooser {
 
 impl ReplicaChooser {
     /// Returns `None` if the client has no zone.
-    pub(super) fn new(shared: &Arc<Shared>, target: &ReadTarget<'_>) -> Option<Self> {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        routes: &Arc<Routes>,
+        pid: u32,
+        key: &[u8],
+    ) -> Option<Self> {
         let zone = Some(*shared.zone.lock()).filter(|zone| !zone.is_none())?;
-        target.table.routes.refresh_if_older(shared, ROUTE_REFRESH_INTERVAL);
-        let affinity = murmur64(target.key, shared.affinity_seed ^ u64::from(target.pid));
+        routes.refresh_if_older(shared, ROUTE_REFRESH_INTERVAL);
+        let affinity = murmur64(key, shared.affinity_seed ^ u64::from(pid));
         Some(Self { zone, affinity, tried: Vec::new() })
     }
 

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
 
-use super::read::{ReadTarget, ScanOptions};
-use super::write::PartitionWrite;
-use super::{Client, Range, ReadFrom, TableHandle, WriteError};
+use crate::read::{ReadTarget, ScanOptions};
+use crate::write::PartitionWrite;
+use crate::{Client, Range, ReadFrom, TableHandle, WriteError};
 
 impl Client {
     /// Visits the stored bytes of a key's unexpired rows, oldest first, for as long as `visit` returns `true`. With
@@ -46,7 +46,7 @@ impl Client {
     /// Reads a page of a partition's log as `request` describes it. The request's target is filled in.
     ///
     /// # Errors
-    /// Fails like [`get`](Self::get), or with [`HistoryGone`](super::Code::HistoryGone) if the log was trimmed.
+    /// Fails like [`get`](Self::get), or with [`HistoryGone`](crate::Code::HistoryGone) if the log was trimmed.
     pub async fn logged_entries(
         &self,
         table: &TableHandle,

@@ -10,17 +10,16 @@ use stela_types::row::{self, Value};
 use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
-use super::Key as _;
-use super::link::OutgoingCall;
-use super::metering::Reserved;
-use super::read::{
+use crate::link::OutgoingCall;
+use crate::metering::Reserved;
+use crate::read::{
     Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
     get_request, into_get_result, into_scan_result, read_target, scan_request, unexpected_reply,
 };
-use super::write::PutMode;
-use super::{
-    AggregateRows, Client, GivenKey, Page, PutOutcome, PutRows, Row, ScanRows, TableHandle,
-    WriteError, fields,
+use crate::write::PutMode;
+use crate::{
+    AggregateRows, Client, GivenKey, Key as _, Page, PutOutcome, PutRows, Row, ScanRows,
+    TableHandle, WriteError, fields,
 };
 
 impl TableHandle {
@@ -46,7 +45,7 @@ impl TableHandle {
         rounded: &[&str],
         id: Option<&str>,
     ) -> Result<bool, WriteError> {
-        super::requests::compare_and_put::put_if_newest(self, expected, row, rounded, id).await
+        crate::requests::compare_and_put::put_if_newest(self, expected, row, rounded, id).await
     }
 }
 
@@ -77,7 +76,7 @@ impl ResultRows {
     }
 }
 
-impl super::Features {
+impl crate::Features {
     /// Like [`get_all`](Self::get_all), without converting the results.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Guards against nameservers of earlier releases, which reject unknown methods and silently ignore unknown fields.
+//! Guards against nameservers of earlier releases, which silently ignore unknown fields.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,18 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::options::TableOption;
 
-use super::Admin;
-use super::attempts::backoff;
-use super::requests::Sending;
+use crate::Admin;
+use crate::backoff::backoff;
+use crate::sending::Sending;
+use crate::status::UPGRADE_REMEDY;
 
-/// The remedy in every [`Code::LevelTooLow`] error of this module.
-const REMEDY: &str = "upgrade all servers; 'stela cluster level' shows what blocks the upgrade";
-/// The error with which a released nameserver that requires authentication rejects an unknown method.
-const UNKNOWN_METHOD_DENIAL: &str = "there is nothing of that name for users";
 /// The format level that introduced the zone options of tables.
 const ZONE_LEVEL: Level = Level(4);
 /// How long to wait for a level that nothing blocks. The leader raises it after 5 s without an objection.
 const LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for servers that have not reported their level, as in a cluster that has just started.
 const REPORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Admin {
     /// Fails if table options of level `needed` could reach a nameserver that ignores them. Once their level is active,
     /// every nameserver knows them.
@@ -42,7 +40,8 @@ impl Admin {
                     self.show_level().await.into_iter().map(|(_, reply)| reply).collect();
                 let (timeout, reason) = level_wait(&replies, needed);
                 if started.elapsed() >= timeout.min(self.0.timeout) {
-                    let text = format!("{}, but {reason}: {REMEDY}", describe_requirement(needed));
+                    let text =
+                        format!("{}, but {reason}: {UPGRADE_REMEDY}", describe_requirement(needed));
                     return Err(Refusal::new(Code::LevelTooLow, text));
                 }
                 self.0.driver.sleep(backoff(tries)).await;
@@ -81,31 +80,8 @@ fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Du
     }
 }
 
-/// Returns [`Code::LevelTooLow`] if `status` shows that the nameserver predates the method `call`. Older methods keep
-/// the errors with which they were released.
-pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Option<Refusal> {
-    let feature = match call {
-        "show_placement" => "placement reports",
-        "set_table_defaults" => "defaults for tables",
-        "plan_job" => "dry runs",
-        "show_timeline" => "a timeline",
-        "set_quota" | "show_quotas" => "quotas",
-        "show_replication" | "change_replication" => "replication between clusters",
-        _ => return None,
-    };
-    let is_unknown = match status.code() {
-        tonic::Code::Unimplemented => true,
-        tonic::Code::PermissionDenied => status.message() == UNKNOWN_METHOD_DENIAL,
-        _ => false,
-    };
-    let text = format!("the nameserver runs an older release without {feature}: {REMEDY}");
-    is_unknown.then(|| Refusal::new(Code::LevelTooLow, text))
-}
-
 #[cfg(test)]
 mod tests {
-    use tonic::Status;
-
     use super::*;
 
     #[test]
@@ -126,18 +102,6 @@ mod tests {
         assert_eq!(timeout(4, 4, true, "it holds it back"), Duration::ZERO);
         assert_eq!(timeout(4, 3, false, ""), Duration::ZERO);
         assert_eq!(timeout(3, 4, false, ""), Duration::ZERO);
-    }
-
-    #[test]
-    fn only_a_denial_of_an_unknown_method_shows_an_old_nameserver() {
-        let code = |text| {
-            unsupported_method_error("set_quota", &Status::permission_denied(text)).map(|e| e.code)
-        };
-        assert_eq!(code(UNKNOWN_METHOD_DENIAL), Some(Code::LevelTooLow));
-        assert_eq!(code("user ann is not an operator"), None);
-        let error = unsupported_method_error("show_replication", &Status::unimplemented(""));
-        assert_eq!(error.map(|error| error.code), Some(Code::LevelTooLow));
-        assert_eq!(unsupported_method_error("show_level", &Status::unimplemented("")), None);
     }
 
     #[test]

@@ -49,7 +49,9 @@
 
 mod admin;
 mod attempts;
+mod backoff;
 mod change;
+mod clock;
 mod delete;
 mod driver;
 mod error;
@@ -57,6 +59,7 @@ mod features;
 mod fields;
 mod filters;
 mod follower_reads;
+mod identity;
 mod in_flight;
 #[cfg(feature = "internals")]
 mod index_entries;
@@ -84,8 +87,10 @@ mod routing;
 mod row_builder;
 pub mod secure;
 mod seed_survey;
+mod sending;
 mod session;
 mod site;
+mod status;
 mod table;
 mod time_unit;
 mod token;
@@ -257,7 +262,7 @@ impl Client {
     fn open(
         options: Options,
         security: Security,
-    ) -> requests::Sending<'static, Result<Self, ConnectError>> {
+    ) -> sending::Sending<'static, Result<Self, ConnectError>> {
         Box::pin(Self::establish(options, security))
     }
 
@@ -329,7 +334,7 @@ impl Client {
             if !reply.leader.is_empty() {
                 return Ok(reply.leader);
             }
-            let pause = attempts::backoff(tries);
+            let pause = backoff::backoff(tries);
             if Instant::now() + pause >= deadline {
                 break;
             }

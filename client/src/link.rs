@@ -21,17 +21,18 @@ use std::time::{Duration, Instant};
 use futures::Stream;
 use futures::future::{self, BoxFuture, Either};
 use parking_lot::Mutex;
+use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{
     Answer, Call, IdentityRequest, SessionAnswer, SessionFrame, answer, call,
-    tablet_client::TabletClient,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use super::secure::{Channel, NetworkPath, Security};
-use super::site::ClusterIdentity;
+use crate::identity::ClusterIdentity;
+use crate::secure::{Channel, NetworkPath, Security};
+use crate::status::{is_denial, root_cause, status_message};
 
 /// The maximum message size in either direction.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -622,43 +623,6 @@ impl From<String> for ConnectionFailure {
 impl From<tonic::Status> for ConnectionFailure {
     fn from(status: tonic::Status) -> Self {
         Self { denied: is_denial(&status), text: status_message(&status) }
-    }
-}
-
-/// Returns whether a status is an authentication or authorization failure.
-pub(super) fn is_denial(status: &tonic::Status) -> bool {
-    matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
-}
-
-/// Returns whether a request has failed because connecting or a keep-alive timed out.
-pub(super) fn is_timeout(status: &tonic::Status) -> bool {
-    let mut causes =
-        std::iter::successors(std::error::Error::source(status), |&cause| cause.source());
-    causes.any(|cause| {
-        let kind = cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-        kind == Some(std::io::ErrorKind::TimedOut)
-            || cause.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_timeout)
-    })
-}
-
-/// Returns the message of an error's root cause, which is usually the most informative.
-pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
-}
-
-/// Returns a short message for a gRPC error.
-pub(super) fn status_message(status: &tonic::Status) -> String {
-    if std::error::Error::source(status).is_some() {
-        return root_cause(status);
-    }
-    if status.message().is_empty() {
-        status.code().to_string()
-    } else {
-        status.message().to_owned()
     }
 }
 

@@ -7,7 +7,7 @@ use stela_types::options::{OptionError, TableOption};
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, TimeUnit, Ttl};
 use stela_types::wire::Malformed;
 
-use super::{Ack, Client, ReadMode, SyncMode};
+use crate::{Ack, Client, ReadMode, SyncMode};
 
 const DEFAULT_PARTITIONS: u32 = 8;
 /// The default number of replicas, which is reduced if there are fewer tablets.

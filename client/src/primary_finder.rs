@@ -18,8 +18,8 @@ use stela_types::standby::generation::{ClusterId, Generation};
 use stela_types::standby::role::{Mode, Role};
 use tokio::sync::Notify;
 
-use super::Shared;
-use super::seed_survey::unrelated_clusters_message;
+use crate::Shared;
+use crate::error::unrelated_clusters_message;
 
 /// How often the other clusters are asked while all requests succeed. An isolated primary does not know of a failover.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

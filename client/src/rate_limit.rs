@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use stela_types::quota::retry_after;
 
-use super::attempts::backoff;
-use super::{Shared, WriteError};
+use crate::backoff::backoff;
+use crate::{Shared, WriteError};
 
 /// The time that must remain for a retry. If it timed out, a definite rejection would become an unknown outcome.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_query::RowFilter;
-
-use super::attempts::{Attempts, RetryAction};
-use super::follower_reads::ReplicaChooser;
-use super::link::Link;
-use super::metering::ReplyAllowance;
-use super::requests::{Sending, may_have_ambiguous_keys, split_ambiguous_keys};
-use super::write::WriteToken;
-use super::{Client, TableHandle};
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
+
+use crate::attempts::{Attempts, RetryAction};
+use crate::follower_reads::ReplicaChooser;
+use crate::link::Link;
+use crate::metering::ReplyAllowance;
+use crate::sending::Sending;
+use crate::write::WriteToken;
+use crate::{Client, TableHandle};
 
 /// How the time of a row compares with a requested time. Each field of this type documents what
 /// [`Default`](TimeMatch::Default) means for it.
@@ -341,64 +341,6 @@ impl Client {
         }
     }
 
-    /// Reads a page of all rows of an index in one partition, except expired ones. `limit` is the maximum number of
-    /// rows; 0 means 1000, which is also the highest limit. `cursor` is [`Traversed::next`] of the previous page, or
-    /// empty for the first one.
-    ///
-    /// # Errors
-    /// See [`get`](Self::get).
-    pub async fn traverse(
-        &self,
-        table: &TableHandle,
-        pid: u32,
-        index: u32,
-        limit: u32,
-        cursor: Bytes,
-    ) -> Result<Traversed, Refusal> {
-        self.traverse_page(table, pid, index, limit, cursor, Selection::default()).await
-    }
-
-    /// Like [`traverse`](Self::traverse), but returns only the selected rows.
-    pub(super) async fn traverse_page(
-        &self,
-        table: &TableHandle,
-        pid: u32,
-        index: u32,
-        limit: u32,
-        cursor: Bytes,
-        Selection { newest, filter }: Selection<'_>,
-    ) -> Result<Traversed, Refusal> {
-        let q = ReadTarget { table, pid, index, key: &[], size: cursor.len() };
-        let target = Some(q.target());
-        // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
-        let client_filter = filter.filter(|_| {
-            newest && may_have_ambiguous_keys(&table.routes.definition(), index as usize)
-        });
-        let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::to_wire);
-        let request = pb::TraverseRequest {
-            target,
-            index,
-            limit,
-            cursor,
-            newest,
-            filter,
-            ..Default::default()
-        };
-        let reply: pb::TraverseReply = self
-            .send_read(&q, ReadFrom::Leader, |epoch| {
-                pb::call::Kind::Traverse(with_epoch(&request, epoch, |r| &mut r.target))
-            })
-            .await?;
-        let rows = reply.rows.into_iter().map(|r| (r.key, r.ts, r.value)).collect();
-        let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
-        let mut page =
-            if newest { Box::pin(split_ambiguous_keys(table, index, page)).await? } else { page };
-        if let Some(filter) = client_filter {
-            page.rows.retain(|(_, _, value)| filter.passes(value));
-        }
-        Ok(page)
-    }
-
     pub(super) async fn send_read<R: Answer>(
         &self,
         q: &ReadTarget<'_>,
@@ -445,7 +387,7 @@ impl Client {
             attempts.allow_reply(allowance.max_reply_bytes(), Duration::ZERO);
             let mut chooser = match from {
                 ReadFrom::Leader => None,
-                _ => ReplicaChooser::new(&self.0, q).map(Box::new),
+                _ => ReplicaChooser::new(&self.0, &q.table.routes, q.pid, q.key).map(Box::new),
             };
             for tries in 0.. {
                 let target = match from {

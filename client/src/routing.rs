@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_proto::{common, nameserver as pb};
-use tokio::sync::watch;
-
-use super::Shared;
-use super::link::Link;
-use super::site::Site;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::locality::Zone;
 use stela_types::schema::Table;
+use tokio::sync::watch;
+
+use crate::Shared;
+use crate::link::Link;
+use crate::site::Site;
 
 /// How long a refresh is retried.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);

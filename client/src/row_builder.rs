@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{self, Value};
 
-use super::{Row, TableHandle, fields, requests, write};
+use crate::{Row, TableHandle, fields, requests, write};
 
 /// The size of the buffers that rows share.
 const CHUNK_BYTES: usize = 16 << 10;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use stela_proto::nameserver::ClusterReply;
 use stela_types::standby::role::Mode;
 
-use super::error::UNRELATED_CLUSTERS_PREFIX;
-use super::primary_finder::role_of;
+use crate::error::unrelated_clusters_message;
+use crate::primary_finder::role_of;
 
 /// How long the client waits for addresses that are unlikely to change its choice.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -86,13 +86,6 @@ impl<'a> SeedSurvey<'a> {
             self.replies.iter().filter(|(_, other)| other.cluster_id == reply.cluster_id);
         siblings.find_map(|(_, other)| Some(other.role.as_ref()?.group))
     }
-}
-
-/// Builds the message for a list that has two unrelated clusters.
-pub(super) fn unrelated_clusters_message(first: &str, second: &str) -> String {
-    format!(
-        "{UNRELATED_CLUSTERS_PREFIX}{first} and {second} are neither one cluster nor a primary and its standby; list only the nameservers of the cluster that you mean, and none of a removed standby"
-    )
 }
 
 fn has_member(reply: &ClusterReply, endpoint: &str) -> bool {

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::link_pin::LinkPin;
+use crate::link_pin::LinkPin;
 
 /// How many numbers of one session a partition remembers.
 pub(super) const DEDUP_WINDOW: u64 = 64;

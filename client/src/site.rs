@@ -3,32 +3,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::link::Link;
-use super::secure::Security;
-
-/// The name and the ID of a cluster. Links verify both whenever they connect.
-#[derive(Default)]
-pub(super) struct ClusterIdentity {
-    pub(super) name: String,
-    id: OnceLock<String>,
-}
-
-impl ClusterIdentity {
-    /// Returns the cluster ID, or an empty string until a nameserver has reported one.
-    pub(super) fn id(&self) -> &str {
-        self.id.get().map_or("", String::as_str)
-    }
-
-    /// Stores the first cluster ID that a nameserver reports. Returns whether `id` may be this cluster's.
-    pub(super) fn learn_id(&self, id: &str) -> bool {
-        id.is_empty() || self.id.get_or_init(|| id.to_owned()) == id
-    }
-}
+use crate::identity::ClusterIdentity;
+use crate::link::Link;
+use crate::secure::Security;
 
 /// One cluster, for as long as the client uses it.
 pub(super) struct Site {
@@ -42,7 +24,7 @@ pub(super) struct Site {
 impl Site {
     /// Creates the cluster with this name. `source` is the local address of its connections.
     pub(super) fn new(name: String, source: Option<IpAddr>, security: Security) -> Self {
-        let identity = Arc::new(ClusterIdentity { name, id: OnceLock::new() });
+        let identity = Arc::new(ClusterIdentity::new(name));
         Self {
             identity,
             links: Mutex::default(),

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::Mutex;
-
-use super::in_flight::TableBudget;
-use super::routing::Routes;
-use super::session::Session;
-use super::versions::SchemaHistory;
-use super::{Client, Shared};
 use stela_types::code::{Code, Refusal};
 use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
 use stela_types::schema::{Index, Table, limits};
 use stela_types::table;
+use tokio::sync::Mutex;
+
+use crate::in_flight::TableBudget;
+use crate::routing::Routes;
+use crate::session::Session;
+use crate::versions::SchemaHistory;
+use crate::{Client, Shared};
 
 /// Returns the indexes added after the given schema version. A schemaless table has none.
 pub(super) fn added_since(table: &Table, version: u32) -> impl Iterator<Item = (u32, &Index)> {
@@ -42,7 +42,7 @@ impl Row {
     }
 }
 
-/// An open table, returned by [`Client::table`](super::Client::table). It stays usable while partitions move. Once the
+/// An open table, returned by [`Client::table`](crate::Client::table). It stays usable while partitions move. Once the
 /// table is dropped, requests fail with `TableNotFound`.
 pub struct TableHandle {
     /// The client that opened the table, without its table cache, which would create a reference cycle.
@@ -118,7 +118,7 @@ impl TableHandle {
         Ok(match row.complete_until {
             None => Some(Duration::ZERO),
             Some(0) => None,
-            Some(time) => Some(Duration::from_millis(super::requests::now().saturating_sub(time))),
+            Some(time) => Some(Duration::from_millis(crate::clock::now().saturating_sub(time))),
         })
     }
 

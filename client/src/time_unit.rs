@@ -6,8 +6,8 @@ use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Index, Table, TimeUnit};
 
-use super::read::ReadFrom;
-use super::{GivenKey, TableHandle};
+use crate::read::ReadFrom;
+use crate::{GivenKey, TableHandle};
 
 /// The number of rows that are read from a partition to find one with a time.
 const SAMPLE_ROWS: u32 = 16;

@@ -7,8 +7,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use super::link::MAX_MESSAGE_BYTES;
-use super::secure::Channel;
+use crate::link::MAX_MESSAGE_BYTES;
+use crate::secure::Channel;
 
 /// Calls a method of the nameserver service by its Rust name, such as `show_tablet`.
 pub(super) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {

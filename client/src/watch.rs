@@ -23,15 +23,15 @@ use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 
-use super::attempts::{RetryAction, retry_action};
-use super::fields;
-use super::key::ExactKeyMatcher;
-use super::metering::Reserved;
-use super::read::{ReadFrom, ReadTarget};
-use super::requests::Sending;
-use super::token::Position;
-pub use super::token::WatchToken;
-use super::{GivenKey, Key, TableHandle};
+use crate::attempts::{RetryAction, retry_action};
+use crate::key::ExactKeyMatcher;
+use crate::metering::Reserved;
+use crate::read::{ReadFrom, ReadTarget};
+use crate::sending::Sending;
+use crate::token::Position;
+use crate::{GivenKey, Key, TableHandle, fields};
+
+pub use crate::token::WatchToken;
 
 /// How long a tablet waits for new rows before it returns an empty reply.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);

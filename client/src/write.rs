@@ -9,24 +9,24 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use stela_proto::tablet as pb;
-
-use super::attempts::{Attempts, RetryAction};
-use super::link_pin::{LinkPin, PinnedLink};
-use super::rate_limit::{RateLimitRetries, longest_delay};
-use super::requests::Sending;
-use super::session::Slot;
-use super::table::added_since;
-use super::{Client, Row, Shared, TableHandle, WriteError};
 use stela_types::code::{Code, Refusal};
 use stela_types::quota::retry_after;
 use stela_types::route::murmur64;
 use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
 
+use crate::attempts::{Attempts, RetryAction};
+use crate::link_pin::{LinkPin, PinnedLink};
+use crate::rate_limit::{RateLimitRetries, longest_delay};
+use crate::sending::Sending;
+use crate::session::Slot;
+use crate::table::added_since;
+use crate::{Client, Row, Shared, TableHandle, WriteError};
+
 /// The maximum number of sessions tried for one request, if the partition forgets each of them.
 const MAX_SESSION_ATTEMPTS: u32 = 3;
 
-/// Identifies an acknowledged write in one partition. A read [`After`](super::ReadFrom::After) it sees the write.
+/// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteToken {
     /// The id of the partition.
@@ -168,7 +168,7 @@ impl Client {
     }
 
     /// Like [`put`](Self::put), with an idempotency key. If any process retries with the same `id` and the same rows in
-    /// the same order, nothing is stored twice. See [`PutRows::once`](super::PutRows::once).
+    /// the same order, nothing is stored twice. See [`PutRows::once`](crate::PutRows::once).
     ///
     /// # Errors
     /// See [`put`](Self::put).
@@ -773,7 +773,7 @@ async fn pin_link<'a>(
 
 async fn acquire_request_id<'a>(
     shared: &Shared,
-    session: &'a super::session::Session,
+    session: &'a crate::session::Session,
     deadline: Instant,
 ) -> Result<Slot<'a>, WriteError> {
     match session.try_acquire_slot() {

@@ -23,11 +23,11 @@ use stela_types::row::Value;
 use stela_types::schema::Table;
 use tokio::sync::watch;
 
-use super::fields::{self, Fields};
-use super::metering::{Pacer, Reserved};
-use super::requests::now;
-use super::turn::Turn;
-use super::{Client, GivenKey, ScanRows, TableHandle};
+use crate::clock::now;
+use crate::fields::{self, Fields};
+use crate::metering::{Pacer, Reserved};
+use crate::turn::Turn;
+use crate::{Client, GivenKey, ScanRows, TableHandle};
 
 const MAX_ENTITIES: usize = 10_000;
 const MAX_RESULT_BYTES: usize = 64 << 20;
@@ -158,13 +158,13 @@ impl Features {
 
     /// Returns the name of the field that has an entity's time, and its unit.
     #[must_use]
-    pub fn time_field(&self) -> (&str, super::TimeUnit) {
+    pub fn time_field(&self) -> (&str, crate::TimeUnit) {
         let (at, unit) = self.plan.time;
         (&self.plan.input.columns[at].name, unit)
     }
 
     /// Returns the position and the unit of each [`input`](Self::input) field whose times have a declared unit.
-    pub fn time_units(&self) -> impl Iterator<Item = (usize, super::TimeUnit)> {
+    pub fn time_units(&self) -> impl Iterator<Item = (usize, crate::TimeUnit)> {
         self.plan.time_units.iter().map(|(field, unit)| (*field, *unit))
     }
 

@@ -20,7 +20,7 @@ use stela_types::schema::{Table, TtlKind};
 use tokio::sync::Semaphore;
 
 use super::{Features, key_text};
-use crate::requests::now;
+use crate::clock::now;
 use crate::{GivenKey, ScanRows, TableHandle, fields};
 
 /// The first pages of this many keys are read concurrently, so that their requests share frames.

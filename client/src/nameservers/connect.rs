@@ -10,13 +10,13 @@ use parking_lot::RwLock;
 use stela_proto::nameserver as pb;
 
 use super::{ContactError, Nameservers, Peer, SURVEY_PERIOD, fetch_cluster, new_peer};
-use crate::attempts::backoff;
+use crate::backoff::backoff;
 use crate::driver::Driver;
 use crate::error::{ConnectError, TIMED_OUT_PREFIX};
-use crate::link::{is_denial, is_timeout};
 use crate::primary_finder::PrimaryFinder;
 use crate::secure;
 use crate::seed_survey::SeedSurvey;
+use crate::status::{is_denial, is_timeout};
 
 /// If the first response takes longer, the nameserver's latency is measured without waiting for a timeout.
 const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(50);

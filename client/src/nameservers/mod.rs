@@ -22,19 +22,20 @@ use parking_lot::RwLock;
 use prost::{DecodeError, Message};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
-use tonic::transport::Endpoint;
-
-use super::attempts::{DENIAL_RETRY_PERIOD, backoff};
-use super::driver::Driver;
-use super::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
-use super::level::unsupported_method_error;
-use super::link::{MAX_MESSAGE_BYTES, is_denial, root_cause, status_message};
-use super::primary_finder::PrimaryFinder;
-use super::requests::Sending;
-use super::secure::{self, Channel, NetworkPath};
-use super::unary;
 use stela_types::code::{Code, Refusal};
 use stela_types::{endpoint, wire};
+use tonic::transport::Endpoint;
+
+use crate::backoff::DENIAL_RETRY_PERIOD;
+use crate::backoff::backoff;
+use crate::driver::Driver;
+use crate::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
+use crate::link::MAX_MESSAGE_BYTES;
+use crate::primary_finder::PrimaryFinder;
+use crate::secure::{self, Channel, NetworkPath};
+use crate::sending::Sending;
+use crate::status::{is_denial, root_cause, status_message, unsupported_method_error};
+use crate::unary;
 
 /// How long a new client retries nameservers that refuse it, and waits for the others once one has responded. It is
 /// short, so that an incorrect list is reported within two seconds. Silence is awaited for the caller's timeout.

@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 
 use self::lookup::StoredPoint;
 use self::send::Outcome;
-use super::{Row, TableHandle, WriteError};
+use crate::{Row, TableHandle, WriteError};
 
 /// The limits under which points are written.
 #[derive(Clone, Copy, Debug)]

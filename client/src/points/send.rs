@@ -9,7 +9,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::quota::retry_after;
 
 use super::{Point, PointWrite};
-use crate::attempts::backoff;
+use crate::backoff::backoff;
 use crate::write::{PartitionWrite, PendingWrite, PutMode};
 
 /// The size of a row in a request, besides its key and value.

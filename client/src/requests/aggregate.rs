@@ -24,7 +24,8 @@ use super::super::metering::{Pacer, Reserved};
 use super::super::read::{self, ReadFrom, with_epoch};
 use super::super::turn::Turn;
 use super::super::{GivenKey, fields};
-use super::{RowSelector, Sending, placed};
+use super::{RowSelector, placed};
+use crate::sending::Sending;
 
 placed!(AggregateRows<T>, conditions);
 

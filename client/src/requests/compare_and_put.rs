@@ -10,7 +10,8 @@ use super::super::key::ExactKeyMatcher;
 use super::super::read::{Get, ReadFrom};
 use super::super::write::{PutMode, PutOptions};
 use super::super::{TableHandle, WriteError};
-use super::write::{encode_row, now, rejected_write};
+use super::write::{encode_row, rejected_write};
+use crate::clock::now;
 
 /// Returns whether two values are equal, treating NaN as equal to itself.
 fn values_equal(one: &Value, other: &Value) -> bool {

@@ -7,11 +7,11 @@ pub(super) mod compare_and_put;
 mod newest;
 mod read;
 mod selector;
+mod traverse;
 mod write;
 
-use std::future::{self, Future, IntoFuture};
+use std::future::{self, IntoFuture};
 use std::marker::PhantomData;
-use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -23,25 +23,22 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::{Column, Index};
 
-pub use self::aggregate::AggregateRows;
-pub(super) use self::newest::{may_have_ambiguous_keys, split_ambiguous_keys};
-pub use self::read::{CountRows, FindRow, Page, ScanRows};
 use self::selector::RowSelector;
-pub(super) use self::write::now;
+use crate::read::{Filter, Get, Range, ReadFrom, Selection};
+use crate::watch::WatchRows;
+use crate::write::PutMode;
+use crate::{Deletion, GivenKey, Key, TableHandle, WriteError, fields};
+
+pub use self::aggregate::AggregateRows;
+pub use self::read::{CountRows, FindRow, Page, ScanRows};
 #[cfg(feature = "internals")]
 pub(super) use self::write::reject_empty_keys;
 pub use self::write::{DeleteRows, PutRows};
-use super::fields;
-use super::read::{Filter, Get, Range, ReadFrom, Selection};
-use super::watch::WatchRows;
-use super::write::PutMode;
-use super::{Deletion, GivenKey, Key, TableHandle, WriteError};
 
 const MAX_CONCURRENT_GETS: usize = 256;
 
 /// The key, the time and the stored bytes of a row.
 type ScannedRow = (Bytes, u64, Bytes);
-pub(super) type Sending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 impl TableHandle {
     /// Stores a row: a struct or a map whose fields are columns of the table. In a schemaless table, the fields are
@@ -324,7 +321,7 @@ impl TableHandle {
         fields::names(self.schema())
     }
 
-    /// Converts a stored row that was read through [`Client`](super::Client). `key` is needed for a schemaless table.
+    /// Converts a stored row that was read through [`Client`](crate::Client). `key` is needed for a schemaless table.
     ///
     /// # Errors
     /// Fails if the row cannot be converted to `T`.
@@ -411,5 +408,4 @@ macro_rules! placed {
         }
     };
 }
-
 use placed;

@@ -9,13 +9,15 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use stela_types::code::{Code, Refusal};
 
-#[cfg(doc)]
-use super::super::TableHandle;
 use super::super::fields;
 use super::super::key::Key as _;
 use super::super::metering::Reserved;
 use super::super::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
-use super::{RowSelector, ScannedRow, Sending, placed};
+use super::{RowSelector, ScannedRow, placed};
+use crate::sending::Sending;
+
+#[cfg(doc)]
+use super::super::TableHandle;
 
 placed!(FindRow<T>, replicas);
 placed!(ScanRows<T>, conditions);

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::future::IntoFuture;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
@@ -12,8 +11,10 @@ use super::super::fields::{self, ConversionError, Fields};
 use super::super::metering::Reserved;
 use super::super::write::{PutMode, PutOptions, check_row_limits};
 use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
+use super::placed;
 use super::selector::{ResolvedKey, RowSelector};
-use super::{Sending, placed};
+use crate::clock::now;
+use crate::sending::Sending;
 
 /// The approximate size of the batches in which rows are sent.
 const BATCH_BYTES: usize = 1 << 20;
@@ -262,12 +263,6 @@ fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result
         }
     }
     Ok(())
-}
-
-/// Returns the current time in ms since 1970.
-pub(crate) fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn rejected_write(e: ConversionError) -> WriteError {

@@ -15,7 +15,7 @@ use tonic::transport::{self, Endpoint, Error};
 
 use super::stream::Connector;
 use super::{Security, resolver};
-use crate::requests::Sending;
+use crate::sending::Sending;
 
 /// A connection to a server, for use with the generated gRPC clients.
 #[derive(Clone, Debug)]

@@ -10,8 +10,8 @@ use tonic::codegen::http::{Request, Uri};
 
 use super::stream::Connector;
 use super::{NetworkPath, Security};
-use crate::link::root_cause;
-use crate::requests::Sending;
+use crate::sending::Sending;
+use crate::status::root_cause;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;

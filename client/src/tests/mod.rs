@@ -14,7 +14,7 @@ use stela_proto::tablet as pb;
 use stela_test_support::{CallAction, ClosedPort, Metadata, Nameserver, Tablet};
 
 use self::fixture::{client, ids, key, reject, stored, table_row};
-use super::*;
+use crate::*;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,0 +1,26 @@
+//! The identity of a cluster, which keeps requests from reaching the tablets of another one.
+
+use std::sync::OnceLock;
+
+/// The name and the ID of a cluster. Links verify both whenever they connect.
+#[derive(Default)]
+pub(super) struct ClusterIdentity {
+    pub(super) name: String,
+    id: OnceLock<String>,
+}
+
+impl ClusterIdentity {
+    pub(super) fn new(name: String) -> Self {
+        Self { name, id: OnceLock::new() }
+    }
+
+    /// Returns the cluster ID, or an empty string until a nameserver has reported one.
+    pub(super) fn id(&self) -> &str {
+        self.id.get().map_or("", String::as_str)
+    }
+
+    /// Stores the first cluster ID that a nameserver reports. Returns whether `id` may be this cluster's.
+    pub(super) fn learn_id(&self, id: &str) -> bool {
+        id.is_empty() || self.id.get_or_init(|| id.to_owned()) == id
+    }
+}
