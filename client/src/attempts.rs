@@ -8,8 +8,8 @@ use stela_types::code::{Code, Refusal};
 use tokio::sync::watch;
 
 use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
+use crate::connection::{CallFailure, Deadline, OutgoingCall, TabletConnection};
 use crate::follower_reads::ReplicaChooser;
-use crate::link::{CallFailure, Deadline, Link, OutgoingCall};
 use crate::routing::Route;
 use crate::{Shared, TableHandle};
 
@@ -20,7 +20,7 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The shortest interval between route refreshes while a tablet is silent. The interval grows with the silence, so that
 /// long queries cause few refreshes.
 const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A read that has reserved more than this for its reply uses the link for large reads.
+/// A read that has reserved more than this for its reply uses the connection for large reads.
 const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
 
 /// What to do after a request was rejected.
@@ -131,7 +131,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Returns the replica and the epoch for the next attempt of a request to the leader.
-    pub(super) fn target(&mut self) -> Option<(Arc<Link>, u64)> {
+    pub(super) fn target(&mut self) -> Option<(Arc<TabletConnection>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.route.insert(self.table.routes.route(self.pid));
         if route.is_abandoned() {
@@ -144,7 +144,7 @@ impl<'a> Attempts<'a> {
             && !route.replicas.is_empty()
         {
             let at = (self.unanswered as usize - 2) % route.replicas.len();
-            return Some((route.replicas[at].link.clone(), route.epoch));
+            return Some((route.replicas[at].connection.clone(), route.epoch));
         }
         route.leader.clone().map(|leader| (leader, route.epoch))
     }
@@ -155,7 +155,7 @@ impl<'a> Attempts<'a> {
         &mut self,
         tries: usize,
         chooser: Option<&mut ReplicaChooser>,
-    ) -> Option<(Arc<Link>, u64)> {
+    ) -> Option<(Arc<TabletConnection>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.route.insert(self.table.routes.route(self.pid));
         if route.is_abandoned() {
@@ -163,15 +163,18 @@ impl<'a> Attempts<'a> {
         }
         let replica = match chooser {
             Some(chooser) => chooser.choose(&route.replicas),
-            None => route.replicas.get(tries % route.replicas.len().max(1)).map(|r| r.link.clone()),
+            None => route
+                .replicas
+                .get(tries % route.replicas.len().max(1))
+                .map(|r| r.connection.clone()),
         };
-        replica.or_else(|| route.leader.clone()).map(|link| (link, 0))
+        replica.or_else(|| route.leader.clone()).map(|connection| (connection, 0))
     }
 
     /// Makes one attempt. It ends early if the tablet falls silent and the nameservers replace it.
     pub(super) async fn attempt(
         &mut self,
-        link: &Arc<Link>,
+        connection: &Arc<TabletConnection>,
         mut kind: call::Kind,
         size: usize,
     ) -> Result<answer::Kind, CallFailure> {
@@ -184,10 +187,15 @@ impl<'a> Attempts<'a> {
         }
         let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
         let deadline = Deadline { at, limit: self.deadline };
-        let until_replaced = || Box::pin(self.wait_until_replaced(link.endpoint())) as _;
+        let until_replaced = || Box::pin(self.wait_until_replaced(connection.endpoint())) as _;
         let call = OutgoingCall { kind, size, max_reply_bytes: self.max_reply_bytes };
-        let other = (self.max_reply_bytes > MAX_SMALL_REPLY_BYTES).then(|| link.large_reads());
-        other.as_ref().unwrap_or(link).call(driver.handle(), call, deadline, until_replaced).await
+        let other =
+            (self.max_reply_bytes > MAX_SMALL_REPLY_BYTES).then(|| connection.large_reads());
+        other
+            .as_ref()
+            .unwrap_or(connection)
+            .call(driver.handle(), call, deadline, until_replaced)
+            .await
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.

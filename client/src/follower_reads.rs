@@ -11,7 +11,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::locality::Zone;
 use stela_types::route::murmur64;
 
-use crate::link::Link;
+use crate::connection::TabletConnection;
 use crate::routing::{Replica, Routes};
 use crate::{Client, Shared};
 
@@ -43,7 +43,7 @@ pub(super) struct ReplicaChooser {
     /// The hash of the client, the partition and the key.
     affinity: u64,
     /// The replicas that this read has tried in the current round, in order.
-    tried: Vec<Arc<Link>>,
+    tried: Vec<Arc<TabletConnection>>,
 }
 
 impl ReplicaChooser {
@@ -61,7 +61,7 @@ impl ReplicaChooser {
     }
 
     /// Returns the best replica that has not been tried in this round. A further call means that it has failed.
-    pub(super) fn choose(&mut self, replicas: &[Replica]) -> Option<Arc<Link>> {
+    pub(super) fn choose(&mut self, replicas: &[Replica]) -> Option<Arc<TabletConnection>> {
         if let Some(failed) = self.tried.last() {
             failed.avoid_for(AVOIDANCE_PERIOD);
         }
@@ -69,16 +69,21 @@ impl ReplicaChooser {
             self.tried.clear();
         }
         let rank = |replica: &&Replica| {
-            let weight = murmur64(replica.link.endpoint().as_bytes(), self.affinity);
-            (replica.is_in_sync, !replica.link.is_avoided(), replica.zone == self.zone, weight)
+            let weight = murmur64(replica.connection.endpoint().as_bytes(), self.affinity);
+            (
+                replica.is_in_sync,
+                !replica.connection.is_avoided(),
+                replica.zone == self.zone,
+                weight,
+            )
         };
         let untried = replicas.iter().filter(|replica| !self.has_tried(replica));
-        let best = untried.max_by_key(rank)?.link.clone();
+        let best = untried.max_by_key(rank)?.connection.clone();
         self.tried.push(best.clone());
         Some(best)
     }
 
     fn has_tried(&self, replica: &Replica) -> bool {
-        self.tried.iter().any(|link| Arc::ptr_eq(link, &replica.link))
+        self.tried.iter().any(|connection| Arc::ptr_eq(connection, &replica.connection))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-/// The name and the ID of a cluster. Links verify both whenever they connect.
+/// The name and the ID of a cluster. Connections verify both whenever they connect.
 #[derive(Default)]
 pub(super) struct ClusterIdentity {
     pub(super) name: String,

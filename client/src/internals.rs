@@ -10,7 +10,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
-use crate::link::OutgoingCall;
+use crate::connection::OutgoingCall;
 use crate::metering::Reserved;
 use crate::read::{
     Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
@@ -232,11 +232,12 @@ impl Client {
         kind: pb::call::Kind,
     ) -> Result<R, Refusal> {
         let driver = &self.0.driver;
-        let link = driver.site().link(endpoint);
+        let connection = driver.site().connection(endpoint);
         let deadline = Instant::now() + self.0.timeout;
         let call = OutgoingCall { kind, size: q.size, max_reply_bytes: 0 };
-        let answer =
-            link.call(driver.handle(), call, deadline, || Box::pin(std::future::pending())).await;
+        let answer = connection
+            .call(driver.handle(), call, deadline, || Box::pin(std::future::pending()))
+            .await;
         let kind = answer.map_err(|lost| Refusal::new(Code::RpcFailed, lost.text))?;
         let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
         outcome?;

@@ -30,7 +30,7 @@
 //!
 //! ```text
 //! caller --put--> write (R32 ids, R33 split) --+
-//! caller --get--> read ------------------------+-> attempts -> link (queue) ==frames==> tablet
+//! caller --get--> read ------------------------+-> attempts -> connection (queue) ==frames==> tablet
 //! caller --admin-> nameservers                 |                  one thread: driver
 //!                      ^------- refresh -------+-> routing
 //! ```
@@ -52,6 +52,8 @@ mod attempts;
 mod backoff;
 mod change;
 mod clock;
+mod connection;
+mod connection_pin;
 mod delete;
 mod driver;
 mod error;
@@ -67,8 +69,6 @@ mod index_entries;
 mod internals;
 mod key;
 mod level;
-mod link;
-mod link_pin;
 mod manage;
 #[cfg(feature = "internals")]
 pub mod metering;

@@ -10,8 +10,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use crate::attempts::{Attempts, RetryAction};
+use crate::connection::TabletConnection;
 use crate::follower_reads::ReplicaChooser;
-use crate::link::Link;
 use crate::metering::ReplyAllowance;
 use crate::sending::Sending;
 use crate::write::WriteToken;
@@ -358,18 +358,18 @@ impl Client {
         wait: Duration,
         request: impl Fn(u64) -> pb::call::Kind + Send + Sync,
     ) -> Result<R, Refusal> {
-        let (link, kind) = self.read_with_retries(q, from, wait, &request).await?;
-        R::take(kind).ok_or_else(|| unexpected_reply(link.endpoint()))
+        let (connection, kind) = self.read_with_retries(q, from, wait, &request).await?;
+        R::take(kind).ok_or_else(|| unexpected_reply(connection.endpoint()))
     }
 
-    /// Retries a read until it has a definite outcome. Returns the reply and the link that it came from.
+    /// Retries a read until it has a definite outcome. Returns the reply and the connection that it came from.
     fn read_with_retries<'a>(
         &'a self,
         q: &'a ReadTarget<'_>,
         from: ReadFrom,
         wait: Duration,
         request: &'a (dyn Fn(u64) -> pb::call::Kind + Send + Sync),
-    ) -> Sending<'a, Result<(Arc<Link>, pb::answer::Kind), Refusal>> {
+    ) -> Sending<'a, Result<(Arc<TabletConnection>, pb::answer::Kind), Refusal>> {
         Box::pin(async move {
             let mut allowance = ReplyAllowance::reserve(!wait.is_zero()).await?;
             let deadline = Instant::now() + self.0.timeout;
@@ -398,17 +398,17 @@ impl Client {
                 };
                 let should_retry = match target {
                     None => attempts.on_no_target().await,
-                    Some((link, epoch)) => {
-                        match attempts.attempt(&link, request(epoch), q.size).await {
+                    Some((connection, epoch)) => {
+                        match attempts.attempt(&connection, request(epoch), q.size).await {
                             Err(lost) => attempts.on_no_response(&lost).await,
                             Ok(pb::answer::Kind::NeededBytes(needed)) => {
                                 raise_allowance(&mut allowance, &mut attempts, needed).await?
                             }
                             Ok(kind) => match common(&kind) {
-                                None => return Err(unexpected_reply(link.endpoint())),
+                                None => return Err(unexpected_reply(connection.endpoint())),
                                 Some((Ok(()), ..)) => {
                                     allowance.cover(&kind).await?;
-                                    return Ok((link, kind));
+                                    return Ok((connection, kind));
                                 }
                                 Some((Err(refusal), leader, epoch)) => {
                                     let advice =

@@ -18,7 +18,7 @@ use stela_types::schema::Table;
 use tokio::sync::watch;
 
 use crate::Shared;
-use crate::link::Link;
+use crate::connection::TabletConnection;
 use crate::site::Site;
 
 /// How long a refresh is retried.
@@ -33,7 +33,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The last known state of one replica.
 #[derive(Clone)]
 pub(super) struct Replica {
-    pub(super) link: Arc<Link>,
+    pub(super) connection: Arc<TabletConnection>,
     pub(super) zone: Zone,
     /// Whether it is online and in the in-sync set.
     pub(super) is_in_sync: bool,
@@ -42,7 +42,7 @@ pub(super) struct Replica {
 impl Replica {
     fn new(site: &Site, row: &pb::ReplicaRow) -> Self {
         Self {
-            link: site.link(&row.endpoint),
+            connection: site.connection(&row.endpoint),
             zone: row.zone.parse().unwrap_or_default(),
             is_in_sync: row.alive && row.in_sync,
         }
@@ -54,7 +54,7 @@ impl Replica {
 pub(super) struct Route {
     /// The cluster of the replicas, and the table's ID there.
     pub(super) location: Option<(Arc<Site>, u32)>,
-    pub(super) leader: Option<Arc<Link>>,
+    pub(super) leader: Option<Arc<TabletConnection>>,
     /// The leader's epoch, or 0 if it is unknown.
     pub(super) epoch: u64,
     pub(super) replicas: Vec<Replica>,
@@ -78,7 +78,7 @@ impl Route {
     pub(super) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
         let leads = |route: &Self| route.leader.as_ref().is_some_and(|l| l.endpoint() == endpoint);
         let is_in_sync = |route: &Self| {
-            route.replicas.iter().any(|r| r.is_in_sync && r.link.endpoint() == endpoint)
+            route.replicas.iter().any(|r| r.is_in_sync && r.connection.endpoint() == endpoint)
         };
         !leads(self) && (leads(before) || (is_in_sync(before) && !is_in_sync(self)))
     }
@@ -185,9 +185,12 @@ impl Routes {
                 continue;
             }
             // An offline leader may still be listed as leader beside the current one, which is alive.
-            let leader =
-                row.replicas.iter().find(|r| r.leader && r.alive).map(|r| site.link(&r.endpoint));
-            let same = |a: &Arc<Link>, b: &Option<Arc<Link>>| {
+            let leader = row
+                .replicas
+                .iter()
+                .find(|r| r.leader && r.alive)
+                .map(|r| site.connection(&r.endpoint));
+            let same = |a: &Arc<TabletConnection>, b: &Option<Arc<TabletConnection>>| {
                 b.as_ref().is_some_and(|b| Arc::ptr_eq(a, b))
             };
             changed |=
@@ -219,7 +222,7 @@ impl Routes {
         let mut changed = epoch > route.epoch;
         route.epoch = epoch;
         if !leader.is_empty() && route.leader.as_ref().is_none_or(|l| l.endpoint() != leader) {
-            route.leader = Some(site.link(leader));
+            route.leader = Some(site.connection(leader));
             changed = true;
         }
         drop(routes);

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::link_pin::LinkPin;
+use crate::connection_pin::ConnectionPin;
 
 /// How many numbers of one session a partition remembers.
 pub(super) const DEDUP_WINDOW: u64 = 64;
@@ -22,7 +22,7 @@ pub(super) const DEDUP_WINDOW: u64 = 64;
 pub(super) struct Session {
     state: Mutex<State>,
     freed: Notify,
-    pub(super) link_pin: LinkPin,
+    pub(super) connection_pin: ConnectionPin,
 }
 
 struct State {
@@ -64,7 +64,11 @@ pub(super) struct Slot<'a> {
 
 impl Session {
     pub(super) fn new() -> Self {
-        Self { state: Mutex::new(State::new()), freed: Notify::new(), link_pin: LinkPin::default() }
+        Self {
+            state: Mutex::new(State::new()),
+            freed: Notify::new(),
+            connection_pin: ConnectionPin::default(),
+        }
     }
 
     /// Waits for a free slot in the window and returns the next request id.

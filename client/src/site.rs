@@ -1,4 +1,4 @@
-//! The identity of a cluster, and the links to its tablets. A client uses one cluster at a time, but moves to another one
+//! The identity of a cluster, and the connections to its tablets. A client uses one cluster at a time, but moves to another one
 //! if it was given the nameservers of a primary and its standbys.
 
 use std::collections::HashMap;
@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::connection::TabletConnection;
 use crate::identity::ClusterIdentity;
-use crate::link::Link;
 use crate::secure::Security;
 
 /// One cluster, for as long as the client uses it.
 pub(super) struct Site {
     pub(super) identity: Arc<ClusterIdentity>,
-    links: Mutex<HashMap<String, Arc<Link>>>,
+    connections: Mutex<HashMap<String, Arc<TabletConnection>>>,
     source: Option<IpAddr>,
     security: Security,
     is_abandoned: AtomicBool,
@@ -27,33 +27,33 @@ impl Site {
         let identity = Arc::new(ClusterIdentity::new(name));
         Self {
             identity,
-            links: Mutex::default(),
+            connections: Mutex::default(),
             source,
             security,
             is_abandoned: AtomicBool::new(false),
         }
     }
 
-    /// Returns the link to a tablet. The link connects on its first request.
-    pub(super) fn link(&self, endpoint: &str) -> Arc<Link> {
-        let mut links = self.links.lock();
-        if let Some(link) = links.get(endpoint) {
-            return link.clone();
+    /// Returns the connection to a tablet. The connection connects on its first request.
+    pub(super) fn connection(&self, endpoint: &str) -> Arc<TabletConnection> {
+        let mut connections = self.connections.lock();
+        if let Some(connection) = connections.get(endpoint) {
+            return connection.clone();
         }
-        let link = Arc::new(Link::new(
+        let connection = Arc::new(TabletConnection::new(
             endpoint.to_owned(),
             self.source,
             self.security.clone(),
             self.identity.clone(),
         ));
-        links.insert(endpoint.to_owned(), link.clone());
-        link
+        connections.insert(endpoint.to_owned(), connection.clone());
+        connection
     }
 
-    /// Records that the client has moved to another cluster, and closes the links to this one.
+    /// Records that the client has moved to another cluster, and closes the connections to this one.
     pub(super) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
-        self.links.lock().drain().for_each(|(_, link)| link.close());
+        self.connections.lock().drain().for_each(|(_, connection)| connection.close());
     }
 
     pub(super) fn is_abandoned(&self) -> bool {

@@ -177,7 +177,7 @@ impl TableHandle {
     /// Returns the endpoints (`host:port`) of the last known replicas of a partition.
     #[must_use]
     pub fn replicas(&self, pid: u32) -> Vec<String> {
-        self.routes.route(pid).replicas.iter().map(|r| r.link.endpoint().to_owned()).collect()
+        self.routes.route(pid).replicas.iter().map(|r| r.connection.endpoint().to_owned()).collect()
     }
 
     /// Builds a row of a table with a schema from one value per column. `time`, in ms since 1970, applies to the

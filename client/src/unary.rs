@@ -7,7 +7,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use crate::link::MAX_MESSAGE_BYTES;
+use crate::connection::MAX_MESSAGE_BYTES;
 use crate::secure::Channel;
 
 /// Calls a method of the nameserver service by its Rust name, such as `show_tablet`.

@@ -16,7 +16,7 @@ use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
 
 use crate::attempts::{Attempts, RetryAction};
-use crate::link_pin::{LinkPin, PinnedLink};
+use crate::connection_pin::{ConnectionPin, PinnedConnection};
 use crate::rate_limit::{RateLimitRetries, longest_delay};
 use crate::sending::Sending;
 use crate::session::Slot;
@@ -645,7 +645,7 @@ async fn write_part(
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
-    let pinned = pin_link(shared, &session.link_pin, is_bulk, deadline).await?;
+    let pinned = pin_connection(shared, &session.connection_pin, is_bulk, deadline).await?;
     let mut attempts = Attempts::new(shared, table, pid, deadline);
     // Whether an earlier attempt may have been applied, or still may be.
     let mut maybe_applied = false;
@@ -667,16 +667,16 @@ async fn write_part(
         }
         finder.check_unambiguous().map_err(|refusal| write_error(refusal, maybe_applied))?;
 
-        let Some((link, epoch)) = attempts.target() else {
+        let Some((connection, epoch)) = attempts.target() else {
             if attempts.on_no_target().await {
                 continue;
             }
             return Err(final_error(attempts, maybe_applied));
         };
-        let link = if pinned.is_bulk { link.bulk() } else { link };
+        let connection = if pinned.is_bulk { connection.bulk() } else { connection };
         let reply = match attempts
             .attempt(
-                &link,
+                &connection,
                 build_request(table, pid, epoch, &id, part, maybe_applied, is_continuation),
                 size,
             )
@@ -686,7 +686,7 @@ async fn write_part(
             Ok(_) => {
                 return Err(WriteError::Unknown(format!(
                     "{} sent an unexpected reply to a write",
-                    link.endpoint()
+                    connection.endpoint()
                 )));
             }
             Err(lost) => {
@@ -756,12 +756,12 @@ async fn write_part(
     }
 }
 
-async fn pin_link<'a>(
+async fn pin_connection<'a>(
     shared: &Shared,
-    pin: &'a LinkPin,
+    pin: &'a ConnectionPin,
     is_bulk: bool,
     deadline: Instant,
-) -> Result<PinnedLink<'a>, WriteError> {
+) -> Result<PinnedConnection<'a>, WriteError> {
     if let Some(pinned) = pin.try_acquire(is_bulk) {
         return Ok(pinned);
     }

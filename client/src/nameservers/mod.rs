@@ -28,9 +28,9 @@ use tonic::transport::Endpoint;
 
 use crate::backoff::DENIAL_RETRY_PERIOD;
 use crate::backoff::backoff;
+use crate::connection::MAX_MESSAGE_BYTES;
 use crate::driver::Driver;
 use crate::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
-use crate::link::MAX_MESSAGE_BYTES;
 use crate::primary_finder::PrimaryFinder;
 use crate::secure::{self, Channel, NetworkPath};
 use crate::sending::Sending;

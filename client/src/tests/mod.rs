@@ -176,8 +176,9 @@ async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
         std::time::Instant::now() + Duration::from_secs(3600),
     );
     attempts.extend_timeout(Duration::from_secs(3600));
-    let (link, _) = attempts.target().unwrap();
-    let long_poll = attempts.attempt(&link, pb::call::Kind::Get(pb::GetRequest::default()), 1);
+    let (connection, _) = attempts.target().unwrap();
+    let long_poll =
+        attempts.attempt(&connection, pb::call::Kind::Get(pb::GetRequest::default()), 1);
     let put = client.put(&table, vec![table.plain("k", "v", 1)]);
     let replace_leader = async {
         stela_test_support::until_async("both calls arrive", || old.calls.lock().len() >= 2).await;

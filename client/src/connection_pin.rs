@@ -1,44 +1,44 @@
-//! Keeps the writes to one partition in order, although a tablet has a primary link and a link for bulk writes.
+//! Keeps the writes to one partition in order, although a tablet has a primary connection and a connection for bulk writes.
 //!
-//! Invariant: all unanswered writes to a partition use the same link.
+//! Invariant: all unanswered writes to a partition use the same connection.
 
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
-/// The link choice of one partition. Each unanswered write holds a read lock for its link.
+/// The connection choice of one partition. Each unanswered write holds a read lock for its connection.
 #[derive(Default)]
-pub(super) struct LinkPin {
+pub(super) struct ConnectionPin {
     /// Makes writes choose in the order of their arrival.
     queue: Mutex<()>,
     primary: RwLock<()>,
     bulk: RwLock<()>,
 }
 
-/// Pins a partition to a link until it is dropped.
-pub(super) struct PinnedLink<'a> {
+/// Pins a partition to a connection until it is dropped.
+pub(super) struct PinnedConnection<'a> {
     _guard: RwLockReadGuard<'a, ()>,
     pub(super) is_bulk: bool,
 }
 
-impl LinkPin {
-    /// Chooses the link for a write, or returns `None` if the write has to wait in [`acquire`](Self::acquire).
-    pub(super) fn try_acquire(&self, is_bulk: bool) -> Option<PinnedLink<'_>> {
+impl ConnectionPin {
+    /// Chooses the connection for a write, or returns `None` if the write has to wait in [`acquire`](Self::acquire).
+    pub(super) fn try_acquire(&self, is_bulk: bool) -> Option<PinnedConnection<'_>> {
         let _first = self.queue.try_lock().ok()?;
-        let (link, is_bulk) = self.choose(is_bulk);
+        let (connection, is_bulk) = self.choose(is_bulk);
         if is_bulk {
             drop(self.primary.try_write().ok()?);
         }
-        Some(PinnedLink { _guard: link.try_read().ok()?, is_bulk })
+        Some(PinnedConnection { _guard: connection.try_read().ok()?, is_bulk })
     }
 
-    /// Chooses the link for a write. A bulk write first waits for the answers on the primary link. If it followed those
-    /// writes instead, a continuous bulk load would never leave that link.
-    pub(super) async fn acquire(&self, is_bulk: bool) -> PinnedLink<'_> {
+    /// Chooses the connection for a write. A bulk write first waits for the answers on the primary connection. If it followed those
+    /// writes instead, a continuous bulk load would never leave that connection.
+    pub(super) async fn acquire(&self, is_bulk: bool) -> PinnedConnection<'_> {
         let _first = self.queue.lock().await;
-        let (link, is_bulk) = self.choose(is_bulk);
+        let (connection, is_bulk) = self.choose(is_bulk);
         if is_bulk {
             drop(self.primary.write().await);
         }
-        PinnedLink { _guard: link.read().await, is_bulk }
+        PinnedConnection { _guard: connection.read().await, is_bulk }
     }
 
     fn choose(&self, is_bulk: bool) -> (&RwLock<()>, bool) {
@@ -54,8 +54,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_partition_changes_its_link_only_without_unanswered_writes() {
-        let pin = LinkPin::default();
+    async fn a_partition_changes_its_connection_only_without_unanswered_writes() {
+        let pin = ConnectionPin::default();
         let small = pin.try_acquire(false).unwrap();
         assert!(!small.is_bulk && pin.try_acquire(true).is_none());
         let mut bulk = Box::pin(pin.acquire(true));

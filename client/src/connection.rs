@@ -1,8 +1,8 @@
-//! The link to one tablet: a connection with one session stream, whose frames batch the calls of all callers.
+//! The connection to one tablet: a gRPC channel with one session stream, whose frames batch the calls of all callers.
 //!
 //! Invariants:
-//! * A link has at most one connection, which its first call opens. Bulk writes use a second link to the same
-//!   tablet, and the large reads of a gateway a third.
+//! * A connection has at most one socket, which a call opens when there is none. Bulk writes use a second connection to
+//!   the same tablet, and the large reads of a gateway a third.
 //! * Whenever the transport is ready, the stream sends all queued calls. There is no batching timer: the longer the
 //!   transport is busy, the more calls a frame holds.
 //! * Every call completes with its response, or with [`CallFailure`] when the connection closes or its deadline passes.
@@ -99,25 +99,25 @@ pub(super) struct CallFailure {
 
 type Reply = Result<answer::Kind, CallFailure>;
 
-/// An event that wakes a waiting caller. The link reports stalls, so that calls need no timers of their own.
+/// An event that wakes a waiting caller. The connection reports stalls, so that calls need no timers of their own.
 enum CallEvent {
     Completed(Reply),
     /// The tablet is silent. The reply will arrive on the new channel.
     Stalled(oneshot::Receiver<CallEvent>),
 }
 
-/// The link to one tablet.
-pub(super) struct Link {
+/// The connection to one tablet. After a failure, the next call reconnects.
+pub(super) struct TabletConnection {
     endpoint: String,
-    /// The local address of its connections.
+    /// The local address of its sockets.
     source: Option<IpAddr>,
     security: Security,
     cluster: Arc<ClusterIdentity>,
     next_call_id: AtomicU64,
     /// Until this time, follower reads prefer other tablets.
     avoided_until: Mutex<Option<Instant>>,
-    bulk: OnceLock<Arc<Link>>,
-    large_reads: OnceLock<Arc<Link>>,
+    bulk: OnceLock<Arc<TabletConnection>>,
+    large_reads: OnceLock<Arc<TabletConnection>>,
     is_for_large_reads: bool,
     closing: Notify,
     state: Mutex<State>,
@@ -192,7 +192,7 @@ impl Waiter {
     }
 }
 
-impl Link {
+impl TabletConnection {
     pub(super) fn new(
         endpoint: String,
         source: Option<IpAddr>,
@@ -218,13 +218,13 @@ impl Link {
         &self.endpoint
     }
 
-    /// Returns the link for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
+    /// Returns the connection for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
     /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
     pub(super) fn bulk(&self) -> Arc<Self> {
         self.bulk.get_or_init(|| Arc::new(self.sibling())).clone()
     }
 
-    /// Returns the link for reads whose replies are known to be large, which would delay the replies behind them.
+    /// Returns the connection for reads whose replies are known to be large, which would delay the replies behind them.
     pub(super) fn large_reads(&self) -> Arc<Self> {
         let create = || Arc::new(Self { is_for_large_reads: true, ..self.sibling() });
         self.large_reads.get_or_init(create).clone()
@@ -412,7 +412,7 @@ impl Link {
             )
             .into());
         }
-        let mut frames = tonic::Request::new(Frames { link: self.clone(), generation });
+        let mut frames = tonic::Request::new(Frames { connection: self.clone(), generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
         if self.is_for_large_reads {
             frames.metadata_mut().insert(stela_proto::LARGE_READS_HEADER, 1.into());
@@ -562,19 +562,19 @@ fn closed_client_error() -> CallFailure {
 }
 
 /// Removes the call when its caller stops waiting.
-struct CancelGuard<'a>(Option<(&'a Link, u64)>);
+struct CancelGuard<'a>(Option<(&'a TabletConnection, u64)>);
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        if let Some((link, id)) = self.0 {
-            link.state.lock().forget(id);
+        if let Some((connection, id)) = self.0 {
+            connection.state.lock().forget(id);
         }
     }
 }
 
 /// The stream of outgoing frames of one connection.
 struct Frames {
-    link: Arc<Link>,
+    connection: Arc<TabletConnection>,
     generation: u64,
 }
 
@@ -582,7 +582,7 @@ impl Stream for Frames {
     type Item = SessionFrame;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionFrame>> {
-        let mut state = self.link.state.lock();
+        let mut state = self.connection.state.lock();
         if state.generation != self.generation {
             return Poll::Ready(None);
         }
@@ -632,18 +632,23 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_forgotten_read_of_a_gateway_is_cancelled() {
-        let link = Arc::new(Link::new(String::new(), None, Security::default(), Arc::default()));
-        link.state.lock().connected = true;
-        let mut frames = Frames { link: link.clone(), generation: 0 };
+        let connection = Arc::new(TabletConnection::new(
+            String::new(),
+            None,
+            Security::default(),
+            Arc::default(),
+        ));
+        connection.state.lock().connected = true;
+        let mut frames = Frames { connection: connection.clone(), generation: 0 };
         let enqueue = |max_reply_bytes| {
             let kind = call::Kind::Get(Default::default());
             let call = OutgoingCall { kind, size: 1, max_reply_bytes };
-            link.enqueue(&Handle::current(), call, Instant::now().into())
+            connection.enqueue(&Handle::current(), call, Instant::now().into())
         };
         let (_unmetered, (metered_id, _metered)) = (enqueue(0), enqueue(100));
         assert_eq!(futures::StreamExt::next(&mut frames).await.unwrap().calls.len(), 2);
 
-        link.expire_calls();
+        connection.expire_calls();
 
         let frame = futures::StreamExt::next(&mut frames).await.unwrap();
         assert_eq!(frame.calls, [Call { id: metered_id, ..Call::default() }]);
@@ -651,7 +656,8 @@ mod tests {
 
     #[test]
     fn a_queue_report_postpones_only_its_call_and_only_up_to_the_limit() {
-        let link = Link::new(String::new(), None, Security::default(), Arc::default());
+        let connection =
+            TabletConnection::new(String::new(), None, Security::default(), Arc::default());
         let at = Instant::now();
         let limit = at + TRANSFER_GRACE / 2;
         for id in [1, 2] {
@@ -661,9 +667,9 @@ mod tests {
                 silent_sweeps: 0,
                 is_cancellable: false,
             };
-            link.state.lock().sent.insert(id, waiter);
+            connection.state.lock().sent.insert(id, waiter);
         }
-        link.dispatch(vec![Answer { id: 1, kind: None }]);
-        assert_eq!([1, 2].map(|id| link.state.lock().sent[&id].deadline.at), [limit, at]);
+        connection.dispatch(vec![Answer { id: 1, kind: None }]);
+        assert_eq!([1, 2].map(|id| connection.state.lock().sent[&id].deadline.at), [limit, at]);
     }
 }
