@@ -48,28 +48,16 @@
 //! The client does no disk I/O and holds no lock across an `await`.
 
 mod admin;
-mod attempts;
 mod backoff;
 mod change;
 mod clock;
-mod connection;
-mod connection_pin;
 mod delete;
-mod driver;
 mod error;
 mod features;
 mod fields;
-mod filters;
-mod follower_reads;
-mod identity;
-mod in_flight;
-#[cfg(feature = "internals")]
-mod index_entries;
 #[cfg(feature = "internals")]
 mod internals;
 mod key;
-mod level;
-mod manage;
 #[cfg(feature = "internals")]
 pub mod metering;
 #[cfg(not(feature = "internals"))]
@@ -77,26 +65,15 @@ mod metering;
 mod nameservers;
 #[cfg(feature = "internals")]
 mod points;
-mod primary_finder;
-mod rate_limit;
 mod read;
-mod request_ids;
 mod requests;
-mod routing;
-#[cfg(feature = "internals")]
-mod row_builder;
+mod retry;
 pub mod secure;
-mod seed_survey;
 mod sending;
-mod session;
-mod site;
 mod status;
 mod table;
-mod time_unit;
-mod token;
+mod transport;
 mod turn;
-mod unary;
-mod versions;
 mod watch;
 mod write;
 
@@ -114,22 +91,30 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use stela_types::locality::Zone;
+use stela_types::schema::Table;
 
+use self::nameservers::Nameservers;
+use self::nameservers::request_ids::RequestIds;
+use self::secure::Security;
+use self::table::routing::Routes;
+use self::transport::driver::Driver;
+
+pub use self::admin::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
 pub use self::admin::{Admin, TableOptions};
 pub use self::delete::Deletion;
 pub use self::error::{ConnectError, WriteError};
 pub use self::features::Features;
 #[cfg(feature = "internals")]
 pub use self::internals::ResultRows;
+#[cfg(feature = "internals")]
+pub use self::internals::row_builder::RowBuilder;
 pub use self::key::{GivenKey, Key};
-pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
+pub use self::nameservers::request_ids::{extend_idempotency_key, with_idempotency_key};
 #[cfg(feature = "internals")]
 pub use self::points::Throttling;
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
-pub use self::request_ids::{extend_idempotency_key, with_idempotency_key};
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
-#[cfg(feature = "internals")]
-pub use self::row_builder::RowBuilder;
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
@@ -149,14 +134,6 @@ pub use stela_types::schema::{Ack, ColumnType, Replace, TimeUnit, Ttl, TtlKind};
 /// The former name of [`WriteToken`].
 #[deprecated(note = "use `WriteToken`")]
 pub type Stored = WriteToken;
-
-use self::driver::Driver;
-use self::nameservers::Nameservers;
-use self::request_ids::RequestIds;
-use self::routing::Routes;
-use self::secure::Security;
-use stela_types::locality::Zone;
-use stela_types::schema::Table;
 
 /// Options for connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -296,7 +273,11 @@ impl Client {
         let client = Self(Arc::new(shared), Arc::default());
         if client.0.nameservers.finder.may_know_other_clusters() {
             let wakeup = client.0.nameservers.finder.wakeup();
-            client.0.driver.handle().spawn(primary_finder::run(Arc::downgrade(&client.0), wakeup));
+            client
+                .0
+                .driver
+                .handle()
+                .spawn(nameservers::primary_finder::run(Arc::downgrade(&client.0), wakeup));
         }
         client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));
         Ok(client)

@@ -9,11 +9,11 @@ use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
-use crate::attempts::{Attempts, RetryAction};
-use crate::connection::TabletConnection;
-use crate::follower_reads::ReplicaChooser;
 use crate::metering::ReplyAllowance;
+use crate::retry::attempts::{Attempts, RetryAction};
+use crate::retry::follower_reads::ReplicaChooser;
 use crate::sending::Sending;
+use crate::transport::connection::TabletConnection;
 use crate::write::WriteToken;
 use crate::{Client, TableHandle};
 

@@ -15,12 +15,12 @@ use stela_types::route::murmur64;
 use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
 
-use crate::attempts::{Attempts, RetryAction};
-use crate::connection_pin::{ConnectionPin, PinnedConnection};
-use crate::rate_limit::{RateLimitRetries, longest_delay};
+use crate::retry::attempts::{Attempts, RetryAction};
+use crate::retry::rate_limit::{RateLimitRetries, longest_delay};
 use crate::sending::Sending;
-use crate::session::Slot;
 use crate::table::added_since;
+use crate::table::session::Slot;
+use crate::transport::connection_pin::{ConnectionPin, PinnedConnection};
 use crate::{Client, Row, Shared, TableHandle, WriteError};
 
 /// The maximum number of sessions tried for one request, if the partition forgets each of them.
@@ -773,7 +773,7 @@ async fn pin_connection<'a>(
 
 async fn acquire_request_id<'a>(
     shared: &Shared,
-    session: &'a crate::session::Session,
+    session: &'a crate::table::session::Session,
     deadline: Instant,
 ) -> Result<Slot<'a>, WriteError> {
     match session.try_acquire_slot() {

@@ -9,14 +9,14 @@ use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
 use stela_proto::nameserver as pb;
 
+use super::primary_finder::PrimaryFinder;
+use super::seed_survey::SeedSurvey;
 use super::{ContactError, Nameservers, Peer, SURVEY_PERIOD, fetch_cluster, new_peer};
 use crate::backoff::backoff;
-use crate::driver::Driver;
 use crate::error::{ConnectError, TIMED_OUT_PREFIX};
-use crate::primary_finder::PrimaryFinder;
 use crate::secure;
-use crate::seed_survey::SeedSurvey;
 use crate::status::{is_denial, is_timeout};
+use crate::transport::driver::Driver;
 
 /// If the first response takes longer, the nameserver's latency is measured without waiting for a timeout.
 const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(50);

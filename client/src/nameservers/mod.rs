@@ -9,6 +9,9 @@
 //!   stick to the nameserver that last responded.
 
 mod connect;
+pub(crate) mod primary_finder;
+pub(crate) mod request_ids;
+mod seed_survey;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -26,16 +29,15 @@ use stela_types::code::{Code, Refusal};
 use stela_types::{endpoint, wire};
 use tonic::transport::Endpoint;
 
-use crate::backoff::DENIAL_RETRY_PERIOD;
-use crate::backoff::backoff;
-use crate::connection::MAX_MESSAGE_BYTES;
-use crate::driver::Driver;
+use self::primary_finder::PrimaryFinder;
+use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
 use crate::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
-use crate::primary_finder::PrimaryFinder;
 use crate::secure::{self, Channel, NetworkPath};
 use crate::sending::Sending;
 use crate::status::{is_denial, root_cause, status_message, unsupported_method_error};
-use crate::unary;
+use crate::transport::connection::MAX_MESSAGE_BYTES;
+use crate::transport::driver::Driver;
+use crate::transport::unary;
 
 /// How long a new client retries nameservers that refuse it, and waits for the others once one has responded. It is
 /// short, so that an incorrect list is reported within two seconds. Silence is awaited for the caller's timeout.

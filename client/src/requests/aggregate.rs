@@ -20,12 +20,12 @@ use stela_types::row::Value;
 use stela_types::schema::{Index, Table};
 use tokio::sync::watch;
 
-use super::super::metering::{Pacer, Reserved};
-use super::super::read::{self, ReadFrom, with_epoch};
-use super::super::turn::Turn;
-use super::super::{GivenKey, fields};
 use super::{RowSelector, placed};
+use crate::metering::{Pacer, Reserved};
+use crate::read::{self, ReadFrom, with_epoch};
 use crate::sending::Sending;
+use crate::turn::Turn;
+use crate::{GivenKey, fields};
 
 placed!(AggregateRows<T>, conditions);
 
@@ -34,7 +34,7 @@ const MAX_CONCURRENT_SOURCES: usize = 4;
 /// The memory of a bucket's entry in a map, and of a result row's vector, in addition to their values.
 const ROW_OVERHEAD_BYTES: usize = 96;
 
-/// An aggregate query: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
+/// An aggregate query: see [`TableHandle::aggregate`](crate::TableHandle::aggregate).
 #[must_use = "the query does not run until it is awaited"]
 pub struct AggregateRows<'a, T> {
     /// The selector's own key is ignored in favor of `keys`.

@@ -5,13 +5,13 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 
-use super::super::fields::{self, Fields};
-use super::super::key::ExactKeyMatcher;
-use super::super::read::{Get, ReadFrom};
-use super::super::write::{PutMode, PutOptions};
-use super::super::{TableHandle, WriteError};
 use super::write::{encode_row, rejected_write};
 use crate::clock::now;
+use crate::fields::{self, Fields};
+use crate::key::ExactKeyMatcher;
+use crate::read::{Get, ReadFrom};
+use crate::write::{PutMode, PutOptions};
+use crate::{TableHandle, WriteError};
 
 /// Returns whether two values are equal, treating NaN as equal to itself.
 fn values_equal(one: &Value, other: &Value) -> bool {
@@ -36,7 +36,7 @@ fn is_rounded_from(given: &Value, stored: &Value) -> bool {
 /// Implements [`TableHandle::put_if_newest`]. `rounded` names the columns whose integers may have been rounded to 53
 /// bits. If both rows have the same rounded value, the new row keeps the exact stored value. A retry with the same `id`
 /// gets the first result.
-pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
+pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
     table: &TableHandle,
     expected: Option<&T>,
     new: &T,

@@ -4,9 +4,11 @@
 
 mod aggregate;
 pub(super) mod compare_and_put;
+pub(crate) mod filters;
 mod newest;
 mod read;
 mod selector;
+pub(crate) mod time_unit;
 mod traverse;
 mod write;
 

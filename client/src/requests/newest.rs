@@ -7,10 +7,10 @@ use stela_types::code::Refusal;
 use stela_types::row;
 use stela_types::schema::Table;
 
-use super::super::TableHandle;
-use super::super::key::ExactKeyMatcher;
-use super::super::read::{Range, Traversed};
 use super::{RowSelector, ScanRows};
+use crate::TableHandle;
+use crate::key::ExactKeyMatcher;
+use crate::read::{Range, Traversed};
 
 /// Returns whether a value in this key contains `|`, so that other column values may have the same encoding. Null and
 /// the string `-` collide too, but that case is ignored: it would require reading all rows of the key, and null keys

@@ -9,15 +9,15 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use stela_types::code::{Code, Refusal};
 
-use super::super::fields;
-use super::super::key::Key as _;
-use super::super::metering::Reserved;
-use super::super::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
 use super::{RowSelector, ScannedRow, placed};
+use crate::fields;
+use crate::key::Key as _;
+use crate::metering::Reserved;
+use crate::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
 use crate::sending::Sending;
 
 #[cfg(doc)]
-use super::super::TableHandle;
+use crate::TableHandle;
 
 placed!(FindRow<T>, replicas);
 placed!(ScanRows<T>, conditions);
@@ -174,7 +174,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// the meantime do not shift the token's position.
     ///
     /// # Errors
-    /// See [`get`](super::super::TableHandle::get).
+    /// See [`get`](crate::TableHandle::get).
     pub async fn page(self) -> Result<Page<T>, Refusal> {
         let (table, key) = (self.selector.table, self.selector.key.to_key());
         let Page { rows, next } = self.fetch_page(&mut Reserved::default()).await?;

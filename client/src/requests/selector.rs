@@ -9,11 +9,11 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
 
-use super::super::fields;
-use super::super::key::ExactKeyMatcher;
-use super::super::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch};
-use super::super::{GivenKey, TableHandle};
 use super::{AggregateRows, ScanRows, ScannedRow};
+use crate::fields;
+use crate::key::ExactKeyMatcher;
+use crate::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch};
+use crate::{GivenKey, TableHandle};
 
 /// The minimum page size when rows of colliding keys have to be filtered out.
 const MIN_AMBIGUOUS_PAGE_ROWS: usize = 256;

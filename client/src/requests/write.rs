@@ -7,14 +7,14 @@ use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
 use tokio_util::sync::CancellationToken;
 
-use super::super::fields::{self, ConversionError, Fields};
-use super::super::metering::Reserved;
-use super::super::write::{PutMode, PutOptions, check_row_limits};
-use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
 use super::placed;
 use super::selector::{ResolvedKey, RowSelector};
 use crate::clock::now;
+use crate::fields::{self, ConversionError, Fields};
+use crate::metering::Reserved;
 use crate::sending::Sending;
+use crate::write::{PutMode, PutOptions, check_row_limits};
+use crate::{Deletion, PutOutcome, Row, TableHandle, WriteError};
 
 /// The approximate size of the batches in which rows are sent.
 const BATCH_BYTES: usize = 1 << 20;

@@ -169,7 +169,7 @@ async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
     let (old, new) = (Tablet::start(|_| CallAction::Ignore), Tablet::start(|_| stored(2)));
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
-    let mut attempts = crate::attempts::Attempts::new(
+    let mut attempts = crate::retry::attempts::Attempts::new(
         &client.0,
         &table,
         0,

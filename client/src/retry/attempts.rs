@@ -7,10 +7,10 @@ use stela_proto::tablet::{Target, answer, call};
 use stela_types::code::{Code, Refusal};
 use tokio::sync::watch;
 
+use super::follower_reads::ReplicaChooser;
 use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
-use crate::connection::{CallFailure, Deadline, OutgoingCall, TabletConnection};
-use crate::follower_reads::ReplicaChooser;
-use crate::routing::Route;
+use crate::table::routing::Route;
+use crate::transport::connection::{CallFailure, Deadline, OutgoingCall, TabletConnection};
 use crate::{Shared, TableHandle};
 
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
@@ -25,7 +25,7 @@ const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
 
 /// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RetryAction {
+pub(crate) enum RetryAction {
     /// Follow the leader hint, because the leader or the epoch has changed.
     Redirect,
     /// Retry at the leader that the route names by then, which may be the same replica.
@@ -35,7 +35,7 @@ pub(super) enum RetryAction {
 }
 
 /// Returns the retry action for an error code.
-pub(super) fn retry_action(code: Code) -> RetryAction {
+pub(crate) fn retry_action(code: Code) -> RetryAction {
     match code {
         Code::TableIsFollower | Code::StaleEpoch => RetryAction::Redirect,
         // TableNotFound is retried because the replica may not know a new table yet. The route shows whether the table
@@ -68,7 +68,7 @@ fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
 }
 
 /// The retry state of one request to one partition.
-pub(super) struct Attempts<'a> {
+pub(crate) struct Attempts<'a> {
     shared: &'a Arc<Shared>,
     table: &'a TableHandle,
     pid: u32,
@@ -93,7 +93,7 @@ pub(super) struct Attempts<'a> {
 }
 
 impl<'a> Attempts<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         shared: &'a Arc<Shared>,
         table: &'a TableHandle,
         pid: u32,
@@ -118,20 +118,20 @@ impl<'a> Attempts<'a> {
     }
 
     /// Extends the attempt timeout by `wait`, for requests that the server may hold that long.
-    pub(super) fn extend_timeout(&mut self, wait: Duration) {
+    pub(crate) fn extend_timeout(&mut self, wait: Duration) {
         self.attempt_timeout += wait;
         self.is_long_poll = !wait.is_zero();
     }
 
     /// Limits the replies of the following attempts. The time for which the request has `waited` for that memory does
     /// not count towards its deadline.
-    pub(super) fn allow_reply(&mut self, bytes: u64, waited: Duration) {
+    pub(crate) fn allow_reply(&mut self, bytes: u64, waited: Duration) {
         self.max_reply_bytes = bytes;
         self.deadline += waited;
     }
 
     /// Returns the replica and the epoch for the next attempt of a request to the leader.
-    pub(super) fn target(&mut self) -> Option<(Arc<TabletConnection>, u64)> {
+    pub(crate) fn target(&mut self) -> Option<(Arc<TabletConnection>, u64)> {
         self.route_changes.mark_unchanged();
         let route = self.route.insert(self.table.routes.route(self.pid));
         if route.is_abandoned() {
@@ -151,7 +151,7 @@ impl<'a> Attempts<'a> {
 
     /// Returns the next replica for a read that any replica may serve. Without a `chooser`, they are tried round-robin.
     /// Epoch 0 accepts any epoch.
-    pub(super) fn next_replica(
+    pub(crate) fn next_replica(
         &mut self,
         tries: usize,
         chooser: Option<&mut ReplicaChooser>,
@@ -172,7 +172,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Makes one attempt. It ends early if the tablet falls silent and the nameservers replace it.
-    pub(super) async fn attempt(
+    pub(crate) async fn attempt(
         &mut self,
         connection: &Arc<TabletConnection>,
         mut kind: call::Kind,
@@ -216,7 +216,7 @@ impl<'a> Attempts<'a> {
 
     /// Returns the retry action for an error code. `index` is the index that the request reads, or `None` for a write
     /// to all indexes.
-    pub(super) async fn retry_action_for(&self, code: Code, index: Option<u32>) -> RetryAction {
+    pub(crate) async fn retry_action_for(&self, code: Code, index: Option<u32>) -> RetryAction {
         // The nameservers may already have marked the backfill as complete without the tablet knowing yet.
         if code == Code::IndexFilling && self.table.routes.refresh_now(self.shared).await.is_ok() {
             let definition = self.table.routes.definition();
@@ -237,7 +237,7 @@ impl<'a> Attempts<'a> {
 
     /// Records an attempt that got no response, and backs off. Returns `false` if the deadline has passed, the table
     /// was dropped, or access is persistently denied.
-    pub(super) async fn on_no_response(&mut self, lost: &CallFailure) -> bool {
+    pub(crate) async fn on_no_response(&mut self, lost: &CallFailure) -> bool {
         self.unanswered += 1;
         if lost.sent {
             self.attempt_timeout =
@@ -258,7 +258,7 @@ impl<'a> Attempts<'a> {
 
     /// Records a retryable error, and backs off unless it redirects to a new leader. Returns `false` if the deadline
     /// has passed or the table was dropped.
-    pub(super) async fn on_rejection(
+    pub(crate) async fn on_rejection(
         &mut self,
         refusal: Refusal,
         leader: &str,
@@ -282,14 +282,14 @@ impl<'a> Attempts<'a> {
 
     /// Backs off because no target replica is known. Returns `false` if the deadline has passed or the table was
     /// dropped.
-    pub(super) async fn on_no_target(&mut self) -> bool {
+    pub(crate) async fn on_no_target(&mut self) -> bool {
         self.table.routes.refresh(self.shared);
         self.back_off().await
     }
 
     /// Waits for a table definition newer than `version` and returns its version. This is needed when the leader knows
     /// an index that the client does not. Returns `None` if the deadline has passed or the table was dropped.
-    pub(super) async fn wait_for_newer_version(
+    pub(crate) async fn wait_for_newer_version(
         &mut self,
         version: u32,
         refusal: Refusal,
@@ -328,7 +328,7 @@ impl<'a> Attempts<'a> {
 
     /// Returns the final error of a request that ran out of time: the error of its last attempt, plus the reason why
     /// the partition has no leader.
-    pub(super) fn into_error(self) -> Refusal {
+    pub(crate) fn into_error(self) -> Refusal {
         let nobody = || {
             let text =
                 format!("partition {} of table {} has no leader", self.pid, self.table.name());

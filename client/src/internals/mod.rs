@@ -1,5 +1,8 @@
 //! Requests for Stela's own servers and tools. They are not meant for applications and have no stability guarantee.
 
+mod index_entries;
+pub(crate) mod row_builder;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,12 +13,12 @@ use stela_types::row::{self, Value};
 use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::OutgoingCall;
 use crate::metering::Reserved;
 use crate::read::{
     Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
     get_request, into_get_result, into_scan_result, read_target, scan_request, unexpected_reply,
 };
+use crate::transport::connection::OutgoingCall;
 use crate::write::PutMode;
 use crate::{
     AggregateRows, Client, GivenKey, Key as _, Page, PutOutcome, PutRows, Row, ScanRows,

@@ -18,12 +18,12 @@ use tokio::runtime::Handle;
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::in_flight::{Reservation, SharedBudget, TableBudget};
+use super::in_flight::{Reservation, SharedBudget, TableBudget};
+use super::site::Site;
 use crate::secure::Security;
-use crate::site::Site;
 
 /// The I/O thread, its connections, and the identity of their cluster.
-pub(super) struct Driver {
+pub(crate) struct Driver {
     handle: Handle,
     stop: CancellationToken,
     site: Mutex<Arc<Site>>,
@@ -34,7 +34,7 @@ pub(super) struct Driver {
 
 impl Driver {
     /// Starts the thread. `source` is the local address of its connections.
-    pub(super) fn start(source: Option<IpAddr>, security: Security) -> std::io::Result<Self> {
+    pub(crate) fn start(source: Option<IpAddr>, security: Security) -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let stop = CancellationToken::new();
@@ -47,33 +47,33 @@ impl Driver {
         Ok(Self { handle, stop, site, source, security, in_flight: SharedBudget::default() })
     }
 
-    pub(super) fn handle(&self) -> &Handle {
+    pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }
 
     /// Returns the local address that connections bind to.
-    pub(super) fn source(&self) -> Option<IpAddr> {
+    pub(crate) fn source(&self) -> Option<IpAddr> {
         self.source
     }
 
-    pub(super) fn security(&self) -> &Security {
+    pub(crate) fn security(&self) -> &Security {
         &self.security
     }
 
     /// Returns the cluster that the client uses.
-    pub(super) fn site(&self) -> Arc<Site> {
+    pub(crate) fn site(&self) -> Arc<Site> {
         self.site.lock().clone()
     }
 
     /// Moves the client to the cluster with this name and ID. The ID may be empty if it is not known yet.
-    pub(super) fn set_site(&self, name: &str, id: &str) {
+    pub(crate) fn set_site(&self, name: &str, id: &str) {
         let site = Site::new(name.to_owned(), self.source, self.security.clone());
         site.identity.learn_id(id);
         std::mem::replace(&mut *self.site.lock(), Arc::new(site)).abandon();
     }
 
     /// Reserves `size` in-flight bytes for a request to a table. Returns `None` if they are not available by the deadline.
-    pub(super) async fn reserve_in_flight<'a>(
+    pub(crate) async fn reserve_in_flight<'a>(
         &'a self,
         table: &'a TableBudget,
         size: usize,
@@ -86,7 +86,7 @@ impl Driver {
     }
 
     /// Like [`reserve_in_flight`](Self::reserve_in_flight), but never overtakes earlier requests to the table.
-    pub(super) async fn reserve_for_write<'a>(
+    pub(crate) async fn reserve_for_write<'a>(
         &'a self,
         table: &'a TableBudget,
         size: usize,
@@ -101,18 +101,18 @@ impl Driver {
     }
 
     /// Waits until `at`, with a timer of this runtime.
-    pub(super) fn sleep_until(&self, at: Instant) -> Sleep {
+    pub(crate) fn sleep_until(&self, at: Instant) -> Sleep {
         let _inside = self.handle.enter();
         tokio::time::sleep_until(at.into())
     }
 
     /// Waits for `time`, with a timer of this runtime.
-    pub(super) fn sleep(&self, time: Duration) -> Sleep {
+    pub(crate) fn sleep(&self, time: Duration) -> Sleep {
         self.sleep_until(Instant::now() + time)
     }
 
     /// Returns the output of `future`, or `None` if it is not ready by the deadline.
-    pub(super) async fn timeout_at<F: Future>(
+    pub(crate) async fn timeout_at<F: Future>(
         &self,
         deadline: Instant,
         future: F,

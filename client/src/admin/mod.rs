@@ -3,6 +3,9 @@
 //! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
 //! the last reply for each client number, so concurrent requests use different client numbers.
 
+mod level;
+pub(crate) mod manage;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;

@@ -14,7 +14,7 @@ const FILTER_LEVEL: Level = Level(3);
 
 impl TableHandle {
     /// Checks that the format level is active which these features need.
-    pub(super) async fn require_level(&self, level: Level, features: &str) -> Result<(), Refusal> {
+    pub(crate) async fn require_level(&self, level: Level, features: &str) -> Result<(), Refusal> {
         if self.routes.level() < level {
             self.refresh().await?;
         }
@@ -28,7 +28,7 @@ impl TableHandle {
     }
 
     /// Builds a filter or a query from the table's schema, after checking that all tablets support them.
-    pub(super) async fn prepare<T>(
+    pub(crate) async fn prepare<T>(
         &self,
         make: impl Fn(Arc<Table>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
@@ -43,7 +43,7 @@ impl TableHandle {
     }
 
     /// Builds the filter that combines all `conditions` and `extra` with AND. Returns `None` if `conditions` is empty.
-    pub(super) async fn row_filter(
+    pub(crate) async fn row_filter(
         &self,
         conditions: &[String],
         extra: Option<Condition>,

@@ -6,6 +6,8 @@
 //! * Each row is returned exactly once, and the rows of a key are returned in write order, even across leader changes.
 //! * A token records what has been returned. A watch that resumes from it returns exactly the rows after it.
 
+mod token;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::IntoFuture;
 use std::marker::PhantomData;
@@ -23,15 +25,15 @@ use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 
-use crate::attempts::{RetryAction, retry_action};
+use self::token::Position;
 use crate::key::ExactKeyMatcher;
 use crate::metering::Reserved;
 use crate::read::{ReadFrom, ReadTarget};
+use crate::retry::attempts::{RetryAction, retry_action};
 use crate::sending::Sending;
-use crate::token::Position;
 use crate::{GivenKey, Key, TableHandle, fields};
 
-pub use crate::token::WatchToken;
+pub use self::token::WatchToken;
 
 /// How long a tablet waits for new rows before it returns an empty reply.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);

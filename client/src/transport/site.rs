@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::connection::TabletConnection;
-use crate::identity::ClusterIdentity;
+use super::connection::TabletConnection;
+use super::identity::ClusterIdentity;
 use crate::secure::Security;
 
 /// One cluster, for as long as the client uses it.
-pub(super) struct Site {
-    pub(super) identity: Arc<ClusterIdentity>,
+pub(crate) struct Site {
+    pub(crate) identity: Arc<ClusterIdentity>,
     connections: Mutex<HashMap<String, Arc<TabletConnection>>>,
     source: Option<IpAddr>,
     security: Security,
@@ -23,7 +23,7 @@ pub(super) struct Site {
 
 impl Site {
     /// Creates the cluster with this name. `source` is the local address of its connections.
-    pub(super) fn new(name: String, source: Option<IpAddr>, security: Security) -> Self {
+    pub(crate) fn new(name: String, source: Option<IpAddr>, security: Security) -> Self {
         let identity = Arc::new(ClusterIdentity::new(name));
         Self {
             identity,
@@ -35,7 +35,7 @@ impl Site {
     }
 
     /// Returns the connection to a tablet. The connection connects on its first request.
-    pub(super) fn connection(&self, endpoint: &str) -> Arc<TabletConnection> {
+    pub(crate) fn connection(&self, endpoint: &str) -> Arc<TabletConnection> {
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(endpoint) {
             return connection.clone();
@@ -51,12 +51,12 @@ impl Site {
     }
 
     /// Records that the client has moved to another cluster, and closes the connections to this one.
-    pub(super) fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
         self.connections.lock().drain().for_each(|(_, connection)| connection.close());
     }
 
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         self.is_abandoned.load(Ordering::Relaxed)
     }
 }

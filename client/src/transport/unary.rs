@@ -7,11 +7,11 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use crate::connection::MAX_MESSAGE_BYTES;
+use super::connection::MAX_MESSAGE_BYTES;
 use crate::secure::Channel;
 
 /// Calls a method of the nameserver service by its Rust name, such as `show_tablet`.
-pub(super) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {
+pub(crate) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {
     let path = format!("/{SERVICE_NAME}/{}", grpc_method_name(name));
     let path = PathAndQuery::try_from(path).map_err(|e| Status::invalid_argument(e.to_string()))?;
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);

@@ -5,18 +5,18 @@ use std::sync::OnceLock;
 use stela_types::schema::Table;
 
 /// A linked list of a table definition and its successors.
-pub(super) struct SchemaHistory {
+pub(crate) struct SchemaHistory {
     table: Table,
     next: OnceLock<Box<SchemaHistory>>,
 }
 
 impl SchemaHistory {
-    pub(super) fn new(table: Table) -> Self {
+    pub(crate) fn new(table: Table) -> Self {
         Self { table, next: OnceLock::new() }
     }
 
     /// Returns the definition that the table had when it was opened.
-    pub(super) fn first(&self) -> &Table {
+    pub(crate) fn first(&self) -> &Table {
         &self.table
     }
 
@@ -29,17 +29,17 @@ impl SchemaHistory {
     }
 
     /// Returns the number of definitions.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         std::iter::successors(Some(self), |&version| version.next.get().map(|next| &**next)).count()
     }
 
-    pub(super) fn newest(&self) -> &Table {
+    pub(crate) fn newest(&self) -> &Table {
         &self.last().table
     }
 
     /// Appends a definition if its columns, indexes or TTLs differ from the newest one. Returns whether it was
     /// appended.
-    pub(super) fn add(&self, table: &Table) -> bool {
+    pub(crate) fn add(&self, table: &Table) -> bool {
         let indexes = |table: &Table| {
             table.live_indexes().map(|(at, index)| (at, index.ttl)).collect::<Vec<_>>()
         };

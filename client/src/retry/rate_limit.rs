@@ -11,7 +11,7 @@ use crate::{Shared, WriteError};
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The retry state of one rate-limited write.
-pub(super) struct RateLimitRetries<'a> {
+pub(crate) struct RateLimitRetries<'a> {
     shared: &'a Shared,
     deadline: Instant,
     first_rejection: Option<Instant>,
@@ -19,13 +19,13 @@ pub(super) struct RateLimitRetries<'a> {
 }
 
 impl<'a> RateLimitRetries<'a> {
-    pub(super) fn new(shared: &'a Shared, deadline: Instant) -> Self {
+    pub(crate) fn new(shared: &'a Shared, deadline: Instant) -> Self {
         Self { shared, deadline, first_rejection: None, tries: 0 }
     }
 
     /// Waits for the delay that the tablet has stated. Returns `false` immediately if the write must fail instead.
     /// `is_partly_stored` is set if failing would leave the request incomplete or its outcome unknown.
-    pub(super) async fn wait(&mut self, delay: Duration, is_partly_stored: bool) -> bool {
+    pub(crate) async fn wait(&mut self, delay: Duration, is_partly_stored: bool) -> bool {
         let (now, timeout) = (Instant::now(), self.shared.timeout);
         let waited = now - *self.first_rejection.get_or_insert(now);
         let remaining = self.deadline.saturating_duration_since(now);
@@ -46,7 +46,7 @@ impl<'a> RateLimitRetries<'a> {
 }
 
 /// Returns the longest stated delay if some parts of a write have failed, and all of them only because of the rate.
-pub(super) fn longest_delay<T>(results: &[Result<T, WriteError>]) -> Option<Duration> {
+pub(crate) fn longest_delay<T>(results: &[Result<T, WriteError>]) -> Option<Duration> {
     let mut errors = results.iter().filter_map(|result| result.as_ref().err());
     errors.try_fold(None, |longest, error| match error {
         WriteError::Refused(refusal) => Some(longest.max(Some(retry_after(refusal)?))),

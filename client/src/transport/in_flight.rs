@@ -14,7 +14,7 @@ const TABLE_ALLOWANCE_BYTES: usize = 512 << 10;
 const MIN_REQUEST_BYTES: usize = 256;
 
 /// The budget for requests that exceed the allowance of their table.
-pub(super) struct SharedBudget(Semaphore);
+pub(crate) struct SharedBudget(Semaphore);
 
 impl Default for SharedBudget {
     fn default() -> Self {
@@ -23,7 +23,7 @@ impl Default for SharedBudget {
 }
 
 /// The allowance of one table, and its queue for the shared budget.
-pub(super) struct TableBudget {
+pub(crate) struct TableBudget {
     allowance: Semaphore,
     queue: Mutex<()>,
 }
@@ -35,27 +35,27 @@ impl Default for TableBudget {
 }
 
 /// The bytes of one request, which are released on drop.
-pub(super) struct Reservation<'a> {
+pub(crate) struct Reservation<'a> {
     _permit: SemaphorePermit<'a>,
     /// Whether the request exceeds the allowance of its table.
-    pub(super) is_bulk: bool,
+    pub(crate) is_bulk: bool,
 }
 
 impl TableBudget {
     /// Reserves `size` bytes of the table's allowance, if they are available.
-    pub(super) fn try_reserve(&self, size: usize) -> Option<Reservation<'_>> {
+    pub(crate) fn try_reserve(&self, size: usize) -> Option<Reservation<'_>> {
         let permit = self.allowance.try_acquire_many(charge(size)).ok()?;
         Some(Reservation { _permit: permit, is_bulk: false })
     }
 
     /// Like [`try_reserve`](Self::try_reserve), but fails while earlier requests of the table are queued.
-    pub(super) fn try_reserve_in_order(&self, size: usize) -> Option<Reservation<'_>> {
+    pub(crate) fn try_reserve_in_order(&self, size: usize) -> Option<Reservation<'_>> {
         let _first = self.queue.try_lock().ok()?;
         self.try_reserve(size)
     }
 
     /// Waits for `size` bytes of the shared budget.
-    pub(super) async fn reserve_shared<'a>(
+    pub(crate) async fn reserve_shared<'a>(
         &self,
         shared: &'a SharedBudget,
         size: usize,

@@ -11,8 +11,8 @@ use stela_types::code::{Code, Refusal};
 use stela_types::locality::Zone;
 use stela_types::route::murmur64;
 
-use crate::connection::TabletConnection;
-use crate::routing::{Replica, Routes};
+use crate::table::routing::{Replica, Routes};
+use crate::transport::connection::TabletConnection;
 use crate::{Client, Shared};
 
 /// The maximum age of the routes. No error reveals that a replica has left or rejoined the in-sync set.
@@ -38,7 +38,7 @@ impl Client {
 }
 
 /// The replica choices of one read.
-pub(super) struct ReplicaChooser {
+pub(crate) struct ReplicaChooser {
     zone: Zone,
     /// The hash of the client, the partition and the key.
     affinity: u64,
@@ -48,7 +48,7 @@ pub(super) struct ReplicaChooser {
 
 impl ReplicaChooser {
     /// Returns `None` if the client has no zone.
-    pub(super) fn new(
+    pub(crate) fn new(
         shared: &Arc<Shared>,
         routes: &Arc<Routes>,
         pid: u32,
@@ -61,7 +61,7 @@ impl ReplicaChooser {
     }
 
     /// Returns the best replica that has not been tried in this round. A further call means that it has failed.
-    pub(super) fn choose(&mut self, replicas: &[Replica]) -> Option<Arc<TabletConnection>> {
+    pub(crate) fn choose(&mut self, replicas: &[Replica]) -> Option<Arc<TabletConnection>> {
         if let Some(failed) = self.tried.last() {
             failed.avoid_for(AVOIDANCE_PERIOD);
         }

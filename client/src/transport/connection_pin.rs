@@ -6,7 +6,7 @@ use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 /// The connection choice of one partition. Each unanswered write holds a read lock for its connection.
 #[derive(Default)]
-pub(super) struct ConnectionPin {
+pub(crate) struct ConnectionPin {
     /// Makes writes choose in the order of their arrival.
     queue: Mutex<()>,
     primary: RwLock<()>,
@@ -14,14 +14,14 @@ pub(super) struct ConnectionPin {
 }
 
 /// Pins a partition to a connection until it is dropped.
-pub(super) struct PinnedConnection<'a> {
+pub(crate) struct PinnedConnection<'a> {
     _guard: RwLockReadGuard<'a, ()>,
-    pub(super) is_bulk: bool,
+    pub(crate) is_bulk: bool,
 }
 
 impl ConnectionPin {
     /// Chooses the connection for a write, or returns `None` if the write has to wait in [`acquire`](Self::acquire).
-    pub(super) fn try_acquire(&self, is_bulk: bool) -> Option<PinnedConnection<'_>> {
+    pub(crate) fn try_acquire(&self, is_bulk: bool) -> Option<PinnedConnection<'_>> {
         let _first = self.queue.try_lock().ok()?;
         let (connection, is_bulk) = self.choose(is_bulk);
         if is_bulk {
@@ -32,7 +32,7 @@ impl ConnectionPin {
 
     /// Chooses the connection for a write. A bulk write first waits for the answers on the primary connection. If it followed those
     /// writes instead, a continuous bulk load would never leave that connection.
-    pub(super) async fn acquire(&self, is_bulk: bool) -> PinnedConnection<'_> {
+    pub(crate) async fn acquire(&self, is_bulk: bool) -> PinnedConnection<'_> {
         let _first = self.queue.lock().await;
         let (connection, is_bulk) = self.choose(is_bulk);
         if is_bulk {

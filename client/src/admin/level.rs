@@ -22,7 +22,7 @@ const REPORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 impl Admin {
     /// Fails if table options of level `needed` could reach a nameserver that ignores them. Once their level is active,
     /// every nameserver knows them.
-    pub(super) fn require_option_level<'a>(
+    pub(crate) fn require_option_level<'a>(
         &'a self,
         db: &'a str,
         name: &'a str,

@@ -18,8 +18,8 @@ use stela_types::schema::Table;
 use tokio::sync::watch;
 
 use crate::Shared;
-use crate::connection::TabletConnection;
-use crate::site::Site;
+use crate::transport::connection::TabletConnection;
+use crate::transport::site::Site;
 
 /// How long a refresh is retried.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,11 +32,11 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The last known state of one replica.
 #[derive(Clone)]
-pub(super) struct Replica {
-    pub(super) connection: Arc<TabletConnection>,
-    pub(super) zone: Zone,
+pub(crate) struct Replica {
+    pub(crate) connection: Arc<TabletConnection>,
+    pub(crate) zone: Zone,
     /// Whether it is online and in the in-sync set.
-    pub(super) is_in_sync: bool,
+    pub(crate) is_in_sync: bool,
 }
 
 impl Replica {
@@ -51,16 +51,16 @@ impl Replica {
 
 /// The last known route of one partition.
 #[derive(Clone, Default)]
-pub(super) struct Route {
+pub(crate) struct Route {
     /// The cluster of the replicas, and the table's ID there.
-    pub(super) location: Option<(Arc<Site>, u32)>,
-    pub(super) leader: Option<Arc<TabletConnection>>,
+    pub(crate) location: Option<(Arc<Site>, u32)>,
+    pub(crate) leader: Option<Arc<TabletConnection>>,
     /// The leader's epoch, or 0 if it is unknown.
-    pub(super) epoch: u64,
-    pub(super) replicas: Vec<Replica>,
+    pub(crate) epoch: u64,
+    pub(crate) replicas: Vec<Replica>,
     /// The nameservers' explanation of why there is no leader and what an operator can do. Empty unless the problem has
     /// persisted.
-    pub(super) leaderless_reason: String,
+    pub(crate) leaderless_reason: String,
 }
 
 impl Route {
@@ -70,12 +70,12 @@ impl Route {
     }
 
     /// Returns whether the client has moved to another cluster, so that the route must not be used.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         self.location.as_ref().is_some_and(|(site, _)| site.is_abandoned())
     }
 
     /// Returns whether the replica at `endpoint` has lost the leadership or the in-sync status that it had in `before`.
-    pub(super) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
+    pub(crate) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
         let leads = |route: &Self| route.leader.as_ref().is_some_and(|l| l.endpoint() == endpoint);
         let is_in_sync = |route: &Self| {
             route.replicas.iter().any(|r| r.is_in_sync && r.connection.endpoint() == endpoint)
@@ -85,7 +85,7 @@ impl Route {
 }
 
 /// The routes of a table's partitions.
-pub(super) struct Routes {
+pub(crate) struct Routes {
     db: String,
     name: String,
     routes: Mutex<Vec<Arc<Route>>>,
@@ -105,7 +105,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn new(site: &Arc<Site>, row: &pb::TableRow, table: &Table) -> Self {
+    pub(crate) fn new(site: &Arc<Site>, row: &pb::TableRow, table: &Table) -> Self {
         let unknown =
             Arc::new(Route { location: Some((site.clone(), table.tid.0)), ..Route::default() });
         let routes = Self {
@@ -126,49 +126,49 @@ impl Routes {
     }
 
     /// Returns the highest format level that the cluster is known to have.
-    pub(super) fn level(&self) -> Level {
+    pub(crate) fn level(&self) -> Level {
         *self.level.lock()
     }
 
     /// Records a format level that a nameserver has reported.
-    pub(super) fn raise_level(&self, reported: Level) {
+    pub(crate) fn raise_level(&self, reported: Level) {
         let mut level = self.level.lock();
         *level = reported.max(*level);
     }
 
-    pub(super) fn route(&self, pid: u32) -> Arc<Route> {
+    pub(crate) fn route(&self, pid: u32) -> Arc<Route> {
         self.routes.lock().get(pid as usize).cloned().unwrap_or_default()
     }
 
     /// Returns the newest known table definition.
-    pub(super) fn definition(&self) -> Arc<Table> {
+    pub(crate) fn definition(&self) -> Arc<Table> {
         self.definition.lock().clone()
     }
 
     /// Starts a rate-limited refresh during an index backfill, to detect when the backfill completes.
-    pub(super) fn poll_backfill(self: &Arc<Self>, shared: &Arc<Shared>) {
+    pub(crate) fn poll_backfill(self: &Arc<Self>, shared: &Arc<Shared>) {
         self.refresh_if_older(shared, BACKFILL_REFRESH_INTERVAL);
     }
 
     /// Starts a refresh unless the last one began within `max_age`.
-    pub(super) fn refresh_if_older(self: &Arc<Self>, shared: &Arc<Shared>, max_age: Duration) {
+    pub(crate) fn refresh_if_older(self: &Arc<Self>, shared: &Arc<Shared>, max_age: Duration) {
         if self.last_refresh.lock().elapsed() > max_age {
             self.refresh(shared);
         }
     }
 
     /// Returns the error of the last background refresh.
-    pub(super) fn last_refresh_error(&self) -> Option<Refusal> {
+    pub(crate) fn last_refresh_error(&self) -> Option<Refusal> {
         self.refresh_error.lock().clone()
     }
 
     /// Subscribes to future route changes.
-    pub(super) fn changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// Updates the routes from the reply of a nameserver of `site`, where the table has the ID `tid`.
-    pub(super) fn update(&self, site: &Arc<Site>, tid: u32, rows: &[pb::PartitionRow]) {
+    pub(crate) fn update(&self, site: &Arc<Site>, tid: u32, rows: &[pb::PartitionRow]) {
         let mut routes = self.routes.lock();
         if site.is_abandoned() {
             return;
@@ -207,7 +207,7 @@ impl Routes {
     }
 
     /// Updates a route from the leader hint in the error of a tablet of `site`. Returns whether the route changed.
-    pub(super) fn apply_leader_hint(
+    pub(crate) fn apply_leader_hint(
         &self,
         site: &Arc<Site>,
         pid: u32,
@@ -233,7 +233,7 @@ impl Routes {
     }
 
     /// Starts a refresh from the nameservers, unless one is running.
-    pub(super) fn refresh(self: &Arc<Self>, shared: &Arc<Shared>) {
+    pub(crate) fn refresh(self: &Arc<Self>, shared: &Arc<Shared>) {
         shared.nameservers.finder.suspect_primary();
         if self.refreshing.swap(true, Ordering::AcqRel) {
             return;
@@ -255,7 +255,7 @@ impl Routes {
 
     /// Refreshes from the nameservers and waits for the result. Calls are rate-limited, so that application errors do
     /// not flood the nameservers.
-    pub(super) async fn refresh_now(&self, shared: &Shared) -> Result<(), Refusal> {
+    pub(crate) async fn refresh_now(&self, shared: &Shared) -> Result<(), Refusal> {
         let called = Instant::now();
         let mut answered = self.last_success.lock().await;
         if answered.is_some_and(|started| started > called) {

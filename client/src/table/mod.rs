@@ -1,5 +1,9 @@
 //! An open table: its schema, the leaders of its partitions, and the request ids in use.
 
+pub(crate) mod routing;
+pub(crate) mod session;
+mod versions;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,10 +16,10 @@ use stela_types::schema::{Index, Table, limits};
 use stela_types::table;
 use tokio::sync::Mutex;
 
-use crate::in_flight::TableBudget;
-use crate::routing::Routes;
-use crate::session::Session;
-use crate::versions::SchemaHistory;
+use self::routing::Routes;
+use self::session::Session;
+use self::versions::SchemaHistory;
+use crate::transport::in_flight::TableBudget;
 use crate::{Client, Shared};
 
 /// Returns the indexes added after the given schema version. A schemaless table has none.

@@ -13,16 +13,16 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::connection_pin::ConnectionPin;
+use crate::transport::connection_pin::ConnectionPin;
 
 /// How many numbers of one session a partition remembers.
-pub(super) const DEDUP_WINDOW: u64 = 64;
+pub(crate) const DEDUP_WINDOW: u64 = 64;
 
 /// The request ids of one client in one partition.
-pub(super) struct Session {
+pub(crate) struct Session {
     state: Mutex<State>,
     freed: Notify,
-    pub(super) connection_pin: ConnectionPin,
+    pub(crate) connection_pin: ConnectionPin,
 }
 
 struct State {
@@ -53,17 +53,17 @@ impl State {
 }
 
 /// One request id. Dropping it releases the number.
-pub(super) struct Slot<'a> {
+pub(crate) struct Slot<'a> {
     owner: &'a Session,
     /// The session id.
-    pub(super) session: u64,
+    pub(crate) session: u64,
     /// The sequence number within the session.
-    pub(super) seq: u64,
+    pub(crate) seq: u64,
     acknowledged: bool,
 }
 
 impl Session {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             state: Mutex::new(State::new()),
             freed: Notify::new(),
@@ -72,7 +72,7 @@ impl Session {
     }
 
     /// Waits for a free slot in the window and returns the next request id.
-    pub(super) async fn acquire_slot(&self) -> Slot<'_> {
+    pub(crate) async fn acquire_slot(&self) -> Slot<'_> {
         loop {
             if let Some(slot) = self.try_acquire_slot() {
                 return slot;
@@ -87,7 +87,7 @@ impl Session {
     }
 
     /// Returns the next request id, or `None` if the window is full.
-    pub(super) fn try_acquire_slot(&self) -> Option<Slot<'_>> {
+    pub(crate) fn try_acquire_slot(&self) -> Option<Slot<'_>> {
         let mut state = self.state.lock();
         if state.available_slots() == 0 {
             return None;
@@ -101,13 +101,13 @@ impl Session {
 
 impl Slot<'_> {
     /// Records that the partition has acknowledged the request, and therefore knows the session.
-    pub(super) fn mark_acknowledged(&mut self) {
+    pub(crate) fn mark_acknowledged(&mut self) {
         self.acknowledged = true;
     }
 
     /// Starts a new session because the partition has forgotten this one. Requests that still use the old session get
     /// the same error.
-    pub(super) fn abandon_session(&self) {
+    pub(crate) fn abandon_session(&self) {
         let mut state = self.owner.state.lock();
         if state.id == self.session {
             *state = State::new();

@@ -30,12 +30,12 @@ use tokio::sync::{Notify, oneshot};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
-use crate::identity::ClusterIdentity;
+use super::identity::ClusterIdentity;
 use crate::secure::{Channel, NetworkPath, Security};
 use crate::status::{is_denial, root_cause, status_message};
 
 /// The maximum message size in either direction.
-pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// No more calls are added to a frame once it reaches this size.
 const TARGET_FRAME_BYTES: usize = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,10 +74,10 @@ const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The time at which a call fails without a response.
 #[derive(Clone, Copy)]
-pub(super) struct Deadline {
-    pub(super) at: Instant,
+pub(crate) struct Deadline {
+    pub(crate) at: Instant,
     /// The latest time to which reports that the call is queued can postpone it.
-    pub(super) limit: Instant,
+    pub(crate) limit: Instant,
 }
 
 impl From<Instant> for Deadline {
@@ -88,13 +88,13 @@ impl From<Instant> for Deadline {
 
 /// The error of a call that got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct CallFailure {
+pub(crate) struct CallFailure {
     /// Whether the tablet may have received the call.
-    pub(super) sent: bool,
+    pub(crate) sent: bool,
     /// Whether the tablet denied access to this client.
-    pub(super) denied: bool,
+    pub(crate) denied: bool,
     /// The cause.
-    pub(super) text: String,
+    pub(crate) text: String,
 }
 
 type Reply = Result<answer::Kind, CallFailure>;
@@ -107,7 +107,7 @@ enum CallEvent {
 }
 
 /// The connection to one tablet. After a failure, the next call reconnects.
-pub(super) struct TabletConnection {
+pub(crate) struct TabletConnection {
     endpoint: String,
     /// The local address of its sockets.
     source: Option<IpAddr>,
@@ -148,12 +148,12 @@ impl State {
 }
 
 /// A call that has no ID yet.
-pub(super) struct OutgoingCall {
-    pub(super) kind: call::Kind,
+pub(crate) struct OutgoingCall {
+    pub(crate) kind: call::Kind,
     /// The approximate size of the request in bytes.
-    pub(super) size: usize,
+    pub(crate) size: usize,
     /// The memory that the reply to a read may take, or 0 if it is unlimited.
-    pub(super) max_reply_bytes: u64,
+    pub(crate) max_reply_bytes: u64,
 }
 
 struct QueuedCall {
@@ -193,7 +193,7 @@ impl Waiter {
 }
 
 impl TabletConnection {
-    pub(super) fn new(
+    pub(crate) fn new(
         endpoint: String,
         source: Option<IpAddr>,
         security: Security,
@@ -214,18 +214,18 @@ impl TabletConnection {
         }
     }
 
-    pub(super) fn endpoint(&self) -> &str {
+    pub(crate) fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
     /// Returns the connection for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
     /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
-    pub(super) fn bulk(&self) -> Arc<Self> {
+    pub(crate) fn bulk(&self) -> Arc<Self> {
         self.bulk.get_or_init(|| Arc::new(self.sibling())).clone()
     }
 
     /// Returns the connection for reads whose replies are known to be large, which would delay the replies behind them.
-    pub(super) fn large_reads(&self) -> Arc<Self> {
+    pub(crate) fn large_reads(&self) -> Arc<Self> {
         let create = || Arc::new(Self { is_for_large_reads: true, ..self.sibling() });
         self.large_reads.get_or_init(create).clone()
     }
@@ -235,24 +235,24 @@ impl TabletConnection {
     }
 
     /// Closes the connections, which fails their pending calls.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closing.notify_waiters();
         self.bulk.get().into_iter().chain(self.large_reads.get()).for_each(|other| other.close());
     }
 
     /// Makes follower reads prefer other tablets for a while.
-    pub(super) fn avoid_for(&self, period: Duration) {
+    pub(crate) fn avoid_for(&self, period: Duration) {
         *self.avoided_until.lock() = Some(Instant::now() + period);
     }
 
-    pub(super) fn is_avoided(&self) -> bool {
+    pub(crate) fn is_avoided(&self) -> bool {
         self.avoided_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Sends a call and waits for the response. The caller must check that the response is of the right kind.
     ///
     /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the returned future completes.
-    pub(super) async fn call<'a>(
+    pub(crate) async fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,
         call: OutgoingCall,

@@ -9,39 +9,39 @@ use std::time::Duration;
 use stela_proto::nameserver::ClusterReply;
 use stela_types::standby::role::Mode;
 
+use super::primary_finder::role_of;
 use crate::error::unrelated_clusters_message;
-use crate::primary_finder::role_of;
 
 /// How long the client waits for addresses that are unlikely to change its choice.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The replies that a new client has received so far.
-pub(super) struct SeedSurvey<'a> {
+pub(crate) struct SeedSurvey<'a> {
     seeds: &'a [String],
     /// The replies in order of arrival, each with the position of its address.
     replies: Vec<(usize, ClusterReply)>,
 }
 
 impl<'a> SeedSurvey<'a> {
-    pub(super) fn new(seeds: &'a [String]) -> Self {
+    pub(crate) fn new(seeds: &'a [String]) -> Self {
         Self { seeds, replies: Vec::new() }
     }
 
-    pub(super) fn record(&mut self, seed: usize, reply: ClusterReply) {
+    pub(crate) fn record(&mut self, seed: usize, reply: ClusterReply) {
         self.replies.push((seed, reply));
     }
 
-    pub(super) fn replies(&self) -> &[(usize, ClusterReply)] {
+    pub(crate) fn replies(&self) -> &[(usize, ClusterReply)] {
         &self.replies
     }
 
     /// Returns whether a reply names this address as a member of its cluster.
-    pub(super) fn is_identified(&self, seed: usize) -> bool {
+    pub(crate) fn is_identified(&self, seed: usize) -> bool {
         self.replies.iter().any(|(_, reply)| has_member(reply, &self.seeds[seed]))
     }
 
     /// Returns how much longer to wait for the `pending` addresses, or `None` to wait until the survey ends.
-    pub(super) fn remaining_wait(&self, pending: &[usize]) -> Option<Duration> {
+    pub(crate) fn remaining_wait(&self, pending: &[usize]) -> Option<Duration> {
         let (seed, reply) = self.best()?;
         if pending.iter().all(|seed| self.is_identified(*seed)) {
             return Some(Duration::ZERO);
@@ -58,7 +58,7 @@ impl<'a> SeedSurvey<'a> {
 
     /// Returns the reply of the cluster to use: the primary of the newest generation, or else one of its standbys.
     /// Among equals, the earliest reply wins.
-    pub(super) fn best(&self) -> Option<&(usize, ClusterReply)> {
+    pub(crate) fn best(&self) -> Option<&(usize, ClusterReply)> {
         self.replies.iter().rev().max_by_key(|(_, reply)| {
             let role = role_of(reply).map(|(_, role)| role);
             let rank = role.map(|role| (role.generation(), role.mode() != Mode::Standby));
@@ -67,7 +67,7 @@ impl<'a> SeedSurvey<'a> {
     }
 
     /// Describes the conflict if unrelated clusters have replied.
-    pub(super) fn conflict(&self) -> Option<String> {
+    pub(crate) fn conflict(&self) -> Option<String> {
         let (chosen_seed, chosen) = self.best()?;
         let (other_seed, _) = self.replies.iter().find(|(_, other)| {
             let shares_group =
@@ -109,7 +109,7 @@ mod tests {
     use stela_types::standby::generation::{ClusterId, Generation};
 
     use super::*;
-    use crate::primary_finder::tests::reply;
+    use crate::nameservers::primary_finder::tests::reply;
 
     fn standalone(id: &str, members: &[&str]) -> ClusterReply {
         let row =

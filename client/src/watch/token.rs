@@ -23,21 +23,21 @@ const PACKED_MARKER: char = '~';
 
 /// A position in the sequence of rows written to a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Position {
+pub(crate) struct Position {
     /// All requests up to this offset have been returned completely.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     /// The number of rows of the next request that have been returned.
-    pub(super) rows: u64,
-    pub(super) uncleans: u64,
+    pub(crate) rows: u64,
+    pub(crate) uncleans: u64,
 }
 
 /// Records which rows a watch has returned. It can be stored as a string and parsed again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchToken {
-    pub(super) tid: u32,
-    pub(super) positions: BTreeMap<u32, Position>,
+    pub(crate) tid: u32,
+    pub(crate) positions: BTreeMap<u32, Position>,
     /// Whether the token uses the packed form if it has many positions.
-    pub(super) packed: bool,
+    pub(crate) packed: bool,
 }
 
 impl fmt::Display for WatchToken {

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the client knows of the group of its cluster.
-pub(super) struct PrimaryFinder {
+pub(crate) struct PrimaryFinder {
     state: Mutex<State>,
     wakeup: Arc<Notify>,
     /// The cluster name that the application has requested. Clusters with other names cause no ambiguity.
@@ -66,7 +66,7 @@ impl State {
 }
 
 /// Returns the group and the role of a cluster that is a primary or a standby.
-pub(super) fn role_of(reply: &ClusterReply) -> Option<(u64, Role)> {
+pub(crate) fn role_of(reply: &ClusterReply) -> Option<(u64, Role)> {
     reply.role.as_ref().and_then(|role| Some((role.group, role.try_into().ok()?)))
 }
 
@@ -77,7 +77,7 @@ fn standby_refusal_of(reply: &ClusterReply) -> Option<Refusal> {
 }
 
 impl PrimaryFinder {
-    pub(super) fn new(seeds: &[String], requested_name: Option<&str>) -> Self {
+    pub(crate) fn new(seeds: &[String], requested_name: Option<&str>) -> Self {
         let seeds = seeds.iter().map(|seed| (seed.clone(), None)).collect();
         Self {
             state: Mutex::new(State { seeds, ..State::default() }),
@@ -87,7 +87,7 @@ impl PrimaryFinder {
     }
 
     /// Records a reply from the cluster that the client uses.
-    pub(super) fn record_current(&self, reply: &ClusterReply) {
+    pub(crate) fn record_current(&self, reply: &ClusterReply) {
         let mut state = self.state.lock();
         if reply.cluster_id.is_empty() && !state.current.is_empty() {
             // This nameserver has not received the metadata yet.
@@ -105,7 +105,7 @@ impl PrimaryFinder {
     }
 
     /// Records the cluster that has answered at an address.
-    pub(super) fn record_seed(&self, endpoint: &str, reply: &ClusterReply) {
+    pub(crate) fn record_seed(&self, endpoint: &str, reply: &ClusterReply) {
         let mut state = self.state.lock();
         let seeds = state.seeds.iter_mut().filter(|(seed, _)| seed == endpoint);
         seeds.for_each(|(_, cluster)| *cluster = Some(reply.cluster_id.clone()));
@@ -127,12 +127,12 @@ impl PrimaryFinder {
     }
 
     /// Returns whether a listed address may belong to another cluster.
-    pub(super) fn may_know_other_clusters(&self) -> bool {
+    pub(crate) fn may_know_other_clusters(&self) -> bool {
         self.state.lock().may_know_other_clusters()
     }
 
     /// Returns the listed addresses at which another cluster may answer.
-    pub(super) fn candidates(&self) -> Vec<String> {
+    pub(crate) fn candidates(&self) -> Vec<String> {
         let state = self.state.lock();
         let others =
             state.seeds.iter().filter(|(_, cluster)| cluster.as_ref() != Some(&state.current));
@@ -140,20 +140,20 @@ impl PrimaryFinder {
     }
 
     /// Returns whether a listed address is known to belong to the cluster that the client uses.
-    pub(super) fn is_current(&self, endpoint: &str) -> Option<bool> {
+    pub(crate) fn is_current(&self, endpoint: &str) -> Option<bool> {
         let state = self.state.lock();
         let (_, cluster) = state.seeds.iter().find(|(seed, _)| seed == endpoint)?;
         Some(*cluster.as_ref()? == state.current)
     }
 
     /// Returns the error for a replicated write while the client uses a standby, but may find the primary.
-    pub(super) fn standby_refusal(&self) -> Option<Refusal> {
+    pub(crate) fn standby_refusal(&self) -> Option<Refusal> {
         let state = self.state.lock();
         state.standby_refusal.as_ref().filter(|_| state.may_know_other_clusters()).cloned()
     }
 
     /// Fails if the application may mean its writes for another listed cluster than the one that the client uses.
-    pub(super) fn check_unambiguous(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_unambiguous(&self) -> Result<(), Refusal> {
         let state = self.state.lock();
         if let Some(other) = state.unrelated.first() {
             let text = unrelated_clusters_message("the cluster in use", other);
@@ -167,7 +167,7 @@ impl PrimaryFinder {
     }
 
     /// Returns whether the client should move to the cluster that has sent this reply.
-    pub(super) fn is_new_primary(&self, reply: &ClusterReply) -> bool {
+    pub(crate) fn is_new_primary(&self, reply: &ClusterReply) -> bool {
         let known: Option<(u64, Generation, _)> =
             self.state.lock().role.map(|(group, role)| (group, role.generation(), role.cluster()));
         known.zip(role_of(reply)).is_some_and(
@@ -181,17 +181,17 @@ impl PrimaryFinder {
     }
 
     /// Asks the other clusters soon, because a request has failed.
-    pub(super) fn suspect_primary(&self) {
+    pub(crate) fn suspect_primary(&self) {
         self.wakeup.notify_one();
     }
 
-    pub(super) fn wakeup(&self) -> Arc<Notify> {
+    pub(crate) fn wakeup(&self) -> Arc<Notify> {
         self.wakeup.clone()
     }
 }
 
 /// Follows the primary until the client is dropped.
-pub(super) async fn run(client: Weak<Shared>, wakeup: Arc<Notify>) {
+pub(crate) async fn run(client: Weak<Shared>, wakeup: Arc<Notify>) {
     loop {
         let _ = tokio::time::timeout(POLL_INTERVAL, wakeup.notified()).await;
         let Some(shared) = client.upgrade() else { return };

@@ -27,11 +27,11 @@ pub fn extend_idempotency_key(content: &[u8]) {
 /// A pool of the ids of completed writes. Each concurrent write needs its own client number, and reuses one from the
 /// pool.
 #[derive(Default)]
-pub(super) struct RequestIds(Mutex<Vec<RequestId>>);
+pub(crate) struct RequestIds(Mutex<Vec<RequestId>>);
 
 impl RequestIds {
     /// Returns the id for the next write.
-    pub(super) fn next(&self) -> RequestId {
+    pub(crate) fn next(&self) -> RequestId {
         let derived = KEY.try_with(|(key, writes)| {
             writes.set(writes.get().wrapping_add(1));
             RequestId { client: murmur64(key.as_bytes(), writes.get()).max(1), seq: 1 }
@@ -43,7 +43,7 @@ impl RequestIds {
     }
 
     /// Makes the client number of an answered write available again, unless a retry may still need its reply.
-    pub(super) fn release(&self, id: RequestId) {
+    pub(crate) fn release(&self, id: RequestId) {
         if KEY.try_with(|_| ()).is_err() {
             self.0.lock().push(id);
         }
