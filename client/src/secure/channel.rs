@@ -76,19 +76,7 @@ impl Security {
         to: &'a Endpoint,
         source: Option<IpAddr>,
     ) -> Sending<'a, Result<Channel, Error>> {
-        Box::pin(async move {
-            let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-            prefetch_name(to).await;
-            let connector = self.connector(to, source, &sends_auth_header, &encrypted);
-            let inner = without_connect_timeout(to).connect_with_connector(connector).await?;
-            Ok(Channel {
-                inner,
-                security: self.clone(),
-                sends_auth_header,
-                encrypted,
-                cluster_id: None,
-            })
-        })
+        Box::pin(self.connect_counting(to, source, Arc::default()))
     }
 
     /// Opens a connection that adds the bytes it receives to `received`.
@@ -98,9 +86,11 @@ impl Security {
         source: Option<IpAddr>,
         received: Arc<AtomicU64>,
     ) -> Result<Channel, Error> {
-        let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
+        let sends_auth_header = Arc::new(AtomicBool::new(true));
+        let encrypted = Arc::default();
         let connector =
             Connector { received, ..self.connector(to, source, &sends_auth_header, &encrypted) };
+
         prefetch_name(to).await;
         let inner = without_connect_timeout(to).connect_with_connector(connector).await?;
         Ok(Channel {
@@ -121,13 +111,11 @@ impl Security {
     /// Like [`connect_lazy`](Self::connect_lazy), from the local address `source`.
     #[must_use]
     pub fn connect_lazy_from(&self, to: &Endpoint, source: Option<IpAddr>) -> Channel {
-        let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-        let inner = without_connect_timeout(to).connect_with_connector_lazy(self.connector(
-            to,
-            source,
-            &sends_auth_header,
-            &encrypted,
-        ));
+        let sends_auth_header = Arc::new(AtomicBool::new(true));
+        let encrypted = Arc::default();
+        let connector = self.connector(to, source, &sends_auth_header, &encrypted);
+
+        let inner = without_connect_timeout(to).connect_with_connector_lazy(connector);
         Channel { inner, security: self.clone(), sends_auth_header, encrypted, cluster_id: None }
     }
 
@@ -138,11 +126,10 @@ impl Security {
         sends_auth_header: &Arc<AtomicBool>,
         encrypted: &Arc<AtomicBool>,
     ) -> Connector {
-        let (sends_auth_header, encrypted) = (sends_auth_header.clone(), encrypted.clone());
         Connector {
             security: self.clone(),
-            sends_auth_header,
-            encrypted,
+            sends_auth_header: sends_auth_header.clone(),
+            encrypted: encrypted.clone(),
             source,
             received: Arc::default(),
             timeout: to.get_connect_timeout(),
@@ -188,10 +175,10 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
         if self.sends_auth_header.load(Ordering::Acquire)
-            && let Some(proof) = self.security.authorization_header()
+            && let Some(header) = self.security.authorization_header()
         {
             // Keep an existing header, which belongs to a forwarded request.
-            request.headers_mut().entry(AUTHORIZATION).or_insert(proof);
+            request.headers_mut().entry(AUTHORIZATION).or_insert(header);
         }
         if let Some(id) = &self.cluster_id {
             request.headers_mut().insert(CLUSTER_ID_HEADER, id.clone());

@@ -96,39 +96,43 @@ impl<T> Reloaded<T> {
         let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if state.last_checked.elapsed() >= RELOAD_CHECK_INTERVAL {
             state.last_checked = Instant::now();
-            let now = stamps(&self.paths);
-            if now != state.stamps {
-                // Record the stamps even if parsing fails. If the second file of a pair is updated later, that triggers
-                // another reload.
-                state.stamps = now;
-                match read_and_parse(&self.paths, &self.parse) {
-                    Ok(value) => {
-                        tracing::info!(files = ?self.paths, "reloaded changed files");
-                        state.value = Arc::new(value);
-                    }
-                    Err(error) => {
-                        tracing::warn!("{error}; keeping the previous contents");
-                    }
-                }
-            }
+            self.reload_if_changed(&mut state);
         }
         state.value.clone()
+    }
+
+    fn reload_if_changed(&self, state: &mut State<T>) {
+        let current_stamps = stamps(&self.paths);
+        if current_stamps == state.stamps {
+            return;
+        }
+
+        // Record the stamps even if parsing fails. If the second file of a pair is updated later, that triggers another
+        // reload.
+        state.stamps = current_stamps;
+        match read_and_parse(&self.paths, &self.parse) {
+            Ok(value) => {
+                tracing::info!(files = ?self.paths, "reloaded changed files");
+                state.value = Arc::new(value);
+            }
+            Err(error) => tracing::warn!("{error}; keeping the previous contents"),
+        }
     }
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
-        let found = std::fs::metadata(path).ok()?;
-        Some((found.len(), found.modified().ok()?))
+        let metadata = std::fs::metadata(path).ok()?;
+        Some((metadata.len(), metadata.modified().ok()?))
     };
     paths.iter().map(stamp).collect()
 }
 
-fn read_and_parse<T>(paths: &[PathBuf], make: &Parser<T>) -> Result<T, FileError> {
+fn read_and_parse<T>(paths: &[PathBuf], parse: &Parser<T>) -> Result<T, FileError> {
     #[expect(clippy::disallowed_methods, reason = "configuration files are not cluster data")]
     let read = |path: &PathBuf| {
         std::fs::read(path).map_err(|cause| FileError::Unreadable { path: path.clone(), cause })
     };
     let bytes: Vec<_> = paths.iter().map(read).collect::<Result<_, _>>()?;
-    make(&bytes).map_err(|cause| FileError::Invalid { paths: paths.to_vec(), cause })
+    parse(&bytes).map_err(|cause| FileError::Invalid { paths: paths.to_vec(), cause })
 }

@@ -54,29 +54,29 @@ impl Security {
 
         let to: Uri = format!("http://{endpoint}").parse().map_err(|e| format!("{e}"))?;
         let sends_auth_header = Arc::<AtomicBool>::default();
-        let (security, needs_auth_header) = (self.clone(), sends_auth_header.clone());
-        let wire = Connector {
-            security,
-            sends_auth_header,
+        let mut connector = Connector {
+            security: self.clone(),
+            sends_auth_header: sends_auth_header.clone(),
             encrypted: Arc::default(),
             source: None,
             received: Arc::default(),
             timeout: None,
-        }
-        .call(to)
-        .await;
-        let wire = wire.map_err(|e| root_cause(&e))?;
+        };
+        let wire = connector.call(to).await.map_err(|e| root_cause(&e))?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(wire).await.map_err(|e| root_cause(&e))?;
         tokio::spawn(connection);
+
+        // The connector has decided whether this server may receive the credentials.
         let mut request = Request::get(path).header(HOST, endpoint);
-        if needs_auth_header.load(Ordering::Acquire)
-            && let Some(proof) = self.authorization_header()
+        if sends_auth_header.load(Ordering::Acquire)
+            && let Some(credentials) = self.authorization_header()
         {
-            request = request.header(AUTHORIZATION, proof);
+            request = request.header(AUTHORIZATION, credentials);
         }
         let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|e| e.to_string())?;
         let reply = sender.send_request(request).await.map_err(|e| root_cause(&e))?;
+
         let status = reply.status();
         let body = Limited::new(reply.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let text = body.map_err(|e| e.to_string())?.to_bytes();

@@ -128,6 +128,7 @@ impl NetworkPath<'_> {
                 return Ok(output);
             }
 
+            // Keep waiting if the timeout has grown meanwhile.
             let extended = extend_timeout(self.endpoint, base());
             if extended <= limit {
                 self.measure(None);

@@ -48,11 +48,12 @@ async fn request_upgrade(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     host: &str,
 ) -> io::Result<()> {
-    let first = String::from_utf8_lossy(LINK_REQUEST_LINE);
+    let request_line = String::from_utf8_lossy(LINK_REQUEST_LINE);
     let hello =
-        format!("{first}host: {host}\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n");
+        format!("{request_line}host: {host}\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n");
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
+
     // The server sends no link data before our first message, so anything after the headers is a rejection reason.
     let (answer, reason) = read_headers(stream, Vec::new()).await?;
     if answer.starts_with(ACCEPTED) {
@@ -74,6 +75,7 @@ pub async fn is_link_request(
     if !stream_starts_with(LINK_REQUEST_LINE, stream, read).await? {
         return Ok(false);
     }
+
     let (_, rest) = read_headers(stream, std::mem::take(read)).await?;
     if rest.is_empty() {
         return Ok(true);

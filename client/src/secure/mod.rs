@@ -100,6 +100,34 @@ enum AuthMethod {
     Secrets(Reloaded<Vec<String>>),
 }
 
+impl AuthMethod {
+    /// Chooses among the credentials: peer secrets take precedence over a token, and a token over a password.
+    fn load(credentials: &Credentials) -> Result<Self, CredentialsError> {
+        if let Some(path) = &credentials.peer_secrets {
+            let file = Reloaded::load(vec![path.clone()], |files| {
+                // An older server is sent the secret in a header, so each one must be valid there.
+                let secrets = secrets(&files[0])?;
+                for secret in &secrets {
+                    peer_header(secret)?;
+                }
+                Ok(secrets)
+            })?;
+            return Ok(Self::Secrets(file));
+        }
+
+        if let Some(token) = &credentials.token {
+            return Ok(Self::Header(header(&format!("Bearer {}", token.trim()))?));
+        }
+
+        let Some((name, password)) = &credentials.user else { return Ok(Self::Nothing) };
+        if name.contains(':') {
+            return Err(CredentialsError::ColonInUserName(name.clone()));
+        }
+        let encoded = STANDARD.encode(format!("{name}:{password}"));
+        Ok(Self::Header(header(&format!("Basic {encoded}"))?))
+    }
+}
+
 /// Selects the older servers that are sent the peer secret itself, because they do not support the challenge-response
 /// handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -192,25 +220,9 @@ impl Security {
             }
             (None, None) => None,
         };
-        let proof = if let Some(path) = &credentials.peer_secrets {
-            AuthMethod::Secrets(Reloaded::load(vec![path.clone()], |files| {
-                let secrets = secrets(&files[0])?;
-                secrets.iter().try_for_each(|secret| peer_header(secret).map(drop))?;
-                Ok(secrets)
-            })?)
-        } else if let Some(token) = &credentials.token {
-            AuthMethod::Header(header(&format!("Bearer {}", token.trim()))?)
-        } else if let Some((name, password)) = &credentials.user {
-            if name.contains(':') {
-                return Err(CredentialsError::ColonInUserName(name.clone()));
-            }
-            AuthMethod::Header(header(&format!(
-                "Basic {}",
-                STANDARD.encode(format!("{name}:{password}"))
-            ))?)
-        } else {
-            AuthMethod::Nothing
-        };
+        let auth_method = AuthMethod::load(credentials)?;
+
+        // The anonymous settings trust the same CA, but present no certificate.
         let anonymous = match (&tls, &credentials.tls_ca) {
             (Some(_), Some(ca)) => {
                 let tls = Some(tls::client_config(ca, None, true)?);
@@ -218,19 +230,19 @@ impl Security {
             }
             _ => None,
         };
-        Ok(Self(Arc::new(Inner { tls, auth_method: proof, anonymous, ..Inner::default() })))
+        Ok(Self(Arc::new(Inner { tls, auth_method, anonymous, ..Inner::default() })))
     }
 
     /// Returns the process-wide default, which applies to connections without settings of their own.
     #[must_use]
     pub fn process_default() -> Self {
-        PROCESS_DEFAULT.read().ok().and_then(|set| set.clone()).unwrap_or_default()
+        PROCESS_DEFAULT.read().ok().and_then(|security| security.clone()).unwrap_or_default()
     }
 
     /// Makes these settings the process-wide default for future connections.
     pub fn set_process_default(self) {
-        if let Ok(mut of_process) = PROCESS_DEFAULT.write() {
-            *of_process = Some(self);
+        if let Ok(mut process_default) = PROCESS_DEFAULT.write() {
+            *process_default = Some(self);
         }
     }
 
@@ -238,7 +250,9 @@ impl Security {
     /// while it migrates to TLS.
     pub fn allow_plain(&self, allowed: bool) {
         self.0.allow_plaintext.store(allowed, Ordering::Relaxed);
-        self.0.anonymous.iter().for_each(|anonymous| anonymous.allow_plain(allowed));
+        if let Some(anonymous) = &self.0.anonymous {
+            anonymous.allow_plain(allowed);
+        }
     }
 
     /// Sets whether servers must prove that they belong to the cluster. It has an effect only if this side has peer
@@ -258,10 +272,10 @@ impl Security {
         *self.0.sends_secret.lock() = to;
     }
 
-    fn may_send_secret(&self, to: &str) -> bool {
+    fn may_send_secret(&self, address: &str) -> bool {
         match &*self.0.sends_secret.lock() {
             SendsSecret::ToNobody => false,
-            SendsSecret::To(these) => these.iter().any(|known| known == to),
+            SendsSecret::To(recipients) => recipients.iter().any(|recipient| recipient == address),
             SendsSecret::ToAll => true,
         }
     }
@@ -322,6 +336,7 @@ pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let secrets: Vec<String> =
         lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into).collect();
+
     if secrets.is_empty() {
         return Err("it has no secret: write one into its first line".into());
     }

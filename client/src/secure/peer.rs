@@ -28,6 +28,7 @@ const MAX_HEADER_BYTES: usize = 2048;
 const MAX_OFFERED_SECRETS: usize = 16;
 /// The TLS exporter label for the channel binding.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-stela-peer";
+
 // Former names, which released applications use.
 #[doc(hidden)]
 pub use self::{AcceptedHandshake as Greeted, accept_handshake as greet};
@@ -48,11 +49,11 @@ impl Binding {
     /// Fails if the TLS handshake is not complete.
     pub fn of_tls(stream: &TlsStream<TcpStream>) -> io::Result<Self> {
         let keys = match stream {
-            TlsStream::Client(own) => {
-                own.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
+            TlsStream::Client(tls) => {
+                tls.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
             }
-            TlsStream::Server(own) => {
-                own.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
+            TlsStream::Server(tls) => {
+                tls.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None)
             }
         };
         keys.map(Self::Keys).map_err(io::Error::other)
@@ -86,13 +87,13 @@ struct Exchange<'a> {
 
 impl Exchange<'_> {
     fn proof(&self, secret: &str, side: &str) -> String {
-        let mut all = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, secret.as_bytes()));
+        let mut context = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, secret.as_bytes()));
         for part in [side.as_bytes(), self.client_nonce.as_bytes(), self.server_nonce.as_bytes()] {
-            all.update(part);
-            all.update(&[0]);
+            context.update(part);
+            context.update(&[0]);
         }
-        all.update(&self.binding.bytes());
-        hex(all.sign().as_ref())
+        context.update(&self.binding.bytes());
+        hex(context.sign().as_ref())
     }
 }
 
@@ -110,8 +111,8 @@ fn secret_fingerprint(secret: &str, client_nonce: &str) -> String {
     hex(&hmac::sign(&key, format!("mark {client_nonce}").as_bytes()).as_ref()[..8])
 }
 
-fn constant_time_eq(one: &str, other: &str) -> bool {
-    verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
+fn constant_time_eq(a: &str, b: &str) -> bool {
+    verify_slices_are_equal(a.as_bytes(), b.as_bytes()).is_ok()
 }
 
 fn invalid_data(text: impl Into<String>) -> io::Error {
@@ -131,10 +132,12 @@ pub(super) async fn read_headers(
     mut read: Vec<u8>,
 ) -> io::Result<(Vec<u8>, Vec<u8>)> {
     loop {
-        if let Some(at) = read.windows(HEADERS_END.len()).position(|part| part == HEADERS_END) {
-            let rest = read.split_off(at + HEADERS_END.len());
+        if let Some(position) = read.windows(HEADERS_END.len()).position(|part| part == HEADERS_END)
+        {
+            let rest = read.split_off(position + HEADERS_END.len());
             return Ok((read, rest));
         }
+
         if read.len() > MAX_HEADER_BYTES {
             return Err(invalid_data("the headers are too long"));
         }
@@ -150,38 +153,44 @@ pub(super) async fn prove(
     secrets: &[String],
     binding: Binding,
 ) -> io::Result<Outcome> {
+    // Offer the secrets by their fingerprints.
     let client_nonce = random_nonce();
     let fingerprints: Vec<String> = secrets
         .iter()
         .take(MAX_OFFERED_SECRETS)
-        .map(|s| secret_fingerprint(s, &client_nonce))
+        .map(|secret| secret_fingerprint(secret, &client_nonce))
         .collect();
     let to = match binding {
         Binding::Keys(_) => "-".to_owned(),
         Binding::Address(to) => to.to_string(),
     };
-    let first = String::from_utf8_lossy(PEER_REQUEST_LINE);
+    let request_line = String::from_utf8_lossy(PEER_REQUEST_LINE);
     let hello = format!(
-        "{first}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{HANDSHAKE_HEADER}{client_nonce} {to} {}\r\n\r\n",
+        "{request_line}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{HANDSHAKE_HEADER}{client_nonce} {to} {}\r\n\r\n",
         fingerprints.join(",")
     );
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
+
+    // The server chooses a secret by its position in the offer, or gives its reason for choosing none.
     let (answer, rest) = read_headers(stream, Vec::new()).await?;
     if !answer.starts_with(b"HTTP/1.1 101 ") {
         return Ok(Outcome::Unsupported);
     }
     let values = parse_handshake_values(&answer).filter(|_| rest.is_empty());
-    let (server_nonce, number, theirs) = match values.as_deref() {
+    let (server_nonce, number, server_proof) = match values.as_deref() {
         Some(["none", reason @ ..]) => return Ok(Outcome::Unproven(reason.join(" "))),
-        Some([server_nonce, number, theirs]) => {
-            (*server_nonce, number.parse::<usize>().ok(), *theirs)
+        Some([server_nonce, number, server_proof]) => {
+            (*server_nonce, number.parse::<usize>().ok(), *server_proof)
         }
         _ => return Err(invalid_data("the server's proof cannot be read")),
     };
+
+    // This side sends its own proof only after it has verified the server's.
     let exchange = Exchange { client_nonce: &client_nonce, server_nonce, binding };
     let secret = number.and_then(|number| secrets.get(number));
-    let Some(secret) = secret.filter(|s| constant_time_eq(&exchange.proof(s, "answers"), theirs))
+    let Some(secret) =
+        secret.filter(|secret| constant_time_eq(&exchange.proof(secret, "answers"), server_proof))
     else {
         return Err(invalid_data("the server failed to prove that it knows the secret"));
     };
@@ -214,48 +223,66 @@ pub async fn accept_handshake(
     if !stream_starts_with(PEER_REQUEST_LINE, stream, &mut read).await? {
         return Ok(AcceptedHandshake { rest: read, secret: None });
     }
+
     let (hello, rest) = read_headers(stream, read).await?;
     let Some([client_nonce, to, fingerprints]) =
-        parse_handshake_values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
+        parse_handshake_values(&hello).and_then(|values| <[&str; 3]>::try_from(values).ok())
     else {
         return Err(invalid_data("the request for a proof cannot be read"));
     };
     if !rest.is_empty() {
         return Err(invalid_data("unexpected data before the peer's proof"));
     }
-    let known = secrets();
-    let find = |(number, theirs): (usize, &str)| {
-        let secret = known
-            .iter()
-            .find(|secret| constant_time_eq(&secret_fingerprint(secret, client_nonce), theirs))?;
-        Some((number, secret.clone()))
+
+    let choice = choose_secret(&secrets(), client_nonce, fingerprints);
+    let (secret, answer) = match choice {
+        Err(reason) => (None, format!("none {reason}")),
+        // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
+        Ok((number, secret)) => match bind(to.parse().ok()).await {
+            Err(reason) => (None, format!("none {reason}")),
+            Ok(binding) => {
+                let server_nonce = random_nonce();
+                let exchange = Exchange { client_nonce, server_nonce: &server_nonce, binding };
+                let server_proof = exchange.proof(&secret, "answers");
+                let expected = exchange.proof(&secret, "asks");
+                (Some((secret, expected)), format!("{server_nonce} {number} {server_proof}"))
+            }
+        },
     };
-    let (secret, answer) =
-        match fingerprints.split(',').take(MAX_OFFERED_SECRETS).enumerate().find_map(find) {
-            None if known.is_empty() => (None, "none it was started without --peer_secrets".into()),
-            None => (None, "none it has none of these secrets in its --peer_secrets".into()),
-            // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
-            Some((number, secret)) => match bind(to.parse().ok()).await {
-                Err(reason) => (None, format!("none {reason}")),
-                Ok(binding) => {
-                    let server_nonce = random_nonce();
-                    let exchange = Exchange { client_nonce, server_nonce: &server_nonce, binding };
-                    let ours = exchange.proof(&secret, "answers");
-                    let theirs = exchange.proof(&secret, "asks");
-                    (Some((secret, theirs)), format!("{server_nonce} {number} {ours}"))
-                }
-            },
-        };
+
     let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-peer";
     stream.write_all(format!("{head}{HANDSHAKE_HEADER}{answer}\r\n\r\n").as_bytes()).await?;
     stream.flush().await?;
+
+    // Without a chosen secret, the connection continues unauthenticated.
     let Some((secret, expected)) = secret else { return Ok(AcceptedHandshake::default()) };
-    let mut theirs = vec![0; expected.len()];
-    stream.read_exact(&mut theirs).await?;
-    if verify_slices_are_equal(&theirs, expected.as_bytes()).is_err() {
+    let mut client_proof = vec![0; expected.len()];
+    stream.read_exact(&mut client_proof).await?;
+    if verify_slices_are_equal(&client_proof, expected.as_bytes()).is_err() {
         return Err(invalid_data("the other side failed to prove that it knows the secret"));
     }
     Ok(AcceptedHandshake { rest: Vec::new(), secret: Some(secret) })
+}
+
+/// Returns the first offered secret that this server knows and its position in the offer, or the reason why there is
+/// none.
+fn choose_secret(
+    secrets: &[String],
+    client_nonce: &str,
+    fingerprints: &str,
+) -> Result<(usize, String), &'static str> {
+    if secrets.is_empty() {
+        return Err("it was started without --peer_secrets");
+    }
+
+    for (number, fingerprint) in fingerprints.split(',').take(MAX_OFFERED_SECRETS).enumerate() {
+        for secret in secrets {
+            if constant_time_eq(&secret_fingerprint(secret, client_nonce), fingerprint) {
+                return Ok((number, secret.clone()));
+            }
+        }
+    }
+    Err("it has none of these secrets in its --peer_secrets")
 }
 
 /// Returns whether the connection starts with `hello`, reading as much as needed to decide. The bytes remain in `read`.
@@ -295,7 +322,9 @@ mod tests {
     async fn handshake(ours: &[&str], theirs: &[&str], at: &str) -> (Outcome, AcceptedHandshake) {
         let (mut one, mut other) = duplex(4096);
         let binding = Binding::Address(ADDRESS.parse().unwrap());
-        let (ours, theirs, at) = (secrets(ours), secrets(theirs), at.parse().unwrap());
+        let ours = secrets(ours);
+        let theirs = secrets(theirs);
+        let at = at.parse().unwrap();
         let asks = async {
             let outcome = prove(&mut one, &ours, binding).await;
             one.write_all(b"PRI").await.unwrap();
@@ -337,7 +366,8 @@ mod tests {
     /// Relays a handshake through a man in the middle and inspects the traffic.
     #[tokio::test]
     async fn relay_learns_no_secret_and_cannot_authenticate() {
-        let ((mut one, mut middle), (mut beyond, mut other)) = (duplex(4096), duplex(4096));
+        let (mut one, mut middle) = duplex(4096);
+        let (mut beyond, mut other) = duplex(4096);
         let binding = |text: &str| Binding::Address(text.parse().unwrap());
         let secret = secrets(&["the secret"]);
         let asks = prove(&mut one, &secret, binding("10.0.0.9:1"));

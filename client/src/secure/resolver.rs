@@ -35,7 +35,7 @@ struct Resolver {
 #[derive(Clone, Default)]
 struct Name {
     /// The result of the last successful lookup.
-    known: Option<Addresses>,
+    addresses: Option<Addresses>,
     running: Option<Lookup>,
 }
 
@@ -60,12 +60,13 @@ impl Resolver {
     }
 
     async fn resolve(&'static self, host: &str) -> io::Result<Addresses> {
-        let (known, lookup) = self.start_lookup(host)?;
-        let Some(known) = known else { return lookup.finish().await };
+        let (cached, lookup) = self.start_lookup(host)?;
+        let Some(cached) = cached else { return lookup.finish().await };
+
         let deadline = lookup.started + PROMPT_LOOKUP_TIMEOUT;
         match tokio::time::timeout_at(deadline.into(), lookup.finish()).await {
             Ok(result) if !result.as_ref().is_err_and(is_dns_outage) => result,
-            _ => Ok(known),
+            _ => Ok(cached),
         }
     }
 
@@ -94,12 +95,12 @@ impl Resolver {
         let name = self.names.lock().get(host).cloned().unwrap_or_default();
         match name.running {
             Some(lookup) => lookup.finish().await.unwrap_or_default(),
-            None => name.known.unwrap_or_default(),
+            None => name.addresses.unwrap_or_default(),
         }
     }
 
     async fn prefetch(&'static self, host: &str) -> io::Result<()> {
-        if self.names.lock().get(host).is_some_and(|name| name.known.is_some()) {
+        if self.names.lock().get(host).is_some_and(|name| name.addresses.is_some()) {
             return Ok(());
         }
         self.start_lookup(host)?.1.finish().await.map(drop)
@@ -111,28 +112,33 @@ impl Resolver {
         if names.len() >= MAX_CACHED_NAMES {
             names.retain(|_, name| name.running.is_some());
         }
-        let (name, process) = (names.entry(host.to_owned()).or_default(), std::process::id());
+
+        let name = names.entry(host.to_owned()).or_default();
+        let process = std::process::id();
         if let Some(lookup) = name.running.clone().filter(|lookup| lookup.process == process) {
-            return Ok((name.known.clone(), lookup));
+            return Ok((name.addresses.clone(), lookup));
         }
+
         let (sender, result) = oneshot::channel();
         let host = host.to_owned();
         // A blocking task would delay the shutdown of its runtime until DNS answers.
         std::thread::Builder::new().name("stela-dns".into()).spawn(move || {
-            let found = (self.look_up)(&host);
+            let outcome = (self.look_up)(&host);
             let mut names = self.names.lock();
             let name = names.entry(host).or_default();
             name.running = None;
-            if let Ok(addresses) = &found {
-                name.known = Some(addresses.clone());
+            if let Ok(addresses) = &outcome {
+                name.addresses = Some(addresses.clone());
             }
             drop(names);
+
             // All callers may have timed out.
-            let _ = sender.send(found.map_err(Arc::new));
+            let _ = sender.send(outcome.map_err(Arc::new));
         })?;
+
         let lookup = Lookup { result: result.shared(), started: Instant::now(), process };
         name.running = Some(lookup.clone());
-        Ok((name.known.clone(), lookup))
+        Ok((name.addresses.clone(), lookup))
     }
 }
 
@@ -175,7 +181,9 @@ pub(super) async fn resolve_and_connect<T, F: Future<Output = io::Result<T>>>(
 }
 
 fn with_port(mut addresses: Addresses, port: u16) -> Addresses {
-    addresses.iter_mut().for_each(|address| address.set_port(port));
+    for address in &mut addresses {
+        address.set_port(port);
+    }
     addresses
 }
 
@@ -209,9 +217,9 @@ mod tests {
         // The first caller gives up, and the second joins its lookup.
         let stall = STALL.lock().await;
         assert!(RESOLVER.resolve("tablet").now_or_never().is_none());
-        let (known, lookup) = RESOLVER.start_lookup("tablet").unwrap();
+        let (addresses, lookup) = RESOLVER.start_lookup("tablet").unwrap();
         drop(stall);
-        assert_eq!((known, lookup.finish().await.unwrap()), (None, address(1)));
+        assert_eq!((addresses, lookup.finish().await.unwrap()), (None, address(1)));
 
         let stall = STALL.lock().await;
         for _ in 0..3 {
@@ -233,7 +241,7 @@ mod tests {
             drop(STALL.blocking_lock());
             Ok(address(2))
         });
-        let former = Name { known: Some(address(1)), running: None };
+        let former = Name { addresses: Some(address(1)), running: None };
         RESOLVER.names.lock().insert("tablet".into(), former);
 
         // DNS answers only after the connection to the former address has begun.
@@ -266,8 +274,8 @@ mod tests {
             Err(io::Error::other("failed to lookup address: Temporary failure in name resolution"))
         });
         assert!(RESOLVER.resolve("tablet").await.is_err());
-        let known: Addresses = vec!["127.0.0.1:0".parse().unwrap()];
-        RESOLVER.names.lock().get_mut("tablet").unwrap().known = Some(known.clone());
-        assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), known);
+        let addresses: Addresses = vec!["127.0.0.1:0".parse().unwrap()];
+        RESOLVER.names.lock().get_mut("tablet").unwrap().addresses = Some(addresses.clone());
+        assert_eq!(RESOLVER.resolve("tablet").await.unwrap(), addresses);
     }
 }

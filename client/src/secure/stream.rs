@@ -58,11 +58,13 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let (security, source, received) =
-            (self.security.clone(), self.source, self.received.clone());
-        let (sends_auth_header, encrypted) =
-            (self.sends_auth_header.clone(), self.encrypted.clone());
+        let security = self.security.clone();
+        let source = self.source;
+        let received = self.received.clone();
+        let sends_auth_header = self.sends_auth_header.clone();
+        let encrypted = self.encrypted.clone();
         let timeout = self.timeout;
+
         Box::pin(async move {
             let (wire, needs_auth_header) = match timeout {
                 Some(base) => open_within(base, &security, source, &to).await?,
@@ -103,16 +105,18 @@ pub(super) async fn open(
     to: &Uri,
     on_connected: OnConnected<'_>,
 ) -> io::Result<(Wire, bool)> {
-    let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what);
+    let invalid = |text: &str| io::Error::new(io::ErrorKind::InvalidInput, text);
     let host = to.host().ok_or_else(|| invalid("the address has no host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = to.port_u16().ok_or_else(|| invalid("the address has no port"))?;
     let mut wire = connect_transport(security, source, host, port, on_connected).await?;
+
     // Never send a password, token or secret over a connection that fell back to plaintext.
     let fell_back = security.0.tls.is_some() && matches!(wire, Wire::Plain(_));
     let AuthMethod::Secrets(secrets) = &security.0.auth_method else {
         return Ok((wire, !fell_back));
     };
+
     let binding = match &wire {
         Wire::Plain(tcp) => Binding::Address(canonical(tcp.peer_addr()?)),
         Wire::Tls(tls) => Binding::of_tls(tls)?,
@@ -125,6 +129,7 @@ pub(super) async fn open(
     };
     let address = to.authority().map_or("", |authority| authority.as_str());
     security.record_peer_handshake(address, &outcome);
+
     match outcome {
         Outcome::Proven => Ok((wire, false)),
         Outcome::Unproven(reason) if security.0.requires_peer_auth.load(Ordering::Relaxed) => Err(
@@ -158,34 +163,35 @@ async fn connect_transport(
     on_connected(started_at.elapsed());
 
     let Some(tls) = &security.0.tls else { return Ok(Wire::Plain(tcp)) };
-    match tls_handshake(tls.get().as_ref().clone(), host, tcp).await {
+    let error = match tls_handshake(tls.get().as_ref().clone(), host, tcp).await {
         Ok(stream) => {
             security.0.known_tls_servers.lock().insert((host.to_owned(), port));
-            Ok(stream.into())
+            return Ok(stream.into());
         }
-        Err(e) if speaks_tls(&e) => Err(e),
-        Err(e) => {
-            // Prevent downgrade attacks: never fall back to plaintext for a server that has used TLS before.
-            let spoke = security.0.known_tls_servers.lock().contains(&(host.to_owned(), port));
-            if !spoke && security.0.allow_plaintext.load(Ordering::Relaxed) {
-                let tcp = connect(source, host, port).await?;
-                if security.0.plaintext_servers.lock().insert((host.to_owned(), port)) {
-                    tracing::warn!(
-                        host,
-                        port,
-                        "a server does not speak TLS, so connections to it are not encrypted: start it with --tls_cert"
-                    );
-                }
-                return Ok(Wire::Plain(tcp));
-            }
-            let text = if spoke {
-                "the server spoke TLS before, and does not now: start it with --tls_cert"
-            } else {
-                "the server does not speak TLS: leave out --tls_ca, or start it with --tls_cert"
-            };
-            Err(io::Error::new(e.kind(), text))
-        }
+        Err(error) if speaks_tls(&error) => return Err(error),
+        Err(error) => error,
+    };
+
+    // Prevent downgrade attacks: never fall back to plaintext for a server that has used TLS before.
+    if security.0.known_tls_servers.lock().contains(&(host.to_owned(), port)) {
+        let text = "the server spoke TLS before, and does not now: start it with --tls_cert";
+        return Err(io::Error::new(error.kind(), text));
     }
+    if !security.0.allow_plaintext.load(Ordering::Relaxed) {
+        let text = "the server does not speak TLS: leave out --tls_ca, or start it with --tls_cert";
+        return Err(io::Error::new(error.kind(), text));
+    }
+
+    // The failed handshake has consumed the first connection.
+    let tcp = connect(source, host, port).await?;
+    if security.0.plaintext_servers.lock().insert((host.to_owned(), port)) {
+        tracing::warn!(
+            host,
+            port,
+            "a server does not speak TLS, so connections to it are not encrypted: start it with --tls_cert"
+        );
+    }
+    Ok(Wire::Plain(tcp))
 }
 
 async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
@@ -200,14 +206,15 @@ async fn connect_to_any(
 ) -> io::Result<TcpStream> {
     let mut addresses = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+
     loop {
         attempts.extend(addresses.next().map(|to| connect_to(source, to)));
         let delay = if addresses.len() > 0 { NEXT_ADDRESS_DELAY } else { Duration::MAX };
         match tokio::time::timeout(delay, attempts.next()).await {
             Ok(Some(Ok(tcp))) => return Ok(tcp),
-            Ok(Some(Err(error))) => last = error,
-            Ok(None) => return Err(last),
+            Ok(Some(Err(error))) => last_error = error,
+            Ok(None) => return Err(last_error),
             Err(_) => {}
         }
     }

@@ -31,10 +31,10 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// # Errors
 /// Fails if the file is malformed or has no certificate.
 pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file).collect();
-    match all {
-        Ok(all) if all.is_empty() => Err("it has no certificate in PEM".into()),
-        Ok(all) => Ok(all),
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file).collect();
+    match chain {
+        Ok(chain) if chain.is_empty() => Err("it has no certificate in PEM".into()),
+        Ok(chain) => Ok(chain),
         Err(e) => Err(format!("its certificates cannot be read: {e}")),
     }
 }
@@ -55,10 +55,11 @@ pub fn trusted(ca: &Path, file: Option<&Vec<u8>>) -> Result<RootCertStore, Strin
     if let Some(file) = file.filter(|_| ca != Path::new(SYSTEM)) {
         return roots(file);
     }
-    let found = rustls_native_certs::load_native_certs();
+
+    let system_store = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    let (added, _) = roots.add_parsable_certificates(found.certs);
-    let detail = found.errors.first().map(|e| format!(": {e}")).unwrap_or_default();
+    let (added, _) = roots.add_parsable_certificates(system_store.certs);
+    let detail = system_store.errors.first().map(|e| format!(": {e}")).unwrap_or_default();
     if added > 0 {
         Ok(roots)
     } else {
@@ -96,8 +97,9 @@ pub(super) fn client_config(
 ) -> Result<Reloaded<Arc<ClientConfig>>, FileError> {
     let uses_system_roots = ca == Path::new(SYSTEM);
     let mut paths = if uses_system_roots { Vec::new() } else { vec![ca.to_owned()] };
-    let own = cert.is_some();
+    let has_certificate = cert.is_some();
     paths.extend(cert.into_iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
+
     Reloaded::load(paths, move |files| {
         let provider = provider();
         let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -109,8 +111,11 @@ pub(super) fn client_config(
         } else {
             (builder.with_root_certificates(roots(&files[0])?), &files[1..])
         };
-        let own = if own { Some((certificates(&files[0])?, key(&files[1])?)) } else { None };
-        let mut config = match own {
+
+        // The remaining files are the client's certificate and its key.
+        let identity =
+            if has_certificate { Some((certificates(&files[0])?, key(&files[1])?)) } else { None };
+        let mut config = match identity {
             Some((cert, key)) if allows_client_auth(&cert[0]) => {
                 builder.with_client_auth_cert(cert, key)?
             }
