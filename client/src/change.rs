@@ -21,8 +21,7 @@ const BACKFILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl TableHandle {
     async fn alter(&self, change: Change) -> Result<(), Refusal> {
-        let (db, name) = (self.db().to_owned(), self.name().to_owned());
-        let table = TableName { db, name, tid: 0 };
+        let table = TableName { db: self.db().to_owned(), name: self.name().to_owned(), tid: 0 };
         self.client.admin().alter_table(table, change).await?;
         self.refresh().await.map(drop)
     }
@@ -60,9 +59,9 @@ impl TableHandle {
             .map(|(name, kind)| Column { name: name.clone(), kind: *kind, not_null: false })
             .collect();
         let admin = self.client.admin();
-        let listed = admin.show_table(self.db(), self.name(), false).await?;
+        let listing = admin.show_table(self.db(), self.name(), false).await?;
 
-        for change in self.plan_additions(&listed, &columns, sources)? {
+        for change in self.plan_additions(&listing, &columns, sources)? {
             let table =
                 TableName { db: self.db().to_owned(), name: self.name().to_owned(), tid: 0 };
             if let Err(error) = admin.alter_table(table, change).await
@@ -78,15 +77,15 @@ impl TableHandle {
     /// definition and format level.
     fn plan_additions(
         &self,
-        listed: &ShowTableReply,
+        listing: &ShowTableReply,
         columns: &[Column],
         sources: &ColumnSources,
     ) -> Result<Vec<Change>, Refusal> {
-        let mut tables = listed.tables.iter().filter_map(|row| row.table.as_ref());
+        let mut tables = listing.tables.iter().filter_map(|row| row.table.as_ref());
         let current = tables.find(|table| table.db == self.db() && table.name == self.name());
         let mut table = Table::try_from(current.ok_or(Code::TableNotFound)?)?;
 
-        let level = Level::of_message(listed.level);
+        let level = Level::of_message(listing.level);
         let missing = table.add_missing_columns(columns, level)?;
         table.validate()?;
 
@@ -132,14 +131,18 @@ impl TableHandle {
         time_unit: Option<TimeUnit>,
     ) -> Result<u64, Refusal> {
         let deadline = Instant::now() + self.client.0.timeout;
-        let first = self.schema().first_index().map(|at| self.schema().indexes[at].ttl);
-        let ttl = first.unwrap_or_default();
+        let first_ttl =
+            self.schema().first_index().map(|position| self.schema().indexes[position].ttl);
+        let ttl = first_ttl.unwrap_or_default();
         let index =
             Index { ts: time.map(str::to_owned), ttl, time_unit, ..Index::new(name, columns) };
         let index = self.routes.definition().with_declared_unit(index);
+
         self.check_ttl(&index).await?;
         let omitted = self.count_rows_without_time(&index).await?;
         self.alter(Change::AddIndex((&index).into())).await?;
+
+        // The index exists now, but cannot be read until its backfill is complete.
         while self.routes.definition().filling().is_some() {
             if Instant::now() > deadline {
                 return Err(Code::IndexFilling.into());
@@ -156,18 +159,24 @@ impl TableHandle {
     /// Returns the error reported by the cluster.
     pub async fn count_rows_without_time(&self, index: &Index) -> Result<u64, Refusal> {
         let table = self.routes.definition();
-        let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { return Ok(0) };
-        let zero = match table.columns[at].kind {
+        let Some(position) = index.ts.as_ref().and_then(|ts| table.column(ts)) else {
+            return Ok(0);
+        };
+        let zero = match table.columns[position].kind {
             ColumnType::BigInt => Value::BigInt(0),
             ColumnType::Timestamp => Value::Timestamp(0),
             _ => return Ok(0),
         };
+
         // The time column of the first index has a valid time in every row.
         if table.live_indexes().next().is_some_and(|(_, first)| first.ts == index.ts) {
             return Ok(0);
         }
-        let tests = [ColumnPredicate::Null(true), ColumnPredicate::Is(Comparison::Less, zero)];
-        let filter = Condition::Any(tests.map(|test| Condition::Column(at, test)).into());
+
+        let predicates = [ColumnPredicate::Null(true), ColumnPredicate::Is(Comparison::Less, zero)];
+        let filter = Condition::Any(
+            predicates.map(|predicate| Condition::Column(position, predicate)).into(),
+        );
         match self.aggregate_all::<(u64, u64)>().matching(filter).count().await {
             Ok(counts) => Ok(counts.iter().map(|(count, _time)| count).sum()),
             // Tablets below format level 3 cannot count by a filter. They log what they omit.
@@ -210,6 +219,7 @@ impl TableHandle {
                 self.check_ttl(&Index { ttl, ..changed.clone() }).await?;
             }
         }
+
         let index = index.unwrap_or_default().to_owned();
         self.alter(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
     }

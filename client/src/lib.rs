@@ -94,8 +94,8 @@ use parking_lot::Mutex;
 use stela_types::locality::Zone;
 use stela_types::schema::Table;
 
-use self::nameservers::Nameservers;
 use self::nameservers::request_ids::RequestIds;
+use self::nameservers::{Nameservers, primary_finder};
 use self::secure::Security;
 use self::table::routing::Routes;
 use self::transport::driver::Driver;
@@ -162,7 +162,7 @@ impl Options {
 /// Parses a comma-separated list of nameservers (`host:port`).
 impl From<&str> for Options {
     fn from(nameservers: &str) -> Self {
-        Self::new(nameservers.split(',').map(|one| one.trim().to_owned()).collect())
+        Self::new(nameservers.split(',').map(|endpoint| endpoint.trim().to_owned()).collect())
     }
 }
 
@@ -257,6 +257,7 @@ impl Client {
             timeout,
         )
         .await?;
+
         let shared = Shared {
             driver,
             nameservers,
@@ -266,20 +267,20 @@ impl Client {
             affinity_seed: rand::random(),
             completion_timeout: OnceLock::new(),
         };
+
         // The survey has ignored a primary with another name than the requested one.
         if options.cluster.is_some() && shared.nameservers.finder.standby_refusal().is_some() {
             shared.nameservers.follow_primary().await;
         }
+
+        // The background tasks hold weak references, so that they end with the client.
         let client = Self(Arc::new(shared), Arc::default());
-        if client.0.nameservers.finder.may_know_other_clusters() {
-            let wakeup = client.0.nameservers.finder.wakeup();
-            client
-                .0
-                .driver
-                .handle()
-                .spawn(nameservers::primary_finder::run(Arc::downgrade(&client.0), wakeup));
+        let runtime = client.0.driver.handle();
+        let finder = &client.0.nameservers.finder;
+        if finder.may_know_other_clusters() {
+            runtime.spawn(primary_finder::run(Arc::downgrade(&client.0), finder.wakeup()));
         }
-        client.0.driver.handle().spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));
+        runtime.spawn(refresh_nameservers_periodically(Arc::downgrade(&client.0)));
         Ok(client)
     }
 
@@ -315,6 +316,7 @@ impl Client {
             if !reply.leader.is_empty() {
                 return Ok(reply.leader);
             }
+
             let pause = backoff::backoff(tries);
             if Instant::now() + pause >= deadline {
                 break;
@@ -337,6 +339,7 @@ impl Client {
     /// Returns [`TableNotFound`](Code::TableNotFound) if there is no such table, any other error from the nameserver,
     /// or [`RpcFailed`](Code::RpcFailed) if no nameserver responds within the client's timeout.
     pub async fn table(&self, db: &str, name: &str) -> Result<Arc<TableHandle>, Refusal> {
+        // Ask again if the client has moved to another cluster during the request.
         let (site, reply) = loop {
             let site = self.0.driver.site();
             let reply = self.admin().show_table(db, name, false).await?;
@@ -345,24 +348,33 @@ impl Client {
             }
         };
         site.identity.learn_id(&reply.cluster_id);
-        let ours = |t: &stela_proto::common::Table| t.db == db && t.name == name;
-        let Some(row) = reply.tables.iter().find(|row| row.table.as_ref().is_some_and(ours)) else {
+
+        let is_requested =
+            |table: &stela_proto::common::Table| table.db == db && table.name == name;
+        let Some(row) =
+            reply.tables.iter().find(|row| row.table.as_ref().is_some_and(is_requested))
+        else {
             return Err(Refusal::new(Code::TableNotFound, format!("table {name} does not exist")));
         };
         let table =
             Table::try_from(row.table.as_ref().ok_or(stela_types::wire::Malformed("table"))?)?;
         let level = stela_types::level::Level(reply.level);
+
+        // Reusing an open handle keeps its sessions.
         let mut tables = self.1.lock();
-        if let Some(open) = tables.get(&table.tid.0).filter(|open| open.is_reusable_for(&table)) {
-            open.routes.update(&site, table.tid.0, &row.partitions);
-            open.routes.raise_level(level);
-            return Ok(open.clone());
+        if let Some(handle) =
+            tables.get(&table.tid.0).filter(|handle| handle.is_reusable_for(&table))
+        {
+            handle.routes.update(&site, table.tid.0, &row.partitions);
+            handle.routes.raise_level(level);
+            return Ok(handle.clone());
         }
+
         let routes = Routes::new(&site, row, &table);
         routes.raise_level(level);
-        let open = Arc::new(TableHandle::new(self.0.clone(), table, routes));
-        tables.insert(open.tid(), open.clone());
-        Ok(open)
+        let handle = Arc::new(TableHandle::new(self.0.clone(), table, routes));
+        tables.insert(handle.tid(), handle.clone());
+        Ok(handle)
     }
 
     /// Releases the handle of a table that has been dropped.

@@ -58,6 +58,7 @@ pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Op
         "show_replication" | "change_replication" => "replication between clusters",
         _ => return None,
     };
+
     let is_unknown = match status.code() {
         tonic::Code::Unimplemented => true,
         tonic::Code::PermissionDenied => status.message() == UNKNOWN_METHOD_DENIAL,

@@ -32,6 +32,7 @@ impl Admin {
             if needed < ZONE_LEVEL {
                 return Ok(());
             }
+
             let started = Instant::now();
             let mut tries = 0;
             // This request reports the level even if the table does not exist, and needs only a role in its database.
@@ -44,6 +45,7 @@ impl Admin {
                         format!("{}, but {reason}: {UPGRADE_REMEDY}", describe_requirement(needed));
                     return Err(Refusal::new(Code::LevelTooLow, text));
                 }
+
                 self.0.driver.sleep(backoff(tries)).await;
                 tries += 1;
             }
@@ -66,10 +68,11 @@ fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Du
     let Some(reply) = replies.iter().flatten().next() else {
         // A user with a role in only one database may not ask what blocks the level.
         let is_denied =
-            replies.iter().any(|r| r.as_ref().is_err_and(|e| e.code == Code::NotAllowed));
+            replies.iter().any(|reply| reply.as_ref().is_err_and(|e| e.code == Code::NotAllowed));
         return (if is_denied { LEVEL_WAIT_TIMEOUT } else { REPORT_WAIT_TIMEOUT }, NOT_RAISED);
     };
-    let is_old = |known: u32| (1..needed.0).contains(&known);
+
+    let is_old = |level: u32| (1..needed.0).contains(&level);
     let is_blocked = is_old(reply.next)
         || reply.rows.iter().any(|row| row.needed && (row.holds || is_old(row.known)));
     match (is_blocked, reply.waits.as_str()) {

@@ -191,15 +191,20 @@ impl NewTable {
         self
     }
 
+    /// Completes the definition with the defaults that depend on its other settings and on the number of tablets.
     fn finish(self, tablets: impl FnOnce() -> u32) -> Table {
         let Self { mut table, partitions, ttl, .. } = self;
         let needs_single_partition = table.needs_single_partition();
         table.partition_num =
             partitions.unwrap_or(if needs_single_partition { 1 } else { DEFAULT_PARTITIONS });
+
         if table.columns.is_empty() && table.indexes.is_empty() {
             table.indexes = Table::new("", 1, 1).indexes;
         }
-        table.indexes.iter_mut().for_each(|index| index.ttl = ttl);
+        for index in &mut table.indexes {
+            index.ttl = ttl;
+        }
+
         if table.replica_num == 0 {
             table.replica_num = tablets().clamp(1, DEFAULT_REPLICAS);
         }
@@ -251,6 +256,7 @@ impl Client {
         if let Some(error) = &table.invalid_option {
             return Err(Refusal::new(Code::InvalidParameter, error.to_string()));
         }
+
         let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
         let allows_missing_replicas = table.allows_missing_replicas;
@@ -265,18 +271,19 @@ impl Client {
         };
         let refusal = match created {
             Err(e) if exist_ok && e.code == Code::TableExists => e,
-            done => return done.map(drop),
+            outcome => return outcome.map(drop),
         };
+
+        // The existing table is accepted only if it satisfies the definition.
         let existing = match self.table(&table.db, &table.name).await {
             Ok(existing) => existing,
             // The table is being restored, or is not visible to this user.
             Err(e) if e.code == Code::TableNotFound => return Err(refusal),
             Err(e) => return Err(e),
         };
-        schema_mismatch(&table, existing.schema()).map_or(Ok(()), |other| {
-            let text = format!("table {} exists, but {other}", table.full_name());
-            Err(Refusal::new(Code::TableExists, text))
-        })
+        let Some(mismatch) = schema_mismatch(&table, existing.schema()) else { return Ok(()) };
+        let text = format!("table {} exists, but {mismatch}", table.full_name());
+        Err(Refusal::new(Code::TableExists, text))
     }
 
     async fn count_tablets(&self) -> Result<u32, Refusal> {
@@ -284,7 +291,8 @@ impl Client {
             Ok(tablets) => Ok(u32::try_from(tablets.len()).unwrap_or(u32::MAX)),
             // The operator of a single database may create tables, but may not list the tablets.
             Err(e) if e.code == Code::NotAllowed => {
-                Some(self.admin().cluster().await?.tablets).filter(|count| *count > 0).ok_or(e)
+                let count = self.admin().cluster().await?.tablets;
+                if count > 0 { Ok(count) } else { Err(e) }
             }
             Err(e) => Err(e),
         }
@@ -353,54 +361,60 @@ impl Client {
     /// Fails if no nameserver responds within the client's timeout.
     pub async fn tablets(&self) -> Result<Vec<TabletInfo>, Refusal> {
         let tablets = self.admin().show_tablet().await?.tablets.into_iter();
-        let info = |t: pb::TabletRow| TabletInfo {
-            endpoint: t.endpoint,
-            online: t.healthy,
-            replicas: t.replicas,
+        let info = |tablet: pb::TabletRow| TabletInfo {
+            endpoint: tablet.endpoint,
+            online: tablet.healthy,
+            replicas: tablet.replicas,
         };
         Ok(tablets.map(info).collect())
     }
 }
 
-/// Describes the first way in which `existing` does not satisfy the definition `wanted`, if any.
-fn schema_mismatch(wanted: &Table, existing: &Table) -> Option<String> {
-    if wanted.options.replace != existing.options.replace {
-        let keeps = match existing.options.replace {
+/// Describes the first way in which `existing` does not satisfy the definition `requested`, if any.
+fn schema_mismatch(requested: &Table, existing: &Table) -> Option<String> {
+    if requested.options.replace != existing.options.replace {
+        let mismatch = match existing.options.replace {
             Replace::Nothing => "keeps all rows of a key and time",
             Replace::Time => "keeps one row of a key and time",
         };
-        return Some(keeps.to_owned());
+        return Some(mismatch.to_owned());
     }
+
     let differs = |option: &&TableOption| {
-        !option.is_mutable() && option.value(&wanted.options) != option.value(&existing.options)
+        !option.is_mutable() && option.value(&requested.options) != option.value(&existing.options)
     };
     if let Some(option) = TableOption::ALL.iter().find(differs) {
         return Some(format!("has {}={}", option.name, option.value(&existing.options)));
     }
-    if wanted.has_schema() != existing.has_schema() {
-        let has = if existing.has_schema() { "has columns" } else { "has no columns" };
-        return Some(has.to_owned());
+
+    if requested.has_schema() != existing.has_schema() {
+        let mismatch = if existing.has_schema() { "has columns" } else { "has no columns" };
+        return Some(mismatch.to_owned());
     }
-    if let Some(column) = wanted.columns.iter().find(|c| !existing.columns.contains(c)) {
+
+    if let Some(column) = requested.columns.iter().find(|column| !existing.columns.contains(column))
+    {
         let kind = |column: &Column| {
             let may_be_null = if column.not_null { "may not be null" } else { "may be null" };
             format!("{} that {may_be_null}", column.kind.to_string().to_lowercase())
         };
-        let (name, wanted) = (&column.name, kind(column));
+        let name = &column.name;
         return Some(match existing.column(name) {
-            Some(at) => {
-                format!("its column {name} is a {}, not a {wanted}", kind(&existing.columns[at]))
+            Some(position) => {
+                let actual = kind(&existing.columns[position]);
+                format!("its column {name} is a {actual}, not a {}", kind(column))
             }
             None => format!("has no column {name}"),
         });
     }
+
     let is_same_index = |a: &Index, b: &Index| {
         (&a.name, &a.columns, &a.ts) == (&b.name, &b.columns, &b.ts)
             && (b.time_unit.is_none() || a.time_unit == b.time_unit)
     };
-    let mut indexes = wanted.indexes.iter();
-    let index =
-        indexes.find(|index| !existing.live_indexes().any(|(_, it)| is_same_index(it, index)))?;
+    let mut indexes = requested.indexes.iter();
+    let index = indexes
+        .find(|index| !existing.live_indexes().any(|(_, other)| is_same_index(other, index)))?;
     let time = index.ts.as_ref().map_or_else(String::new, |ts| format!(" with the time of {ts}"));
     let unit = index.time_unit.map_or_else(String::new, |unit| format!(" in {unit}"));
     Some(format!("has no index {} of {}{time}{unit}", index.name, index.columns.join(" and ")))
@@ -418,9 +432,15 @@ impl TryFrom<pb::TableRow> for TableInfo {
 
 impl From<pb::PartitionRow> for PartitionInfo {
     fn from(row: pb::PartitionRow) -> Self {
-        let leader = row.replicas.iter().find(|r| r.leader && r.alive).map(|r| r.endpoint.clone());
-        let (online, offline): (Vec<_>, _) = row.replicas.into_iter().partition(|r| r.alive);
-        let endpoints = |rows: Vec<pb::ReplicaRow>| rows.into_iter().map(|r| r.endpoint).collect();
+        let leader = row
+            .replicas
+            .iter()
+            .find(|replica| replica.leader && replica.alive)
+            .map(|replica| replica.endpoint.clone());
+        let (online, offline): (Vec<_>, _) =
+            row.replicas.into_iter().partition(|replica| replica.alive);
+        let endpoints =
+            |rows: Vec<pb::ReplicaRow>| rows.into_iter().map(|replica| replica.endpoint).collect();
         Self { leader, online: endpoints(online), offline: endpoints(offline) }
     }
 }
@@ -456,7 +476,8 @@ mod tests {
             .index("by_city", &["city"], Some("at"));
         let more =
             wanted.clone().column("wind", ColumnType::Double).index("by_wind", &["wind"], None);
-        let (wanted, more) = (wanted.finish(|| 1), more.finish(|| 1));
+        let wanted = wanted.finish(|| 1);
+        let more = more.finish(|| 1);
         assert_eq!(schema_mismatch(&wanted, &more), None);
         assert_eq!(schema_mismatch(&more, &wanted).unwrap(), "has no column wind");
         let mut other = more.clone();

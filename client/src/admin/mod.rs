@@ -1,4 +1,5 @@
-//! Requests to the nameservers.
+//! Administrative requests to the nameservers. [`manage`] offers the common ones with the client's own types, and
+//! [`level`] keeps new table options from nameservers that would ignore them.
 //!
 //! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
 //! the last reply for each client number, so concurrent requests use different client numbers.
@@ -40,8 +41,14 @@ pub struct TableOptions {
 
 impl From<TableOptions> for OptionChanges {
     #[allow(clippy::needless_update, reason = "newer options stay as they are")]
-    fn from(o: TableOptions) -> Self {
-        Self { ack: o.ack, sync: o.sync, min_insync: o.min_insync, read: o.read, ..Self::default() }
+    fn from(options: TableOptions) -> Self {
+        Self {
+            ack: options.ack,
+            sync: options.sync,
+            min_insync: options.min_insync,
+            read: options.read,
+            ..Self::default()
+        }
     }
 }
 
@@ -196,6 +203,7 @@ impl Admin {
             let call = call!(change_user(ChangeUserRequest) -> ChangeUserReply);
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
+
         let id = self.0.request_ids.next();
         let reply = send(self, pb::ChangeUserRequest { request: Some(id), ..request }).await;
         self.0.request_ids.release(id);
@@ -221,6 +229,7 @@ impl Admin {
             }
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
+
         let id = self.0.request_ids.next();
         let reply =
             send(self, pb::ChangeReplicationRequest { request: Some(id), change: Some(change) })
@@ -242,12 +251,14 @@ impl Admin {
             let call = call!(change_members(ChangeMembersRequest) -> WriteReply);
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
+
         let is_done = async || {
             let members = self.members().await.ok()?.members;
             Some(is_membership_change_applied(&members, &request))
         };
         let before = is_done().await;
         let reply = send(self, request.clone()).await;
+
         // If the reply to the first attempt was lost, the retry is rejected because the change has already been
         // applied.
         let only_answer_was_lost =
@@ -282,9 +293,9 @@ impl Admin {
     /// # Errors
     /// See [`show_table`](Self::show_table).
     pub async fn show_dropped(&self) -> Result<pb::ShowTableReply, Refusal> {
-        let (all_databases, dropped) = (true, true);
-        self.show_tables(pb::ShowTableRequest { all_databases, dropped, ..Default::default() })
-            .await
+        let request =
+            pb::ShowTableRequest { all_databases: true, dropped: true, ..Default::default() };
+        self.show_tables(request).await
     }
 
     /// Like [`show_dropped`](Self::show_dropped), for a user who has a role in one database.
@@ -330,17 +341,20 @@ impl Admin {
                 Box::pin(async move {
                     let request = pb::SaveMetadataRequest { without_passwords };
                     let mut parts = client.save_metadata(request).await?.into_inner();
-                    let (mut all, mut data) = (pb::MetadataPart::default(), Vec::new());
+
+                    let mut metadata = pb::MetadataPart::default();
+                    let mut data = Vec::new();
                     while let Some(part) = parts.message().await? {
                         data.extend_from_slice(&part.data);
-                        all.access += &part.access;
-                        all.without_passwords = part.without_passwords;
-                        all.status = part.status;
+                        metadata.access += &part.access;
+                        metadata.without_passwords = part.without_passwords;
+                        metadata.status = part.status;
                     }
-                    Ok(pb::MetadataPart { data: data.into(), ..all })
+                    Ok(pb::MetadataPart { data: data.into(), ..metadata })
                 })
             }))
         }
+
         send(self, !passwords).await
     }
 
@@ -351,12 +365,13 @@ impl Admin {
         Box::pin(self.collect_tables(request))
     }
 
+    /// Fetches and joins all pages of a table listing.
     async fn collect_tables(
         &self,
         template: pb::ShowTableRequest,
     ) -> Result<pb::ShowTableReply, Refusal> {
         let deadline = self.deadline();
-        let mut all = pb::ShowTableReply::default();
+        let mut listing = pb::ShowTableReply::default();
         let mut after = Some(pb::TableName::default());
         while after.is_some() {
             let request = pb::ShowTableRequest { after, ..template.clone() };
@@ -366,9 +381,9 @@ impl Admin {
             } else {
                 self.0.nameservers.send_hedged(deadline, "show_table", &request).await?
             };
-            after = wire::add_tables(&mut all, page);
+            after = wire::add_tables(&mut listing, page);
         }
-        Ok(all)
+        Ok(listing)
     }
 
     /// Returns whether the tablet at `endpoint` leads a partition, according to the nameservers.
@@ -378,14 +393,14 @@ impl Admin {
     /// partition. For other errors, see [`show_table`](Self::show_table).
     pub async fn leads(&self, tid: u32, pid: u32, endpoint: &str) -> Result<bool, Refusal> {
         let tables = self.show_table("", "", true).await?.tables;
-        let table = tables.iter().find(|t| t.table.as_ref().is_some_and(|t| t.tid == tid));
-        let partition = table
-            .ok_or(Code::TableNotFound)?
-            .partitions
+        let row =
+            tables.iter().find(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
+        let partitions = &row.ok_or(Code::TableNotFound)?.partitions;
+        let partition = partitions.iter().find(|partition| partition.pid == pid);
+        let replicas = &partition.ok_or(Code::PidNotFound)?.replicas;
+        Ok(replicas
             .iter()
-            .find(|p| p.pid == pid)
-            .ok_or(Code::PidNotFound)?;
-        Ok(partition.replicas.iter().any(|r| r.endpoint == endpoint && r.leader && r.alive))
+            .any(|replica| replica.endpoint == endpoint && replica.leader && replica.alive))
     }
 
     /// Like [`create`](Self::create), for a definition that has only the options of the first release.
@@ -626,9 +641,11 @@ fn is_membership_change_applied(
     members: &[pb::MemberRow],
     request: &pb::ChangeMembersRequest,
 ) -> bool {
-    let is_member =
-        |name: &str| members.iter().any(|m| m.endpoint == name || m.id.to_string() == name);
-    let votes = |endpoint: &str| members.iter().any(|m| m.voter && m.endpoint == endpoint);
+    let is_member = |name: &str| {
+        members.iter().any(|member| member.endpoint == name || member.id.to_string() == name)
+    };
+    let votes =
+        |endpoint: &str| members.iter().any(|member| member.voter && member.endpoint == endpoint);
     match request.change() {
         Change::Promote => votes(&request.endpoint),
         Change::Remove => !is_member(&request.endpoint),
@@ -651,7 +668,8 @@ mod tests {
         };
         let members = [member(1, true), member(2, true), member(3, false)];
         let is_done = |change: Change, endpoint: &str, instead_of: &str| {
-            let (endpoint, instead_of) = (endpoint.to_owned(), instead_of.to_owned());
+            let endpoint = endpoint.to_owned();
+            let instead_of = instead_of.to_owned();
             let request = pb::ChangeMembersRequest { change: change.into(), endpoint, instead_of };
             is_membership_change_applied(&members, &request)
         };

@@ -28,35 +28,27 @@ impl Nameservers {
     pub(crate) async fn connect(
         driver: Arc<Driver>,
         list: &[String],
-        asked: Option<&str>,
+        requested_name: Option<&str>,
         timeout: Duration,
     ) -> Result<Self, ConnectError> {
         // A list that was split at commas may have had spaces or a trailing comma.
+        let endpoints = list.iter().map(|endpoint| endpoint.trim());
         let list: Vec<String> =
-            list.iter().map(|e| e.trim()).filter(|e| !e.is_empty()).map(Into::into).collect();
+            endpoints.filter(|endpoint| !endpoint.is_empty()).map(Into::into).collect();
         let no_answer = |last: String| ConnectError::NoAnswer { tried: list.clone(), last };
-        let peers = list
-            .iter()
-            .map(|e| new_peer(&driver, e, true))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| no_answer(error.to_string()))?;
-        if !list.is_empty() {
-            // Slow DNS does not use up the connect timeout. The probes report a name that cannot be resolved.
-            let lookups =
-                list.iter().map(|endpoint| Box::pin(secure::resolver::prefetch(endpoint)));
-            driver
-                .timeout_at(Instant::now() + LOOKUP_TIMEOUT, futures::future::select_ok(lookups))
-                .await;
-        }
+        let peers: Result<Vec<_>, _> =
+            list.iter().map(|endpoint| new_peer(&driver, endpoint, true)).collect();
+        let peers = peers.map_err(|error| no_answer(error.to_string()))?;
+        resolve_any(&driver, &list).await;
 
         let started_at = Instant::now();
         let timeout = timeout.max(SURVEY_PERIOD);
         let deadline = started_at + timeout;
-        let mut last: Option<ContactError> = None;
+        let mut last_error: Option<ContactError> = None;
         for tries in 0.. {
             let round_started_at = Instant::now();
             let ProbeRound { survey, errors, wrong_cluster } =
-                probe_seeds(&driver, &list, &peers, asked, deadline).await;
+                probe_seeds(&driver, &list, &peers, requested_name, deadline).await;
             if let Some(conflict) = survey.conflict() {
                 return Err(no_answer(conflict));
             }
@@ -68,12 +60,11 @@ impl Nameservers {
             if let Some((seed, reply)) = survey.best()
                 && (reply.role.is_some() || !has_hidden_cluster)
             {
-                let finder = PrimaryFinder::new(&list, asked);
+                let finder = PrimaryFinder::new(&list, requested_name);
                 finder.record_current(reply);
-                survey
-                    .replies()
-                    .iter()
-                    .for_each(|(seed, reply)| finder.record_seed(&list[*seed], reply));
+                for (seed, reply) in survey.replies() {
+                    finder.record_seed(&list[*seed], reply);
+                }
                 return Ok(Self::new(driver, peers, finder, *seed, reply));
             }
             if let Some(wrong_cluster) = wrong_cluster {
@@ -88,15 +79,8 @@ impl Nameservers {
                 break;
             }
 
-            // An access denial is more informative than any other error, so keep it. A silent nameserver may still
-            // respond, so it outweighs those that have refused the connection.
-            // A TLS alert is kept too, because some attempts see only that the connection was closed.
-            let denial = last.filter(|error| error.is_denial() || error.is_tls_alert());
-            let errors = denial.into_iter().chain(errors.into_iter().map(|(_, error)| error));
-            last = errors
-                .max_by_key(|error| (error.is_denial(), error.is_timeout(), error.is_tls_alert()));
-
-            let is_silent = last.as_ref().is_some_and(ContactError::is_timeout);
+            last_error = most_informative_error(last_error, errors);
+            let is_silent = last_error.as_ref().is_some_and(ContactError::is_timeout);
             let until = if is_silent { deadline } else { started_at + SURVEY_PERIOD };
             let pause = backoff(tries);
             if peers.is_empty() || Instant::now() + pause >= until {
@@ -105,12 +89,7 @@ impl Nameservers {
             driver.sleep(pause).await;
         }
 
-        Err(no_answer(match last {
-            Some(ContactError::TimedOut(endpoint)) => format!(
-                "{TIMED_OUT_PREFIX}{timeout:.1?} while connecting to nameserver {endpoint}: check the address, the network and the load of both machines, or raise the timeout"
-            ),
-            other => other.map(|error| error.to_string()).unwrap_or_default(),
-        }))
+        Err(no_answer(describe_failure(last_error, timeout)))
     }
 
     /// Starts to use the cluster that has sent `reply` from the address at position `chosen`.
@@ -137,6 +116,41 @@ impl Nameservers {
     }
 }
 
+/// Waits until one of the names is resolved, so that slow DNS does not use up the connect timeout. The probes report a
+/// name that cannot be resolved.
+async fn resolve_any(driver: &Driver, endpoints: &[String]) {
+    if endpoints.is_empty() {
+        return;
+    }
+
+    let lookups = endpoints.iter().map(|endpoint| Box::pin(secure::resolver::prefetch(endpoint)));
+    driver.timeout_at(Instant::now() + LOOKUP_TIMEOUT, futures::future::select_ok(lookups)).await;
+}
+
+/// Chooses the error to report among those of a round and the one chosen before it.
+fn most_informative_error(
+    previous: Option<ContactError>,
+    errors: Vec<(usize, ContactError)>,
+) -> Option<ContactError> {
+    // An access denial is more informative than any other error, so keep it. A TLS alert is kept too, because some
+    // attempts see only that the connection was closed.
+    let previous = previous.filter(|error| error.is_denial() || error.is_tls_alert());
+
+    // A silent nameserver may still respond, so it outweighs those that have refused the connection.
+    let errors = previous.into_iter().chain(errors.into_iter().map(|(_, error)| error));
+    errors.max_by_key(|error| (error.is_denial(), error.is_timeout(), error.is_tls_alert()))
+}
+
+fn describe_failure(error: Option<ContactError>, timeout: Duration) -> String {
+    match error {
+        Some(ContactError::TimedOut(endpoint)) => format!(
+            "{TIMED_OUT_PREFIX}{timeout:.1?} while connecting to nameserver {endpoint}: check the address, the network and the load of both machines, or raise the timeout"
+        ),
+        Some(error) => error.to_string(),
+        None => String::new(),
+    }
+}
+
 /// The result of asking each listed address once.
 struct ProbeRound<'a> {
     survey: SeedSurvey<'a>,
@@ -151,7 +165,7 @@ async fn probe_seeds<'a>(
     driver: &Driver,
     list: &'a [String],
     peers: &[Arc<Peer>],
-    asked: Option<&str>,
+    requested_name: Option<&str>,
     deadline: Instant,
 ) -> ProbeRound<'a> {
     let mut round =
@@ -177,12 +191,12 @@ async fn probe_seeds<'a>(
         }
 
         pending.retain(|other| *other != seed);
-        match (answer, asked) {
+        match (answer, requested_name) {
             (Err(error), _) => round.errors.push((seed, error)),
-            (Ok(reply), Some(asked)) if asked != reply.cluster => {
+            (Ok(reply), Some(requested_name)) if requested_name != reply.cluster => {
                 let endpoint = list[seed].clone();
                 round.wrong_cluster = Some(ConnectError::WrongCluster {
-                    asked: asked.into(),
+                    asked: requested_name.into(),
                     found: reply.cluster,
                     endpoint,
                 });
@@ -192,9 +206,10 @@ async fn probe_seeds<'a>(
     }
 }
 
+/// Asks the address at position `seed` for its cluster. Returns that position with the result.
 async fn probe(
     driver: &Driver,
-    at: usize,
+    seed: usize,
     peer: &Peer,
     deadline: Instant,
 ) -> (usize, Result<pb::ClusterReply, ContactError>) {
@@ -214,5 +229,5 @@ async fn probe(
         Some(Err(status)) => Err(ContactError::Failed { endpoint, status: status.into() }),
         None => Err(ContactError::TimedOut(endpoint)),
     };
-    (at, answer)
+    (seed, answer)
 }

@@ -1,6 +1,9 @@
 //! Requests to the nameservers. Any nameserver can serve a request, and the client fails over to the next if one does
 //! not respond.
 //!
+//! A new client makes its first contact in [`connect`], where [`seed_survey`] chooses the cluster. [`primary_finder`]
+//! follows failovers between clusters, and [`request_ids`] makes writes safe to retry.
+//!
 //! Invariants:
 //! * No request is sent to a nameserver of another cluster.
 //! * A request is retried, at another nameserver if there is one, until it has a definite outcome or its deadline has
@@ -198,13 +201,13 @@ impl Nameservers {
     /// the method name in the generated client.
     pub(super) fn send_request<'a, R: Reply + Message + Default>(
         &'a self,
-        write: bool,
+        is_write: bool,
         deadline: Instant,
         call: &'static str,
         request: &impl Message,
     ) -> Sending<'a, Result<R, Refusal>> {
         let answer = self.send_boxed(
-            write,
+            is_write,
             deadline,
             INITIAL_ATTEMPT_TIMEOUT,
             unary_request::<R>(call, request),
@@ -240,10 +243,12 @@ impl Nameservers {
         if count == 1 {
             return first.await;
         }
+
         if let Some(reply) = self.driver.timeout_at(Instant::now() + HEDGE_DELAY, &mut first).await
         {
             return reply;
         }
+
         self.advance_past(&peer);
         let second = self.send_request(false, deadline, call, request);
         futures::future::select(first, second).await.factor_first().0
@@ -264,88 +269,38 @@ impl Nameservers {
 
     fn send_boxed<'a>(
         &'a self,
-        write: bool,
+        is_write: bool,
         deadline: Instant,
         attempt_timeout: Duration,
         request: Box<Request<'a>>,
     ) -> Sending<'a, Result<Box<dyn Reply>, Refusal>> {
-        Box::pin(self.send_with_retries(write, deadline, attempt_timeout, request))
+        Box::pin(self.send_with_retries(is_write, deadline, attempt_timeout, request))
     }
 
     async fn send_with_retries(
         &self,
-        write: bool,
+        is_write: bool,
         deadline: Instant,
-        mut attempt_timeout: Duration,
+        attempt_timeout: Duration,
         request: Box<Request<'_>>,
     ) -> Result<Box<dyn Reply>, Refusal> {
-        let mut last = Refusal::new(Code::RpcFailed, "no nameserver was asked");
-        let mut maybe_applied = false;
-        let mut leaderless = false;
-        let mut denied_since: Option<Instant> = None;
-        let mut foreign = 0;
+        let mut state = RetryState { is_write, attempt_timeout, ..RetryState::default() };
+        let mut last_error = Refusal::new(Code::RpcFailed, "no nameserver was asked");
         for tries in 0.. {
-            if write && !maybe_applied {
+            if is_write && !state.maybe_applied {
                 self.finder.check_unambiguous()?;
             }
-            let (peer, count) = self.pick(write);
-            let until = peer.deadline(attempt_timeout).min(deadline);
-            last = match self.attempt(&peer, until, &request).await {
+
+            let (peer, count) = self.pick(is_write);
+            let until = peer.deadline(state.attempt_timeout).min(deadline);
+            last_error = match self.attempt(&peer, until, &request).await {
                 Ok(reply) => match reply.outcome() {
                     Ok(()) => return Ok(reply),
-                    // Stay with this nameserver, because the whole Raft group is not ready.
-                    Err(refusal) if refusal.code == Code::Busy => refusal,
-                    Err(refusal)
-                        if refusal.code == Code::Standby
-                            && self.finder.may_know_other_clusters() =>
-                    {
-                        self.finder.suspect_primary();
-                        refusal
-                    }
-                    Err(refusal)
-                        if refusal.code == Code::NotLeader || refusal.code == Code::SetFailed =>
-                    {
-                        maybe_applied |= refusal.code == Code::SetFailed;
-                        leaderless |= refusal.code == Code::NotLeader;
-                        self.advance_past(&peer);
-                        refusal
-                    }
-                    Err(refusal) => return Err(refusal),
+                    Err(refusal) => self.on_rejection(&mut state, &peer, refusal)?,
                 },
-                Err(AttemptError::InvalidRequest(text)) => {
-                    return Err(Refusal::new(Code::Malformed, text));
-                }
-                Err(AttemptError::Forbidden(text)) => {
-                    return Err(denial(text, write && maybe_applied));
-                }
-                Err(AttemptError::OtherCluster(text)) => {
-                    self.advance_past(&peer);
-                    foreign += 1;
-                    if foreign > count && foreign > tries {
-                        return Err(Refusal::new(Code::WrongCluster, text));
-                    }
-                    Refusal::new(Code::RpcFailed, text)
-                }
-                Err(AttemptError::Denied(text)) => {
-                    let refusal = denial(text, write && maybe_applied);
-                    if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_RETRY_PERIOD
-                    {
-                        return Err(refusal);
-                    }
-                    self.advance_past(&peer);
-                    refusal
-                }
-                Err(AttemptError::NoAnswer { sent, text }) => {
-                    maybe_applied |= sent;
-                    self.advance_past(&peer);
-                    attempt_timeout = if sent {
-                        (attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT)
-                    } else {
-                        attempt_timeout
-                    };
-                    Refusal::new(Code::RpcFailed, text)
-                }
+                Err(error) => self.on_failure(&mut state, &peer, error, count, tries)?,
             };
+
             // Do not back off during the first round, because only one nameserver may be down.
             let pause = if tries + 1 < count { Duration::ZERO } else { backoff(tries + 1 - count) };
             if Instant::now() + pause >= deadline {
@@ -355,21 +310,78 @@ impl Nameservers {
                 self.driver.sleep(pause).await;
             }
         }
-        let text = if leaderless {
-            format!(
-                "no nameserver leads: a majority of them must be up; the last one asked: {last}"
-            )
-        } else {
-            format!("no definite answer from the nameservers in time: {last}")
-        };
-        Err(match last.code {
-            _ if write && maybe_applied => {
-                Refusal::new(Code::SetFailed, format!("{text}; the outcome is unknown"))
-            }
-            code => Refusal::new(code, text),
-        })
+        Err(state.timeout_error(&last_error))
     }
 
+    /// Handles an error that a nameserver has replied with. Returns it as `Ok` if the request is retried.
+    fn on_rejection(
+        &self,
+        state: &mut RetryState,
+        peer: &Arc<Peer>,
+        refusal: Refusal,
+    ) -> Result<Refusal, Refusal> {
+        match refusal.code {
+            // Stay with this nameserver, because the whole Raft group is not ready.
+            Code::Busy => {}
+            Code::Standby if self.finder.may_know_other_clusters() => self.finder.suspect_primary(),
+            Code::NotLeader => {
+                state.is_leaderless = true;
+                self.advance_past(peer);
+            }
+            Code::SetFailed => {
+                state.maybe_applied = true;
+                self.advance_past(peer);
+            }
+            _ => return Err(refusal),
+        }
+        Ok(refusal)
+    }
+
+    /// Handles an attempt that got no reply. Returns its error as `Ok` if the request is retried.
+    fn on_failure(
+        &self,
+        state: &mut RetryState,
+        peer: &Arc<Peer>,
+        error: AttemptError,
+        peer_count: u32,
+        tries: u32,
+    ) -> Result<Refusal, Refusal> {
+        match error {
+            AttemptError::InvalidRequest(text) => Err(Refusal::new(Code::Malformed, text)),
+            AttemptError::Forbidden(text) => Err(denial(text, state.is_outcome_unknown())),
+
+            // Give up once every attempt of more than a full round has reached another cluster.
+            AttemptError::OtherCluster(text) => {
+                self.advance_past(peer);
+                state.foreign_replies += 1;
+                if state.foreign_replies > peer_count && state.foreign_replies > tries {
+                    return Err(Refusal::new(Code::WrongCluster, text));
+                }
+                Ok(Refusal::new(Code::RpcFailed, text))
+            }
+
+            AttemptError::Denied(text) => {
+                let refusal = denial(text, state.is_outcome_unknown());
+                let denied_since = state.denied_since.get_or_insert_with(Instant::now);
+                if denied_since.elapsed() > DENIAL_RETRY_PERIOD {
+                    return Err(refusal);
+                }
+                self.advance_past(peer);
+                Ok(refusal)
+            }
+
+            AttemptError::NoAnswer { sent, text } => {
+                self.advance_past(peer);
+                if sent {
+                    state.maybe_applied = true;
+                    state.attempt_timeout = (state.attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT);
+                }
+                Ok(Refusal::new(Code::RpcFailed, text))
+            }
+        }
+    }
+
+    /// Sends a request once. A peer that is used for the first time must confirm the name of its cluster before that.
     async fn attempt(
         &self,
         peer: &Peer,
@@ -377,7 +389,7 @@ impl Nameservers {
         request: &Request<'_>,
     ) -> Result<Box<dyn Reply>, AttemptError> {
         if !peer.verified.load(Ordering::Relaxed) {
-            let found = match fetch_cluster(&self.driver, peer, until).await {
+            let cluster = match fetch_cluster(&self.driver, peer, until).await {
                 Some(Ok(reply)) => reply.cluster,
                 Some(Err(status)) => {
                     return Err(AttemptError::unsent(peer, &status_message(&status)));
@@ -387,11 +399,12 @@ impl Nameservers {
                     return Err(AttemptError::unsent(peer, "timed out"));
                 }
             };
-            if found != self.driver.site().identity.name {
-                return Err(AttemptError::unsent(peer, &format!("it is of cluster '{found}'")));
+            if cluster != self.driver.site().identity.name {
+                return Err(AttemptError::unsent(peer, &format!("it is of cluster '{cluster}'")));
             }
             peer.verified.store(true, Ordering::Relaxed);
         }
+
         match self.driver.timeout_at(until, request(peer.channel(&self.driver))).await {
             Some(Ok(reply)) => Ok(reply),
             Some(Err(status)) => Err(AttemptError::from_status(peer, &status)),
@@ -403,9 +416,9 @@ impl Nameservers {
     }
 
     /// Returns the peer to try next and the number of peers.
-    fn pick(&self, write: bool) -> (Arc<Peer>, u32) {
+    fn pick(&self, is_write: bool) -> (Arc<Peer>, u32) {
         let peers = self.peers.read();
-        let leader = if write { self.leader.read().clone() } else { None };
+        let leader = if is_write { self.leader.read().clone() } else { None };
         let next = || peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
         (leader.unwrap_or_else(next), u32::try_from(peers.len()).unwrap_or(u32::MAX))
     }
@@ -414,10 +427,11 @@ impl Nameservers {
     fn advance_past(&self, peer: &Arc<Peer>) {
         self.leader.write().take_if(|leader| Arc::ptr_eq(leader, peer));
         let peers = self.peers.read();
-        let at = self.current.load(Ordering::Relaxed);
-        if Arc::ptr_eq(&peers[at % peers.len()], peer) {
-            let next = (at + 1) % peers.len();
-            let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
+        let position = self.current.load(Ordering::Relaxed);
+        if Arc::ptr_eq(&peers[position % peers.len()], peer) {
+            let next = (position + 1) % peers.len();
+            let _ =
+                self.current.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
@@ -431,9 +445,10 @@ impl Nameservers {
         let request = unary_request::<R>(call, request);
         let peers = self.peers.read().clone();
         let until = deadline.min(Instant::now() + MAX_ATTEMPT_TIMEOUT);
+
         let answers = peers.iter().map(|peer| async {
             let answer = match self.attempt(peer, until, &request).await {
-                Ok(any) => any.outcome().and_then(|()| downcast_reply(any)),
+                Ok(reply) => reply.outcome().and_then(|()| downcast_reply(reply)),
                 Err(AttemptError::InvalidRequest(text)) => Err(Refusal::new(Code::Malformed, text)),
                 Err(AttemptError::Denied(text) | AttemptError::Forbidden(text)) => {
                     Err(Refusal::new(Code::NotAllowed, text))
@@ -453,32 +468,32 @@ impl Nameservers {
     /// Refreshes the list of nameservers and the leader from one peer.
     pub(super) async fn refresh(&self) {
         let (peer, _) = self.pick(false);
-        let send_request = unary_request::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
-        let answer =
-            self.attempt(&peer, peer.deadline(INITIAL_ATTEMPT_TIMEOUT), &send_request).await;
-        let Some(reply) = answer.ok().and_then(|any| downcast_reply::<pb::ClusterReply>(any).ok())
+        let request = unary_request::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
+        let answer = self.attempt(&peer, peer.deadline(INITIAL_ATTEMPT_TIMEOUT), &request).await;
+        let Some(reply) =
+            answer.ok().and_then(|reply| downcast_reply::<pb::ClusterReply>(reply).ok())
         else {
             return self.advance_past(&peer);
         };
         self.update_peers(&reply);
-        let leader = self.peers.read().iter().find(|p| p.endpoint == reply.leader).cloned();
-        let known = self.leader.read().clone();
-        let is_known = |leader| known.as_ref().is_some_and(|known| Arc::ptr_eq(known, leader));
+
+        let leader = self.peers.read().iter().find(|other| other.endpoint == reply.leader).cloned();
+        let previous = self.leader.read().clone();
+        let is_known =
+            |leader| previous.as_ref().is_some_and(|previous| Arc::ptr_eq(previous, leader));
         if leader.as_ref().is_some_and(is_known) {
             return;
         }
+
         // Probe the new leader, which may be unreachable from this client, so that no request has to wait to find out.
-        *self.leader.write() = match leader {
-            Some(leader)
-                if self
-                    .attempt(&leader, leader.deadline(INITIAL_ATTEMPT_TIMEOUT), &send_request)
-                    .await
-                    .is_ok() =>
-            {
-                Some(leader)
+        let mut reachable_leader = None;
+        if let Some(leader) = leader {
+            let deadline = leader.deadline(INITIAL_ATTEMPT_TIMEOUT);
+            if self.attempt(&leader, deadline, &request).await.is_ok() {
+                reachable_leader = Some(leader);
             }
-            _ => None,
-        };
+        }
+        *self.leader.write() = reachable_leader;
     }
 
     /// Asks the listed nameservers of other clusters for their roles, and moves the client to a new primary.
@@ -489,11 +504,13 @@ impl Nameservers {
         let latest_deadline =
             |base| seeds.iter().map(|seed| seed.deadline(base)).max().unwrap_or_else(Instant::now);
         let until = latest_deadline(SURVEY_PERIOD);
+
         let ask = async |seed: &Arc<Peer>| {
             let reply = unary::call(seed.channel.clone(), "cluster", Bytes::new()).await;
             Some((seed.clone(), pb::ClusterReply::decode(reply.ok()?).ok()?))
         };
         let mut replies: FuturesUnordered<_> = seeds.iter().copied().map(ask).collect();
+
         // A nameserver that is down must not delay the next round for long.
         let mut deadline = until;
         let mut silent = seeds.clone();
@@ -501,6 +518,7 @@ impl Nameservers {
             let Some((seed, reply)) = answer else { continue };
             silent.retain(|other| !Arc::ptr_eq(other, &seed));
             deadline = deadline.min(latest_deadline(HEDGE_DELAY));
+
             self.finder.record_seed(&seed.endpoint, &reply);
             if self.finder.is_new_primary(&reply) {
                 tracing::info!(
@@ -509,7 +527,8 @@ impl Nameservers {
                     "moving to the new primary cluster"
                 );
                 seed.verified.store(true, Ordering::Relaxed);
-                (*self.peers.write(), *self.leader.write()) = (vec![seed], None);
+                *self.peers.write() = vec![seed];
+                *self.leader.write() = None;
                 self.driver.set_site(&reply.cluster, &reply.cluster_id);
                 return self.update_peers(&reply);
             }
@@ -517,7 +536,9 @@ impl Nameservers {
 
         // The next round must not overlook a distant primary again.
         if !replies.is_empty() {
-            silent.iter().for_each(|seed| seed.measure_latency(&self.driver, None));
+            for seed in silent {
+                seed.measure_latency(&self.driver, None);
+            }
         }
     }
 
@@ -527,32 +548,77 @@ impl Nameservers {
             return;
         }
         self.finder.record_current(reply);
+
         let mut peers = self.peers.write();
         let current = peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
+
+        // Former members are forgotten, except for the peer in use and the listed addresses.
         let is_member =
             |endpoint: &str| reply.nameservers.iter().any(|row| row.endpoint == endpoint);
         if !reply.nameservers.is_empty() {
             let is_own_seed =
-                |p: &Peer| p.is_seed && self.finder.is_current(&p.endpoint) != Some(false);
-            peers.retain(|p| is_own_seed(p) || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
+                |peer: &Peer| peer.is_seed && self.finder.is_current(&peer.endpoint) != Some(false);
+            peers.retain(|peer| {
+                is_own_seed(peer) || Arc::ptr_eq(peer, &current) || is_member(&peer.endpoint)
+            });
         }
-        for seed in
-            self.seeds.iter().filter(|seed| self.finder.is_current(&seed.endpoint) == Some(true))
-        {
-            if !peers.iter().any(|p| p.endpoint == seed.endpoint) {
+
+        for seed in &self.seeds {
+            let is_own = self.finder.is_current(&seed.endpoint) == Some(true);
+            if is_own && !peers.iter().any(|peer| peer.endpoint == seed.endpoint) {
                 peers.push(seed.clone());
             }
         }
         for row in &reply.nameservers {
-            if !row.endpoint.is_empty() && !peers.iter().any(|p| p.endpoint == row.endpoint) {
+            if !row.endpoint.is_empty() && !peers.iter().any(|peer| peer.endpoint == row.endpoint) {
                 peers.extend(new_peer(&self.driver, &row.endpoint, false));
             }
         }
-        let at = peers.iter().position(|p| Arc::ptr_eq(p, &current)).unwrap_or(0);
-        self.current.store(at, Ordering::Relaxed);
+
+        // The peer in use may have moved within the list.
+        let position = peers.iter().position(|peer| Arc::ptr_eq(peer, &current)).unwrap_or(0);
+        self.current.store(position, Ordering::Relaxed);
     }
 }
 
+/// What the attempts of one request have revealed so far.
+#[derive(Default)]
+struct RetryState {
+    is_write: bool,
+    attempt_timeout: Duration,
+    /// Whether a nameserver may have processed an attempt.
+    maybe_applied: bool,
+    /// Whether a nameserver has replied with [`Code::NotLeader`].
+    is_leaderless: bool,
+    denied_since: Option<Instant>,
+    /// The number of attempts that have reached another cluster.
+    foreign_replies: u32,
+}
+
+impl RetryState {
+    fn is_outcome_unknown(&self) -> bool {
+        self.is_write && self.maybe_applied
+    }
+
+    /// Returns the error of a request that ran out of time, given that of its last attempt.
+    fn timeout_error(&self, last: &Refusal) -> Refusal {
+        let text = if self.is_leaderless {
+            format!(
+                "no nameserver leads: a majority of them must be up; the last one asked: {last}"
+            )
+        } else {
+            format!("no definite answer from the nameservers in time: {last}")
+        };
+
+        if self.is_outcome_unknown() {
+            Refusal::new(Code::SetFailed, format!("{text}; the outcome is unknown"))
+        } else {
+            Refusal::new(last.code, text)
+        }
+    }
+}
+
+/// The reason why an attempt got no reply.
 enum AttemptError {
     /// The message itself was rejected, so a retry would not help.
     InvalidRequest(String),
@@ -625,7 +691,7 @@ impl ContactError {
     }
 }
 
-fn new_peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, ContactError> {
+fn new_peer(driver: &Driver, endpoint: &str, is_seed: bool) -> Result<Arc<Peer>, ContactError> {
     endpoint::check_listen(endpoint)?;
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|cause| ContactError::InvalidUri { endpoint: endpoint.to_owned(), cause })?
@@ -633,10 +699,12 @@ fn new_peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, C
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(1));
+
+    // The channel's background task must run on the driver thread.
     let _inside = driver.handle().enter();
     let channel = driver.security().connect_lazy_from(&address, driver.source());
-    let (endpoint, ours) = (endpoint.to_owned(), AtomicBool::new(false));
-    Ok(Arc::new(Peer { endpoint, channel, is_seed: given, verified: ours }))
+    let verified = AtomicBool::new(false);
+    Ok(Arc::new(Peer { endpoint: endpoint.to_owned(), channel, is_seed, verified }))
 }
 
 fn client(channel: Channel) -> Client {

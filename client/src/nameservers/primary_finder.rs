@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stela_proto::nameserver::ClusterReply;
 use stela_types::code::{Code, Refusal};
-use stela_types::standby::generation::{ClusterId, Generation};
+use stela_types::standby::generation::ClusterId;
 use stela_types::standby::role::{Mode, Role};
 use tokio::sync::Notify;
 
@@ -101,21 +101,25 @@ impl PrimaryFinder {
             && state.role.is_some_and(|(_, role)| role.mode() == Mode::Standby);
         drop(state);
 
-        reply.nameservers.iter().for_each(|row| self.record_seed(&row.endpoint, reply));
+        for row in &reply.nameservers {
+            self.record_seed(&row.endpoint, reply);
+        }
     }
 
     /// Records the cluster that has answered at an address.
     pub(crate) fn record_seed(&self, endpoint: &str, reply: &ClusterReply) {
         let mut state = self.state.lock();
-        let seeds = state.seeds.iter_mut().filter(|(seed, _)| seed == endpoint);
-        seeds.for_each(|(_, cluster)| *cluster = Some(reply.cluster_id.clone()));
+        for (seed, cluster) in &mut state.seeds {
+            if seed == endpoint {
+                *cluster = Some(reply.cluster_id.clone());
+            }
+        }
 
         if let Some(role) = &reply.role
             && state.role.is_some_and(|(group, _)| group == role.group)
         {
-            state
-                .relatives
-                .extend(role.members.iter().chain([&role.cluster]).map(|id| ClusterId(*id)));
+            let members = role.members.iter().chain([&role.cluster]);
+            state.relatives.extend(members.map(|id| ClusterId(*id)));
         }
 
         let is_eligible = self.requested_name.as_ref().is_none_or(|name| *name == reply.cluster);
@@ -168,16 +172,12 @@ impl PrimaryFinder {
 
     /// Returns whether the client should move to the cluster that has sent this reply.
     pub(crate) fn is_new_primary(&self, reply: &ClusterReply) -> bool {
-        let known: Option<(u64, Generation, _)> =
-            self.state.lock().role.map(|(group, role)| (group, role.generation(), role.cluster()));
-        known.zip(role_of(reply)).is_some_and(
-            |((group, generation, cluster), (other_group, other))| {
-                other_group == group
-                    && other.mode() != Mode::Standby
-                    && other.cluster() != cluster
-                    && other.generation() >= generation
-            },
-        )
+        let Some((group, role)) = self.state.lock().role else { return false };
+        let Some((other_group, other)) = role_of(reply) else { return false };
+        other_group == group
+            && other.mode() != Mode::Standby
+            && other.cluster() != role.cluster()
+            && other.generation() >= role.generation()
     }
 
     /// Asks the other clusters soon, because a request has failed.
@@ -204,6 +204,7 @@ pub(crate) async fn run(client: Weak<Shared>, wakeup: Arc<Notify>) {
 #[cfg(test)]
 pub(crate) mod tests {
     use stela_proto::common::ReplicationRole;
+    use stela_types::standby::generation::Generation;
 
     use super::*;
 

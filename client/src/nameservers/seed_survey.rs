@@ -92,15 +92,15 @@ fn has_member(reply: &ClusterReply, endpoint: &str) -> bool {
     reply.nameservers.iter().any(|row| row.endpoint == endpoint)
 }
 
-fn are_different_clusters(one: &ClusterReply, other: &ClusterReply) -> bool {
-    if !one.cluster_id.is_empty() && !other.cluster_id.is_empty() {
-        return one.cluster_id != other.cluster_id;
+fn are_different_clusters(a: &ClusterReply, b: &ClusterReply) -> bool {
+    if !a.cluster_id.is_empty() && !b.cluster_id.is_empty() {
+        return a.cluster_id != b.cluster_id;
     }
 
     // There is no ID below format level 4, and a nameserver that is still joining does not know the members either.
-    let know_members = !one.nameservers.is_empty() && !other.nameservers.is_empty();
-    let share_member = one.nameservers.iter().any(|row| has_member(other, &row.endpoint));
-    one.cluster != other.cluster || (know_members && !share_member)
+    let know_members = !a.nameservers.is_empty() && !b.nameservers.is_empty();
+    let share_member = a.nameservers.iter().any(|row| has_member(b, &row.endpoint));
+    a.cluster != b.cluster || (know_members && !share_member)
 }
 
 #[cfg(test)]
