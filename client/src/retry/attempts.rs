@@ -137,14 +137,15 @@ impl<'a> Attempts<'a> {
         if route.is_abandoned() {
             return None;
         }
+
         // After two unanswered attempts with no nameserver reachable, try the other replicas, which may know the
         // leader.
         if self.unanswered > 1
             && self.table.routes.last_refresh_error().is_some()
             && !route.replicas.is_empty()
         {
-            let at = (self.unanswered as usize - 2) % route.replicas.len();
-            return Some((route.replicas[at].connection.clone(), route.epoch));
+            let position = (self.unanswered as usize - 2) % route.replicas.len();
+            return Some((route.replicas[position].connection.clone(), route.epoch));
         }
         route.leader.clone().map(|leader| (leader, route.epoch))
     }
@@ -161,12 +162,13 @@ impl<'a> Attempts<'a> {
         if route.is_abandoned() {
             return None;
         }
+
         let replica = match chooser {
             Some(chooser) => chooser.choose(&route.replicas),
             None => route
                 .replicas
                 .get(tries % route.replicas.len().max(1))
-                .map(|r| r.connection.clone()),
+                .map(|replica| replica.connection.clone()),
         };
         replica.or_else(|| route.leader.clone()).map(|connection| (connection, 0))
     }
@@ -185,29 +187,30 @@ impl<'a> Attempts<'a> {
         {
             target.tid = *tid;
         }
-        let at = (Instant::now() + self.attempt_timeout).min(self.deadline);
-        let deadline = Deadline { at, limit: self.deadline };
+
+        let expiry = (Instant::now() + self.attempt_timeout).min(self.deadline);
+        let deadline = Deadline { expiry, limit: self.deadline };
         let until_replaced = || Box::pin(self.wait_until_replaced(connection.endpoint())) as _;
         let call = OutgoingCall { kind, size, max_reply_bytes: self.max_reply_bytes };
-        let other =
-            (self.max_reply_bytes > MAX_SMALL_REPLY_BYTES).then(|| connection.large_reads());
-        other
-            .as_ref()
-            .unwrap_or(connection)
-            .call(driver.handle(), call, deadline, until_replaced)
-            .await
+
+        let is_large_read = self.max_reply_bytes > MAX_SMALL_REPLY_BYTES;
+        let connection = if is_large_read { &connection.large_reads() } else { connection };
+        connection.call(driver.handle(), call, deadline, until_replaced).await
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.
     async fn wait_until_replaced(&self, endpoint: &str) {
-        let (routes, started) = (&self.table.routes, Instant::now());
+        let routes = &self.table.routes;
+        let started = Instant::now();
         let mut changes = routes.changes();
         let Some(before) = &self.route else { return std::future::pending().await };
+
         while !routes.route(self.pid).replaces(before, endpoint) {
             if self.is_long_poll {
                 let _ = changes.changed().await;
                 continue;
             }
+
             let interval = MIN_ROUTE_POLL_INTERVAL.max(started.elapsed() / 8);
             routes.refresh_if_older(self.shared, interval);
             self.shared.driver.timeout_at(Instant::now() + interval, changes.changed()).await;
@@ -220,14 +223,17 @@ impl<'a> Attempts<'a> {
         // The nameservers may already have marked the backfill as complete without the tablet knowing yet.
         if code == Code::IndexFilling && self.table.routes.refresh_now(self.shared).await.is_ok() {
             let definition = self.table.routes.definition();
-            let filling = definition.filling().map(|(at, _)| at);
-            if filling.is_none_or(|at| index.is_some_and(|index| index as usize != at)) {
+            let filling = definition.filling().map(|(position, _)| position);
+            if filling.is_none_or(|position| index.is_some_and(|index| index as usize != position))
+            {
                 return RetryAction::Retry;
             }
         }
+
         if code == Code::Standby && self.shared.nameservers.finder.may_know_other_clusters() {
             return RetryAction::Retry;
         }
+
         if code == Code::IndexNotFound {
             // The index may have been dropped and re-created under a new id, which the next request needs.
             let _ = self.table.refresh().await;
@@ -237,21 +243,23 @@ impl<'a> Attempts<'a> {
 
     /// Records an attempt that got no response, and backs off. Returns `false` if the deadline has passed, the table
     /// was dropped, or access is persistently denied.
-    pub(crate) async fn on_no_response(&mut self, lost: &CallFailure) -> bool {
+    pub(crate) async fn on_no_response(&mut self, failure: &CallFailure) -> bool {
         self.unanswered += 1;
-        if lost.sent {
+        if failure.sent {
             self.attempt_timeout =
                 (self.attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT.max(self.attempt_timeout));
         }
-        if lost.denied {
-            self.last_error = Some(Refusal::new(Code::NotAllowed, lost.text.clone()));
+
+        if failure.denied {
+            self.last_error = Some(Refusal::new(Code::NotAllowed, failure.text.clone()));
             if self.denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_RETRY_PERIOD {
                 return false;
             }
         } else {
             self.denied_since = None;
-            self.last_error = Some(Refusal::new(Code::RpcFailed, lost.text.clone()));
+            self.last_error = Some(Refusal::new(Code::RpcFailed, failure.text.clone()));
         }
+
         self.table.routes.refresh(self.shared);
         self.back_off().await
     }
@@ -267,6 +275,8 @@ impl<'a> Attempts<'a> {
         self.unanswered = 0;
         let redirect = retry_action(refusal.code) == RetryAction::Redirect;
         self.last_error = Some(refusal);
+
+        // A new leader is tried without a pause, but only twice in a row.
         let has_new_leader = redirect
             && epoch != 0
             && self.route.iter().flat_map(|route| &route.location).any(|(site, _)| {
@@ -276,6 +286,7 @@ impl<'a> Attempts<'a> {
             self.redirects += 1;
             return Instant::now() < self.deadline;
         }
+
         self.table.routes.refresh(self.shared);
         self.back_off().await
     }
@@ -313,14 +324,17 @@ impl<'a> Attempts<'a> {
         if now >= self.deadline {
             return false;
         }
+
         let until = (now + backoff(self.tries)).min(self.deadline);
         self.tries += 1;
         self.redirects = 0;
         let _ = self.shared.driver.timeout_at(until, self.route_changes.changed()).await;
-        if let Some(gone) =
-            self.table.routes.last_refresh_error().filter(|t| t.code == Code::TableNotFound)
+
+        // No retry can succeed once the table has been dropped.
+        if let Some(error) = self.table.routes.last_refresh_error()
+            && error.code == Code::TableNotFound
         {
-            self.last_error = Some(gone);
+            self.last_error = Some(error);
             return false;
         }
         Instant::now() < self.deadline
@@ -329,21 +343,22 @@ impl<'a> Attempts<'a> {
     /// Returns the final error of a request that ran out of time: the error of its last attempt, plus the reason why
     /// the partition has no leader.
     pub(crate) fn into_error(self) -> Refusal {
-        let nobody = || {
+        let no_leader = || {
             let text =
                 format!("partition {} of table {} has no leader", self.pid, self.table.name());
             Refusal::new(Code::NotServing, text)
         };
-        let last = self.last_error.unwrap_or_else(nobody);
-        if matches!(last.code, Code::TableNotFound | Code::NotAllowed) {
-            return last;
+        let error = self.last_error.unwrap_or_else(no_leader);
+        if matches!(error.code, Code::TableNotFound | Code::NotAllowed) {
+            return error;
         }
-        let tried = self.shared.timeout.as_secs_f64();
+
+        let seconds = self.shared.timeout.as_secs_f64();
         let route = self.table.routes.route(self.pid);
         let reason = match route.leaderless_reason.as_str() {
             "" => String::new(),
-            waits => format!("; partition {}: {waits}", self.pid),
+            explanation => format!("; partition {}: {explanation}", self.pid),
         };
-        Refusal::new(last.code, format!("{last} (tried for {tried:.1} s){reason}"))
+        Refusal::new(error.code, format!("{error} (tried for {seconds:.1} s){reason}"))
     }
 }

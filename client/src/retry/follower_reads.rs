@@ -68,6 +68,7 @@ impl ReplicaChooser {
         if replicas.iter().all(|replica| self.has_tried(replica)) {
             self.tried.clear();
         }
+
         let rank = |replica: &&Replica| {
             let weight = murmur64(replica.connection.endpoint().as_bytes(), self.affinity);
             (

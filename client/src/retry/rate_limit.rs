@@ -26,10 +26,12 @@ impl<'a> RateLimitRetries<'a> {
     /// Waits for the delay that the tablet has stated. Returns `false` immediately if the write must fail instead.
     /// `is_partly_stored` is set if failing would leave the request incomplete or its outcome unknown.
     pub(crate) async fn wait(&mut self, delay: Duration, is_partly_stored: bool) -> bool {
-        let (now, timeout) = (Instant::now(), self.shared.timeout);
+        let now = Instant::now();
+        let timeout = self.shared.timeout;
         let waited = now - *self.first_rejection.get_or_insert(now);
         let remaining = self.deadline.saturating_duration_since(now);
         let remaining = remaining.saturating_sub(MIN_RETRY_TIMEOUT.min(timeout / 4));
+
         let allowed = match self.shared.completion_timeout.get() {
             None => remaining,
             Some(limit) if is_partly_stored => remaining.min(limit.saturating_sub(waited)),
@@ -38,6 +40,7 @@ impl<'a> RateLimitRetries<'a> {
         if delay > allowed {
             return false;
         }
+
         // The backoff keeps many writers with short delays from resending their rows in lockstep.
         self.shared.driver.sleep(delay.max(backoff(self.tries)).min(allowed)).await;
         self.tries += 1;

@@ -1,4 +1,4 @@
-//! An open table: its schema, the leaders of its partitions, and the request ids in use.
+//! An open table: the [`versions`] of its schema, the [`routing`] to its partitions, and a [`session`] with each.
 
 pub(crate) mod routing;
 pub(crate) mod session;
@@ -24,9 +24,10 @@ use crate::{Client, Shared};
 
 /// Returns the indexes added after the given schema version. A schemaless table has none.
 pub(super) fn added_since(table: &Table, version: u32) -> impl Iterator<Item = (u32, &Index)> {
-    let added =
-        table.live_indexes().filter(move |(_, i)| table.has_schema() && i.added.version > version);
-    added.filter_map(|(at, index)| Some((u32::try_from(at).ok()?, index)))
+    let added = table
+        .live_indexes()
+        .filter(move |(_, index)| table.has_schema() && index.added.version > version);
+    added.filter_map(|(id, index)| Some((u32::try_from(id).ok()?, index)))
 }
 
 /// A row to store. [`TableHandle::row`] and [`TableHandle::plain`] build one.
@@ -69,16 +70,14 @@ impl TableHandle {
     pub(super) fn new(shared: Arc<Shared>, schema: Table, routes: Routes) -> Self {
         let client = Client(shared, Arc::default());
         let sessions = (0..schema.partition_num).map(|_| Session::new()).collect();
-        let (table, schema) = ((&schema).into(), SchemaHistory::new(schema));
-        let not_refreshed = Mutex::default();
         Self {
             client,
-            table,
-            schema,
+            table: (&schema).into(),
+            schema: SchemaHistory::new(schema),
             routes: Arc::new(routes),
             sessions,
             in_flight: TableBudget::default(),
-            last_failed_refresh: not_refreshed,
+            last_failed_refresh: Mutex::default(),
         }
     }
 
@@ -128,24 +127,27 @@ impl TableHandle {
 
     /// Refreshes the schema if any of these rows has more columns than are known.
     pub(super) async fn refresh_if_wider(&self, rows: impl IntoIterator<Item = &Bytes>) {
-        let known = || self.schema().columns.len();
-        let max_columns = match known() {
+        let known_columns = || self.schema().columns.len();
+        let max_columns = match known_columns() {
             0 => None,
             _ => rows.into_iter().filter_map(|row| row::columns_of(row)).max(),
         };
-        let Some(max_columns) = max_columns.filter(|max_columns| *max_columns > known()) else {
+        let Some(max_columns) = max_columns.filter(|max_columns| *max_columns > known_columns())
+        else {
             return;
         };
+
         // Many concurrent reads may see such rows, so the lock lets only one of them refresh.
-        let mut failed = self.last_failed_refresh.lock().await;
-        if max_columns <= known()
-            || failed.is_some_and(|at: Instant| at.elapsed() < SCHEMA_REFRESH_RETRY_DELAY)
+        let mut last_failure = self.last_failed_refresh.lock().await;
+        if max_columns <= known_columns()
+            || last_failure.is_some_and(|time: Instant| time.elapsed() < SCHEMA_REFRESH_RETRY_DELAY)
         {
             return;
         }
+
         // If the refresh fails, only the known columns are read.
         let _ = self.refresh().await;
-        *failed = (max_columns > known()).then(Instant::now);
+        *last_failure = (max_columns > known_columns()).then(Instant::now);
     }
 
     /// Returns the name of the table.
@@ -175,13 +177,18 @@ impl TableHandle {
     /// Returns the endpoint (`host:port`) of the last known leader of a partition.
     #[must_use]
     pub fn leader(&self, pid: u32) -> Option<String> {
-        self.routes.route(pid).leader.as_ref().map(|l| l.endpoint().to_owned())
+        self.routes.route(pid).leader.as_ref().map(|leader| leader.endpoint().to_owned())
     }
 
     /// Returns the endpoints (`host:port`) of the last known replicas of a partition.
     #[must_use]
     pub fn replicas(&self, pid: u32) -> Vec<String> {
-        self.routes.route(pid).replicas.iter().map(|r| r.connection.endpoint().to_owned()).collect()
+        self.routes
+            .route(pid)
+            .replicas
+            .iter()
+            .map(|replica| replica.connection.endpoint().to_owned())
+            .collect()
     }
 
     /// Builds a row of a table with a schema from one value per column. `time`, in ms since 1970, applies to the
@@ -195,18 +202,19 @@ impl TableHandle {
         let added = schema.columns.len().checked_sub(values.len());
         let values = match added {
             Some(1..) if values.len() >= schema.first_columns() => {
-                let mut all = values.to_vec();
-                all.resize(schema.columns.len(), Value::Null);
-                Cow::Owned(all)
+                let mut padded = values.to_vec();
+                padded.resize(schema.columns.len(), Value::Null);
+                Cow::Owned(padded)
             }
             _ => Cow::Borrowed(values),
         };
         let value = Bytes::from(row::encode(&schema.columns, &values)?);
+
         let mut dimensions = Vec::with_capacity(schema.indexes.len());
-        for (at, index) in schema.live_indexes() {
+        for (id, index) in schema.live_indexes() {
             let key = schema.key(index, &values);
             let is_too_long = key.len() > limits::KEY;
-            dimensions.extend(u32::try_from(at).ok().map(|at| (at, key)));
+            dimensions.extend(u32::try_from(id).ok().map(|id| (id, key)));
             // A put rejects the row, and further copies of a large column would only take memory.
             if is_too_long {
                 break;
@@ -225,11 +233,15 @@ impl TableHandle {
         rows: &mut [Row],
     ) -> Result<(), RowError> {
         let added: Vec<_> = added_since(newest, self.schema.first().version()).collect();
-        for row in rows.iter_mut().filter(|_| !added.is_empty()) {
+        if added.is_empty() {
+            return Ok(());
+        }
+
+        for row in rows {
             let values = row::decode(&newest.columns, &row.value)?;
-            row.dimensions.retain(|(at, _)| !added.iter().any(|(new, _)| new == at));
+            row.dimensions.retain(|(id, _)| !added.iter().any(|(new, _)| new == id));
             row.dimensions
-                .extend(added.iter().map(|(at, index)| (*at, newest.key(index, &values))));
+                .extend(added.iter().map(|(id, index)| (*id, newest.key(index, &values))));
         }
         Ok(())
     }
@@ -237,11 +249,11 @@ impl TableHandle {
     /// Returns the time of a row in the index of its first key.
     pub(super) fn time_in_first_index(&self, row: &Row) -> u64 {
         let definition = self.routes.definition();
-        let index = row.dimensions.first().and_then(|(at, _)| definition.indexes.get(*at as usize));
-        let own = index.filter(|index| index.ts.is_some()).and_then(|index| {
+        let index = row.dimensions.first().and_then(|(id, _)| definition.indexes.get(*id as usize));
+        let column_time = index.filter(|index| index.ts.is_some()).and_then(|index| {
             definition.time(index, &row::decode(&definition.columns, &row.value).ok()?)
         });
-        own.unwrap_or(row.time)
+        column_time.unwrap_or(row.time)
     }
 
     /// Builds a row of a table without a schema. `time` is in ms since 1970.
@@ -253,7 +265,7 @@ impl TableHandle {
     /// Returns the id of the default index, which is the first one that has not been dropped.
     #[must_use]
     pub fn first_index(&self) -> u32 {
-        self.schema().first_index().and_then(|at| u32::try_from(at).ok()).unwrap_or(0)
+        self.schema().first_index().and_then(|id| u32::try_from(id).ok()).unwrap_or(0)
     }
 
     /// Decodes the bytes of a stored row into one value per column.

@@ -76,9 +76,14 @@ impl Route {
 
     /// Returns whether the replica at `endpoint` has lost the leadership or the in-sync status that it had in `before`.
     pub(crate) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
-        let leads = |route: &Self| route.leader.as_ref().is_some_and(|l| l.endpoint() == endpoint);
+        let leads = |route: &Self| {
+            route.leader.as_ref().is_some_and(|leader| leader.endpoint() == endpoint)
+        };
         let is_in_sync = |route: &Self| {
-            route.replicas.iter().any(|r| r.is_in_sync && r.connection.endpoint() == endpoint)
+            route
+                .replicas
+                .iter()
+                .any(|replica| replica.is_in_sync && replica.connection.endpoint() == endpoint)
         };
         !leads(self) && (leads(before) || (is_in_sync(before) && !is_in_sync(self)))
     }
@@ -173,36 +178,36 @@ impl Routes {
         if site.is_abandoned() {
             return;
         }
+
         // Each cluster has its own epochs.
         let mut changed = routes.first().is_some_and(|route| !route.is_in(site));
         if changed {
             routes
                 .fill(Arc::new(Route { location: Some((site.clone(), tid)), ..Route::default() }));
         }
+
         for row in rows {
             let Some(route) = routes.get_mut(row.pid as usize).map(Arc::make_mut) else { continue };
             if row.epoch < route.epoch {
                 continue;
             }
+
             // An offline leader may still be listed as leader beside the current one, which is alive.
-            let leader = row
-                .replicas
-                .iter()
-                .find(|r| r.leader && r.alive)
-                .map(|r| site.connection(&r.endpoint));
-            let same = |a: &Arc<TabletConnection>, b: &Option<Arc<TabletConnection>>| {
-                b.as_ref().is_some_and(|b| Arc::ptr_eq(a, b))
-            };
-            changed |=
-                row.epoch > route.epoch || leader.as_ref().is_some_and(|l| !same(l, &route.leader));
-            route.replicas = row.replicas.iter().map(|r| Replica::new(site, r)).collect();
+            let leader = row.replicas.iter().find(|replica| replica.leader && replica.alive);
+            let leader = leader.map(|replica| site.connection(&replica.endpoint));
+            let is_new = |new| route.leader.as_ref().is_none_or(|old| !Arc::ptr_eq(new, old));
+            changed |= row.epoch > route.epoch || leader.as_ref().is_some_and(is_new);
+
+            route.replicas =
+                row.replicas.iter().map(|replica| Replica::new(site, replica)).collect();
             route.epoch = row.epoch;
             route.leaderless_reason.clone_from(&row.waits);
             route.leader = leader.or(route.leader.take());
         }
+
         drop(routes);
         if changed {
-            self.changed.send_modify(|n| *n += 1);
+            self.changed.send_modify(|count| *count += 1);
         }
     }
 
@@ -219,15 +224,17 @@ impl Routes {
         if epoch < route.epoch || !route.is_in(site) {
             return false;
         }
+
         let mut changed = epoch > route.epoch;
         route.epoch = epoch;
-        if !leader.is_empty() && route.leader.as_ref().is_none_or(|l| l.endpoint() != leader) {
+        if !leader.is_empty() && route.leader.as_ref().is_none_or(|old| old.endpoint() != leader) {
             route.leader = Some(site.connection(leader));
             changed = true;
         }
+
         drop(routes);
         if changed {
-            self.changed.send_modify(|n| *n += 1);
+            self.changed.send_modify(|count| *count += 1);
         }
         changed
     }
@@ -239,47 +246,52 @@ impl Routes {
             return;
         }
         *self.last_refresh.lock() = Instant::now();
-        let (this, shared) = (self.clone(), shared.clone());
+
+        let this = self.clone();
+        let shared = shared.clone();
         shared.driver.clone().handle().spawn(async move {
-            let done = RefreshGuard(&this.refreshing);
+            let guard = RefreshGuard(&this.refreshing);
             let result = this.fetch(&shared).await;
-            match &result {
-                // Wake waiting requests, so that they fail immediately.
-                Err(e) if e.code == Code::TableNotFound => this.changed.send_modify(|n| *n += 1),
-                Ok(()) | Err(_) => {}
+            // If the table was dropped, wake waiting requests, so that they fail immediately.
+            if result.as_ref().is_err_and(|error| error.code == Code::TableNotFound) {
+                this.changed.send_modify(|count| *count += 1);
             }
             *this.refresh_error.lock() = result.err();
-            drop(done);
+            drop(guard);
         });
     }
 
     /// Refreshes from the nameservers and waits for the result. Calls are rate-limited, so that application errors do
     /// not flood the nameservers.
     pub(crate) async fn refresh_now(&self, shared: &Shared) -> Result<(), Refusal> {
-        let called = Instant::now();
-        let mut answered = self.last_success.lock().await;
-        if answered.is_some_and(|started| started > called) {
+        // A refresh that started after this call serves it too.
+        let called_at = Instant::now();
+        let mut last_success = self.last_success.lock().await;
+        if last_success.is_some_and(|started| started > called_at) {
             return Ok(());
         }
-        let since = std::mem::replace(&mut *self.last_refresh.lock(), Instant::now()).elapsed();
-        if let Some(pause) = MIN_REFRESH_INTERVAL.checked_sub(since) {
+
+        let refresh_age =
+            std::mem::replace(&mut *self.last_refresh.lock(), Instant::now()).elapsed();
+        if let Some(pause) = MIN_REFRESH_INTERVAL.checked_sub(refresh_age) {
             shared.driver.sleep(pause).await;
         }
+
         let started = Instant::now();
         self.fetch(shared).await?;
-        *answered = Some(started);
+        *last_success = Some(started);
         Ok(())
     }
 
     fn update_definition(&self, table: Table) {
         let mut definition = self.definition.lock();
-        let newer = table.version() > definition.version();
+        let is_newer = table.version() > definition.version();
         if table.version() >= definition.version() && **definition != table {
             *definition = Arc::new(table);
         }
         drop(definition);
-        if newer {
-            self.changed.send_modify(|n| *n += 1);
+        if is_newer {
+            self.changed.send_modify(|count| *count += 1);
         }
     }
 
@@ -299,29 +311,26 @@ impl Routes {
             return Err(Refusal::new(Code::RpcFailed, "the client has moved to another cluster"));
         }
         self.raise_level(Level(reply.level));
-        let (known, stream) = (self.route(0), self.definition().stream);
-        let is_ours = |table: &common::Table| match &known.location {
-            Some((_, tid)) if known.is_in(&site) => table.tid == *tid,
+
+        // The name may belong to a new table by now. Ours has the same ID, or in another cluster the same stream.
+        let route = self.route(0);
+        let stream = self.definition().stream;
+        let is_ours = |table: &common::Table| match &route.location {
+            Some((_, tid)) if route.is_in(&site) => table.tid == *tid,
             // The table may have been opened before it was replicated.
             _ => table.stream != 0 && stream.is_none_or(|stream| stream.0 == table.stream),
         };
-        match reply
-            .tables
-            .iter()
-            .find_map(|row| Some((row, row.table.as_ref().filter(|table| is_ours(table))?)))
-        {
-            Some((row, table)) => {
-                if let Ok(table) = Table::try_from(table) {
-                    self.update_definition(table);
-                }
-                self.update(&site, table.tid, &row.partitions);
-                Ok(())
-            }
-            None => Err(Refusal::new(
-                Code::TableNotFound,
-                format!("table {} does not exist any more", self.name),
-            )),
+        let mut tables = reply.tables.iter().filter_map(|row| Some((row, row.table.as_ref()?)));
+        let Some((row, table)) = tables.find(|(_, table)| is_ours(table)) else {
+            let text = format!("table {} does not exist any more", self.name);
+            return Err(Refusal::new(Code::TableNotFound, text));
+        };
+
+        if let Ok(table) = Table::try_from(table) {
+            self.update_definition(table);
         }
+        self.update(&site, table.tid, &row.partitions);
+        Ok(())
     }
 }
 

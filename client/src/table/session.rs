@@ -3,8 +3,8 @@
 //! Invariants:
 //! * Sequence numbers start at 1, and no second request is sent until the first is acknowledged. The partition
 //!   therefore knows the session before it sees a higher number, in whatever order retries arrive.
-//! * The highest number in use is less than [`DEDUP_WINDOW`] above the lowest in-flight one, because the partition remembers
-//!   only the last [`DEDUP_WINDOW`] numbers of a session. A request waits until a number is available.
+//! * The highest number in use is less than [`DEDUP_RANGE`] above the lowest in-flight one, because the partition
+//!   remembers only that many numbers of a session. A request waits until a number is available.
 //! * A number belongs to one request, whose retries are identical. A session is abandoned if its first request was not
 //!   acknowledged or if the partition has forgotten it.
 
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use crate::transport::connection_pin::ConnectionPin;
 
 /// How many numbers of one session a partition remembers.
-pub(crate) const DEDUP_WINDOW: u64 = 64;
+pub(crate) const DEDUP_RANGE: u64 = 64;
 
 /// The request ids of one client in one partition.
 pub(crate) struct Session {
@@ -46,8 +46,8 @@ impl State {
     fn available_slots(&self) -> u64 {
         match self.in_flight.first() {
             _ if !self.established => u64::from(self.next == 1),
-            Some(lowest) => (lowest + DEDUP_WINDOW).saturating_sub(self.next),
-            None => DEDUP_WINDOW,
+            Some(lowest) => (lowest + DEDUP_RANGE).saturating_sub(self.next),
+            None => DEDUP_RANGE,
         }
     }
 }
@@ -71,12 +71,14 @@ impl Session {
         }
     }
 
-    /// Waits for a free slot in the window and returns the next request id.
+    /// Waits for a free sequence number and returns the next request id.
     pub(crate) async fn acquire_slot(&self) -> Slot<'_> {
         loop {
             if let Some(slot) = self.try_acquire_slot() {
                 return slot;
             }
+
+            // Check again after registering, so that no release in between is missed.
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
             if let Some(slot) = self.try_acquire_slot() {
@@ -86,12 +88,13 @@ impl Session {
         }
     }
 
-    /// Returns the next request id, or `None` if the window is full.
+    /// Returns the next request id, or `None` if no sequence number is free.
     pub(crate) fn try_acquire_slot(&self) -> Option<Slot<'_>> {
         let mut state = self.state.lock();
         if state.available_slots() == 0 {
             return None;
         }
+
         let seq = state.next;
         state.next += 1;
         state.in_flight.insert(seq);
@@ -129,9 +132,13 @@ impl Drop for Slot<'_> {
                 *state = State::new();
             }
         }
+
+        // Wake one waiting request for each number that has become available.
         let freed = state.available_slots().saturating_sub(before);
         drop(state);
-        (0..freed).for_each(|_| self.owner.freed.notify_one());
+        for _ in 0..freed {
+            self.owner.freed.notify_one();
+        }
     }
 }
 
@@ -156,7 +163,8 @@ mod tests {
         first.mark_acknowledged();
         let id = first.session;
         drop(first);
-        let (a, b) = (session.try_acquire_slot().unwrap(), session.try_acquire_slot().unwrap());
+        let a = session.try_acquire_slot().unwrap();
+        let b = session.try_acquire_slot().unwrap();
         assert_eq!((a.session, a.seq, b.session, b.seq), (id, 2, id, 3));
     }
 
@@ -173,21 +181,21 @@ mod tests {
     fn window_limits_the_span_of_sequence_numbers() {
         let session = known();
         let mut open: Vec<Slot> =
-            (0..DEDUP_WINDOW).map(|_| session.try_acquire_slot().unwrap()).collect();
+            (0..DEDUP_RANGE).map(|_| session.try_acquire_slot().unwrap()).collect();
         assert!(session.try_acquire_slot().is_none());
         // 63 of them are answered, but the lowest is not: the next number would push it out of the window.
         let lowest = open.remove(0);
         drop(open);
         assert!(session.try_acquire_slot().is_none());
         drop(lowest);
-        assert_eq!(session.try_acquire_slot().unwrap().seq, DEDUP_WINDOW + 2);
+        assert_eq!(session.try_acquire_slot().unwrap().seq, DEDUP_RANGE + 2);
     }
 
     #[tokio::test]
     async fn every_waiter_gets_a_slot() {
         let session = known();
         let open: Vec<Slot> =
-            (0..DEDUP_WINDOW).map(|_| session.try_acquire_slot().unwrap()).collect();
+            (0..DEDUP_RANGE).map(|_| session.try_acquire_slot().unwrap()).collect();
         let waiting = futures::future::join_all((0..500).map(|_| async {
             let slot = session.acquire_slot().await;
             tokio::task::yield_now().await;
@@ -205,7 +213,8 @@ mod tests {
     #[test]
     fn a_forgotten_session_is_replaced_once() {
         let session = known();
-        let (a, b) = (session.try_acquire_slot().unwrap(), session.try_acquire_slot().unwrap());
+        let a = session.try_acquire_slot().unwrap();
+        let b = session.try_acquire_slot().unwrap();
         a.abandon_session();
         let new = session.try_acquire_slot().unwrap().session;
         assert_ne!(new, a.session);

@@ -41,13 +41,15 @@ impl SchemaHistory {
     /// appended.
     pub(crate) fn add(&self, table: &Table) -> bool {
         let indexes = |table: &Table| {
-            table.live_indexes().map(|(at, index)| (at, index.ttl)).collect::<Vec<_>>()
+            table.live_indexes().map(|(id, index)| (id, index.ttl)).collect::<Vec<_>>()
         };
+
+        // If another thread appends first, compare with its definition.
         loop {
             let last = self.last();
-            let same = table.columns.len() <= last.table.columns.len()
+            let is_unchanged = table.columns.len() <= last.table.columns.len()
                 && indexes(table) == indexes(&last.table);
-            if same {
+            if is_unchanged {
                 return false;
             }
             if last.next.set(Box::new(Self::new(table.clone()))).is_ok() {

@@ -75,14 +75,14 @@ const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 /// The time at which a call fails without a response.
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline {
-    pub(crate) at: Instant,
+    pub(crate) expiry: Instant,
     /// The latest time to which reports that the call is queued can postpone it.
     pub(crate) limit: Instant,
 }
 
 impl From<Instant> for Deadline {
-    fn from(at: Instant) -> Self {
-        Self { at, limit: at }
+    fn from(expiry: Instant) -> Self {
+        Self { expiry, limit: expiry }
     }
 }
 
@@ -141,7 +141,9 @@ impl State {
         let waiter = self.sent.remove(&id)?;
         if waiter.is_cancellable {
             self.cancelled.push(id);
-            self.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = self.waker.take() {
+                waker.wake();
+            }
         }
         Some(waiter)
     }
@@ -159,7 +161,7 @@ pub(crate) struct OutgoingCall {
 struct QueuedCall {
     call: Call,
     size: usize,
-    waiting: Waiter,
+    waiter: Waiter,
 }
 
 struct Waiter {
@@ -218,7 +220,7 @@ impl TabletConnection {
         &self.endpoint
     }
 
-    /// Returns the connection for bulk writes to the same tablet. On a shared connection, all other calls would wait for the
+    /// Returns the connection for bulk writes to the same tablet. On a shared one, all other calls would wait for the
     /// megabytes that are queued, in socket buffers or held back by the tablet's flow control.
     pub(crate) fn bulk(&self) -> Arc<Self> {
         self.bulk.get_or_init(|| Arc::new(self.sibling())).clone()
@@ -237,7 +239,9 @@ impl TabletConnection {
     /// Closes the connections, which fails their pending calls.
     pub(crate) fn close(&self) {
         self.closing.notify_waiters();
-        self.bulk.get().into_iter().chain(self.large_reads.get()).for_each(|other| other.close());
+        for sibling in self.bulk.get().into_iter().chain(self.large_reads.get()) {
+            sibling.close();
+        }
     }
 
     /// Makes follower reads prefer other tablets for a while.
@@ -260,7 +264,7 @@ impl TabletConnection {
         until_replaced: impl FnOnce() -> BoxFuture<'a, ()>,
     ) -> Reply {
         let (id, event) = self.enqueue(runtime, call, deadline.into());
-        let mut forget = CancelGuard(Some((self, id)));
+        let mut cancel_guard = CancelGuard(Some((self, id)));
         let reply = match event.await {
             Ok(CallEvent::Completed(reply)) => reply,
             Ok(CallEvent::Stalled(event)) => {
@@ -268,7 +272,7 @@ impl TabletConnection {
             }
             Err(_) => Err(closed_client_error()),
         };
-        forget.0 = None;
+        cancel_guard.0 = None;
         reply
     }
 
@@ -288,6 +292,7 @@ impl TabletConnection {
                 }
             }
         });
+
         match future::select(reply, replaced).await {
             Either::Left((reply, _)) => reply,
             Either::Right(((), reply)) => {
@@ -301,12 +306,12 @@ impl TabletConnection {
     fn abandon(&self, id: u64) {
         let text = format!("{} does not answer", self.endpoint);
         let mut state = self.state.lock();
-        if let Some(waiting) = state.forget(id) {
-            waiting.fail(true, &text);
-        } else if let Some(at) = state.queue.iter().position(|queued| queued.call.id == id)
-            && let Some(queued) = state.queue.remove(at)
+        if let Some(waiter) = state.forget(id) {
+            waiter.fail(true, &text);
+        } else if let Some(position) = state.queue.iter().position(|queued| queued.call.id == id)
+            && let Some(queued) = state.queue.remove(position)
         {
-            queued.waiting.fail(false, &text);
+            queued.waiter.fail(false, &text);
         }
     }
 
@@ -322,19 +327,22 @@ impl TabletConnection {
         let queued = QueuedCall {
             call: Call { id, kind: Some(kind), max_reply_bytes },
             size,
-            waiting: Waiter {
+            waiter: Waiter {
                 deadline,
                 answer,
                 silent_sweeps: 0,
                 is_cancellable: max_reply_bytes != 0,
             },
         };
+
+        // The call that finds the connection closed opens it.
         let (connect, waker) = {
             let mut state = self.state.lock();
             state.queue.push_back(queued);
             let connect = !std::mem::replace(&mut state.connected, true);
             (connect.then_some(state.generation), state.waker.take())
         };
+
         if let Some(generation) = connect {
             runtime.spawn(self.clone().run_connection(generation));
         }
@@ -357,18 +365,29 @@ impl TabletConnection {
             }
         };
         tracing::debug!(endpoint = self.endpoint, reason = text, "tablet connection ended");
-        let (queue, sent, waker) = {
-            let mut state = self.state.lock();
-            state.generation += 1;
-            state.connected = false;
-            state.cancelled.clear();
-            (std::mem::take(&mut state.queue), std::mem::take(&mut state.sent), state.waker.take())
-        };
-        let lose = |waiting: Waiter| {
-            if denied { waiting.deny(&text) } else { waiting.fail(false, &text) }
-        };
-        queue.into_iter().for_each(|q| lose(q.waiting));
-        sent.into_values().for_each(|w| w.fail(true, &text));
+
+        let mut state = self.state.lock();
+        state.generation += 1;
+        state.connected = false;
+        state.cancelled.clear();
+        let queue = std::mem::take(&mut state.queue);
+        let sent = std::mem::take(&mut state.sent);
+        let waker = state.waker.take();
+        drop(state);
+
+        // Only the calls that were still queued cannot have reached the tablet.
+        for QueuedCall { waiter, .. } in queue {
+            if denied {
+                waiter.deny(&text);
+            } else {
+                waiter.fail(false, &text);
+            }
+        }
+        for waiter in sent.into_values() {
+            waiter.fail(true, &text);
+        }
+
+        // The frame stream ends once it sees the new generation.
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -394,24 +413,28 @@ impl TabletConnection {
         let mut client = TabletClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
+
         // Send no call until the tablet has identified itself, because the process may hang or belong to another
         // cluster.
         let identity = self
             .with_handshake_timeout("identity", client.identity(IdentityRequest {}))
             .await?
             .into_inner();
-        let (found, cluster) = (identity.cluster, self.cluster.name.as_str());
-        if !found.is_empty() && !cluster.is_empty() && found != cluster {
-            return Err(format!("the tablet is of cluster '{found}', not '{cluster}'").into());
+        let reported = identity.cluster;
+        let cluster = self.cluster.name.as_str();
+        if !reported.is_empty() && !cluster.is_empty() && reported != cluster {
+            return Err(format!("the tablet is of cluster '{reported}', not '{cluster}'").into());
         }
+
         // While the cluster ID is being assigned, one side may learn it first. Retrying the call refreshes the client's
         // ID.
         if identity.cluster_id != self.cluster.id() {
             return Err(format!(
-                "the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
+                "the tablet at this address belongs to another cluster named '{reported}': give each tablet an --endpoint that reaches it from here"
             )
             .into());
         }
+
         let mut frames = tonic::Request::new(Frames { connection: self.clone(), generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
         if self.is_for_large_reads {
@@ -423,21 +446,24 @@ impl TabletConnection {
 
     async fn with_handshake_timeout<T>(
         &self,
-        what: &str,
+        method: &str,
         call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, ConnectionFailure> {
         let path =
             NetworkPath { security: &self.security, source: self.source, endpoint: &self.endpoint };
         match path.timeout(|| HANDSHAKE_TIMEOUT, Box::pin(call)).await {
             Ok(result) => result.map_err(Into::into),
-            Err(timeout) => Err(format!("no answer to {what}: {timeout}").into()),
+            Err(timeout) => Err(format!("no answer to {method}: {timeout}").into()),
         }
     }
 
+    /// Opens the session, and delivers its responses until it ends or falls silent.
     async fn serve(self: &Arc<Self>, generation: u64) -> Result<(), ConnectionFailure> {
         let received = Arc::new(AtomicU64::new(0));
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
+        // Calls can stall and expire while the session is being opened.
         let mut opening = std::pin::pin!(self.open_session(generation, received.clone()));
         let (_client, mut answers) = loop {
             tokio::select! {
@@ -449,9 +475,12 @@ impl TabletConnection {
                 }
             }
         };
+
         // Count silence in sweeps rather than elapsed time, so that a suspended process first reads what arrived in the
         // meantime.
-        let (mut seen, mut silence, mut has_frame) = (0, Duration::ZERO, false);
+        let mut previous_total = 0;
+        let mut silence = Duration::ZERO;
+        let mut has_frame = false;
         let mut upload = Upload::default();
         loop {
             tokio::select! {
@@ -471,11 +500,13 @@ impl TabletConnection {
                 },
                 _ = sweep.tick() => {
                     let total = received.load(Ordering::Relaxed);
-                    let arrived = total - std::mem::replace(&mut seen, total);
+                    let arrived = total - std::mem::replace(&mut previous_total, total);
                     silence = if arrived == 0 { silence + SWEEP_INTERVAL } else { Duration::ZERO };
                     if silence > SILENCE_TIMEOUT {
                         return Err(format!("nothing received for {} s", SILENCE_TIMEOUT.as_secs()).into());
                     }
+
+                    // Bytes that complete no frame belong to a large response.
                     if !std::mem::take(&mut has_frame) && arrived >= MIN_PROGRESS_BYTES {
                         self.extend_deadlines(TRANSFER_GRACE);
                     }
@@ -490,69 +521,77 @@ impl TabletConnection {
     fn postpone_attempts(&self) {
         let earliest = Instant::now() + TRANSFER_GRACE;
         let state = &mut *self.state.lock();
-        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
+        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiter);
         for Waiter { deadline, .. } in state.sent.values_mut().chain(queued) {
-            deadline.at = deadline.at.max(deadline.limit.min(earliest));
+            deadline.expiry = deadline.expiry.max(deadline.limit.min(earliest));
         }
     }
 
     /// Extends all deadlines while a large message is making progress. A retry would only queue a second copy behind
     /// it.
     fn extend_deadlines(&self, grace: Duration) {
-        let (earliest, state) = (Instant::now() + grace, &mut *self.state.lock());
-        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
-        for waiting in state.sent.values_mut().chain(queued) {
-            waiting.deadline.at = waiting.deadline.at.max(earliest);
+        let earliest = Instant::now() + grace;
+        let state = &mut *self.state.lock();
+        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiter);
+        for waiter in state.sent.values_mut().chain(queued) {
+            waiter.deadline.expiry = waiter.deadline.expiry.max(earliest);
         }
     }
 
+    /// Passes each response to its caller. An answer without content reports that the call is queued.
     fn dispatch(&self, answers: Vec<Answer>) {
-        let mut found = Vec::with_capacity(answers.len());
+        let mut completed = Vec::with_capacity(answers.len());
         let mut state = self.state.lock();
         for answer in answers {
             let Some(kind) = answer.kind else {
                 // The write is in a queue that advances, so a retry would only add a copy to it.
                 if let Some(Waiter { deadline, .. }) = state.sent.get_mut(&answer.id) {
-                    deadline.at =
-                        deadline.at.max(deadline.limit.min(Instant::now() + TRANSFER_GRACE));
+                    deadline.expiry =
+                        deadline.expiry.max(deadline.limit.min(Instant::now() + TRANSFER_GRACE));
                 }
                 continue;
             };
+
             // Drop the response if the caller has stopped waiting.
-            if let Some(waiting) = state.sent.remove(&answer.id) {
-                found.push((waiting, kind));
+            if let Some(waiter) = state.sent.remove(&answer.id) {
+                completed.push((waiter, kind));
             }
         }
+
+        // The callers are woken outside the lock.
         drop(state);
-        for (waiting, kind) in found {
-            waiting.complete(Ok(kind));
+        for (waiter, kind) in completed {
+            waiter.complete(Ok(kind));
         }
     }
 
     fn report_stalled_calls(&self, is_silent: bool) {
         let state = &mut *self.state.lock();
-        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
-        state.sent.values_mut().chain(queued).for_each(|waiting| waiting.on_sweep(is_silent));
+        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiter);
+        for waiter in state.sent.values_mut().chain(queued) {
+            waiter.on_sweep(is_silent);
+        }
     }
 
+    /// Fails the sent and the queued calls whose deadlines have passed.
     fn expire_calls(&self) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let expired = state.sent.iter().filter(|(_, waiter)| waiter.deadline.at <= now);
+        let expired = state.sent.iter().filter(|(_, waiter)| waiter.deadline.expiry <= now);
         let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
-        for waiting in expired.into_iter().filter_map(|id| state.forget(id)) {
-            waiting.fail(true, &format!("{} does not answer", self.endpoint));
+        for waiter in expired.into_iter().filter_map(|id| state.forget(id)) {
+            waiter.fail(true, &format!("{} does not answer", self.endpoint));
         }
-        if state.queue.iter().any(|q| q.waiting.deadline.at <= now) {
-            let (late, rest) = std::mem::take(&mut state.queue)
-                .into_iter()
-                .partition(|q| q.waiting.deadline.at <= now);
-            let late: VecDeque<QueuedCall> = late;
-            state.queue = rest;
-            late.into_iter().for_each(|q| {
-                q.waiting
-                    .fail(false, &format!("{} does not accept requests: timed out", self.endpoint))
-            });
+
+        let is_expired = |queued: &QueuedCall| queued.waiter.deadline.expiry <= now;
+        if state.queue.iter().any(is_expired) {
+            let (expired, remaining): (VecDeque<_>, _) =
+                std::mem::take(&mut state.queue).into_iter().partition(is_expired);
+            state.queue = remaining;
+            for queued in expired {
+                let text = format!("{} does not accept requests: timed out", self.endpoint);
+                queued.waiter.fail(false, &text);
+            }
         }
     }
 }
@@ -586,19 +625,22 @@ impl Stream for Frames {
         if state.generation != self.generation {
             return Poll::Ready(None);
         }
+
+        // A call without content cancels the earlier call with its ID.
         let mut calls = Vec::with_capacity(state.queue.len());
         calls.extend(state.cancelled.drain(..).map(|id| Call { id, ..Call::default() }));
 
         let mut bytes = 0;
         while bytes < TARGET_FRAME_BYTES {
             let Some(queued) = state.queue.pop_front() else { break };
-            if queued.waiting.answer.is_closed() {
+            if queued.waiter.answer.is_closed() {
                 continue;
             }
             bytes += queued.size;
-            state.sent.insert(queued.call.id, queued.waiting);
+            state.sent.insert(queued.call.id, queued.waiter);
             calls.push(queued.call);
         }
+
         if calls.is_empty() {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -645,7 +687,8 @@ mod tests {
             let call = OutgoingCall { kind, size: 1, max_reply_bytes };
             connection.enqueue(&Handle::current(), call, Instant::now().into())
         };
-        let (_unmetered, (metered_id, _metered)) = (enqueue(0), enqueue(100));
+        let _unmetered = enqueue(0);
+        let (metered_id, _metered) = enqueue(100);
         assert_eq!(futures::StreamExt::next(&mut frames).await.unwrap().calls.len(), 2);
 
         connection.expire_calls();
@@ -658,11 +701,11 @@ mod tests {
     fn a_queue_report_postpones_only_its_call_and_only_up_to_the_limit() {
         let connection =
             TabletConnection::new(String::new(), None, Security::default(), Arc::default());
-        let at = Instant::now();
-        let limit = at + TRANSFER_GRACE / 2;
+        let expiry = Instant::now();
+        let limit = expiry + TRANSFER_GRACE / 2;
         for id in [1, 2] {
             let waiter = Waiter {
-                deadline: Deadline { at, limit },
+                deadline: Deadline { expiry, limit },
                 answer: oneshot::channel().0,
                 silent_sweeps: 0,
                 is_cancellable: false,
@@ -670,6 +713,9 @@ mod tests {
             connection.state.lock().sent.insert(id, waiter);
         }
         connection.dispatch(vec![Answer { id: 1, kind: None }]);
-        assert_eq!([1, 2].map(|id| connection.state.lock().sent[&id].deadline.at), [limit, at]);
+        assert_eq!(
+            [1, 2].map(|id| connection.state.lock().sent[&id].deadline.expiry),
+            [limit, expiry]
+        );
     }
 }

@@ -37,12 +37,14 @@ impl Driver {
     pub(crate) fn start(source: Option<IpAddr>, security: Security) -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
+
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         std::thread::Builder::new().name("stela-client".into()).spawn(move || {
             runtime.block_on(stopped.cancelled());
             runtime.shutdown_background();
         })?;
+
         let site = Mutex::new(Arc::new(Site::new(String::new(), source, security.clone())));
         Ok(Self { handle, stop, site, source, security, in_flight: SharedBudget::default() })
     }
@@ -95,15 +97,16 @@ impl Driver {
         if let Some(reservation) = table.try_reserve_in_order(size) {
             return Some(reservation);
         }
+
         // A cooperative yield before the write has joined the queue would let a later one pass.
         let queued = tokio::task::unconstrained(table.reserve_shared(&self.in_flight, size));
         Box::pin(self.timeout_at(deadline, queued)).await?
     }
 
-    /// Waits until `at`, with a timer of this runtime.
-    pub(crate) fn sleep_until(&self, at: Instant) -> Sleep {
+    /// Waits until `deadline`, with a timer of this runtime.
+    pub(crate) fn sleep_until(&self, deadline: Instant) -> Sleep {
         let _inside = self.handle.enter();
-        tokio::time::sleep_until(at.into())
+        tokio::time::sleep_until(deadline.into())
     }
 
     /// Waits for `time`, with a timer of this runtime.

@@ -79,7 +79,8 @@ mod tests {
 
     #[tokio::test]
     async fn tables_take_turns_at_the_shared_budget() {
-        let (shared, tables) = (SharedBudget::default(), <[TableBudget; 2]>::default());
+        let shared = SharedBudget::default();
+        let tables = <[TableBudget; 2]>::default();
         let all = tables[0].reserve_shared(&shared, SHARED_BYTES).await;
         let request = async |table: usize| {
             tables[table].reserve_shared(&shared, SHARED_BYTES).await.map(|_| table)

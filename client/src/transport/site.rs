@@ -1,5 +1,5 @@
-//! The identity of a cluster, and the connections to its tablets. A client uses one cluster at a time, but moves to another one
-//! if it was given the nameservers of a primary and its standbys.
+//! A cluster and the connections to its tablets. A client uses one cluster at a time, but moves to another one if it
+//! was given the nameservers of a primary and its standbys.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -34,12 +34,13 @@ impl Site {
         }
     }
 
-    /// Returns the connection to a tablet. The connection connects on its first request.
+    /// Returns the connection to a tablet, which its first request opens.
     pub(crate) fn connection(&self, endpoint: &str) -> Arc<TabletConnection> {
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(endpoint) {
             return connection.clone();
         }
+
         let connection = Arc::new(TabletConnection::new(
             endpoint.to_owned(),
             self.source,
@@ -53,7 +54,9 @@ impl Site {
     /// Records that the client has moved to another cluster, and closes the connections to this one.
     pub(crate) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
-        self.connections.lock().drain().for_each(|(_, connection)| connection.close());
+        for (_, connection) in self.connections.lock().drain() {
+            connection.close();
+        }
     }
 
     pub(crate) fn is_abandoned(&self) -> bool {

@@ -14,6 +14,7 @@ use crate::secure::Channel;
 pub(crate) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {
     let path = format!("/{SERVICE_NAME}/{}", grpc_method_name(name));
     let path = PathAndQuery::try_from(path).map_err(|e| Status::invalid_argument(e.to_string()))?;
+
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let ready = client.ready().await;
     ready.map_err(|e| Status::unknown(format!("Service was not ready: {e}")))?;
