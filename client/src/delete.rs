@@ -73,7 +73,7 @@ impl Client {
         table: &TableHandle,
         index: u32,
         key: &[u8],
-        only: Option<&ExactKeyMatcher>,
+        matcher: Option<&ExactKeyMatcher>,
         deletion: Deletion,
         id: &str,
     ) -> Result<PutOutcome, WriteError> {
@@ -82,18 +82,18 @@ impl Client {
             let _ = table.routes.refresh_now(&self.0).await;
         }
         if table.routes.level() < IDEMPOTENT_DELETE_LEVEL {
-            return self.delete_matching(table, index, key, only, deletion, None).await;
+            return self.delete_matching(table, index, key, matcher, deletion, None).await;
         }
+
         let id = format!("delete {id}");
         let empty_delete = |probe| {
             let dimensions = vec![pb::Dimension { index, key: Bytes::copy_from_slice(key) }];
             let table_version = table.routes.definition().version();
-            let (ts, end_ts, only_there) = (Some(0), Some(0), true);
             let request = pb::DeleteRequest {
                 dimensions,
-                ts,
-                end_ts,
-                only_there,
+                ts: Some(0),
+                end_ts: Some(0),
+                only_there: true,
                 probe,
                 table_version,
                 ..Default::default()
@@ -105,26 +105,29 @@ impl Client {
                 Some(&id),
             )
         };
+
+        // A probe deletes nothing, and reveals whether the partition has recorded the id.
         match empty_delete(true).await {
             Err(WriteError::Refused(e)) if e.code == Code::KeyNotFound => {}
             Err(WriteError::Unknown(text)) if text == Code::KeyNotFound.text() => {}
             completed => return completed,
         }
-        let outcome = self.delete_matching(table, index, key, only, deletion, Some(&id)).await?;
-        if only.is_some() {
+
+        let outcome = self.delete_matching(table, index, key, matcher, deletion, Some(&id)).await?;
+        if matcher.is_some() {
             // The rows were deleted one by one, so no request has recorded the id yet.
             empty_delete(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
         }
         Ok(outcome)
     }
 
-    /// Like [`delete`](Self::delete), restricted to the rows that match `only` if it is given.
+    /// Like [`delete`](Self::delete), restricted to the rows that match `matcher` if it is given.
     pub(super) async fn delete_matching(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
-        only: Option<&ExactKeyMatcher>,
+        matcher: Option<&ExactKeyMatcher>,
         deletion: Deletion,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
@@ -134,14 +137,15 @@ impl Client {
             // Use the latest definition, so that rows are also deleted from indexes added since the table was opened.
             // The leader rejects a stale one.
             let definition = table.routes.definition();
-            let deleted = match only {
+            let deleted = match matcher {
                 None => {
                     self.delete_with_definition(table, &definition, index, key, deletion, id).await
                 }
                 Some(_) => {
-                    self.scan_and_delete(table, &definition, index, key, only, deletion).await
+                    self.scan_and_delete(table, &definition, index, key, matcher, deletion).await
                 }
             };
+
             match deleted {
                 Err(WriteError::Refused(e))
                     if e.code == Code::StaleTable && Instant::now() < deadline =>
@@ -172,8 +176,10 @@ impl Client {
         if !deletion.only_there {
             self.delete_from_other_partitions(table, definition, index, key, deletion).await?;
         }
+
         let key = Bytes::copy_from_slice(key);
-        let (pid, size) = (table.partition_of(&key), key.len());
+        let pid = table.partition_of(&key);
+        let size = key.len();
         let request = pb::DeleteRequest {
             dimensions: vec![pb::Dimension { index, key }],
             ts: deletion.newest,
@@ -194,19 +200,21 @@ impl Client {
         key: &[u8],
         deletion: Deletion,
     ) -> Result<(), WriteError> {
-        let several = definition.partition_num > 1 && definition.live_indexes().count() > 1;
-        if !definition.has_schema() || !several {
+        let spans_partitions =
+            definition.partition_num > 1 && definition.live_indexes().count() > 1;
+        if !definition.has_schema() || !spans_partitions {
             return Ok(());
         }
         if deletion.newest == Some(0)
-            || deletion.newest.zip(deletion.oldest).is_some_and(|(n, o)| n < o)
+            || deletion.newest.zip(deletion.oldest).is_some_and(|(newest, oldest)| newest < oldest)
         {
             return Ok(()); // the range is empty, or the partition rejects it
         }
+
         self.scan_and_delete(table, definition, index, key, None, deletion).await.map(drop)
     }
 
-    /// Scans the rows of a key and deletes their entries in other partitions. If `only` is given, also deletes the
+    /// Scans the rows of a key and deletes their entries in other partitions. If `matcher` is given, also deletes the
     /// matching rows in the key's own partition.
     async fn scan_and_delete(
         &self,
@@ -214,57 +222,54 @@ impl Client {
         definition: &Table,
         index: u32,
         key: &[u8],
-        only: Option<&ExactKeyMatcher>,
+        matcher: Option<&ExactKeyMatcher>,
         deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
-        let own = table.partition_of(key);
+        let plan =
+            DeletePlan { definition, index, own_pid: table.partition_of(key), matcher, deletion };
         let et = deletion.oldest.unwrap_or(0);
         let mut range = Range::default().newest(deletion.newest.unwrap_or(0)).oldest(et);
         if deletion.oldest.is_none() {
             // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = u32::MAX;
         }
-        let (mut outcome, mut cursor) = (PutOutcome::default(), ScanOptions::default());
+
+        let mut outcome = PutOutcome::default();
+        let mut cursor = ScanOptions::default();
         let mut pacer = Pacer::default();
         loop {
             let page = self.scan_page(table, index, key, range, cursor, ReadFrom::Leader).await;
             let (page, end) = page.map_err(WriteError::Refused)?;
+
             let mut rows = page.rows.iter().peekable();
             while rows.peek().is_some() {
-                let (mut parts, mut last) = (EntriesByPartition::new(), EntriesByPartition::new());
+                let mut batch = EntryBatch::default();
                 let mut reserved = Reserved::default();
-                let mut bytes = 0;
-                while let Some((ts, value)) = rows.next_if(|_| bytes < MAX_ENTRY_BATCH_BYTES) {
-                    if only.is_some_and(|only| {
-                        !only.matches_row(value) || deletion.newest.is_some_and(|n| *ts > n)
-                    }) {
-                        continue;
+                while let Some((ts, value)) = rows.next_if(|_| batch.bytes < MAX_ENTRY_BATCH_BYTES)
+                {
+                    if plan.covers(*ts, value) {
+                        plan.add_entries(&mut batch, *ts, value);
+                        reserved.resize(batch.bytes).await.map_err(WriteError::Refused)?;
+                        pacer.tick().await;
                     }
-                    for (pid, row) in index_entries(definition, index, *ts, value) {
-                        bytes += ENTRY_OVERHEAD_BYTES + row.key.len();
-                        let found_by = row.index == index;
-                        if only.is_some() && found_by {
-                            last.entry(pid).or_default().push(row);
-                        } else if !deletion.only_there && (only.is_some() || pid != own) {
-                            parts.entry(pid).or_default().push(row);
-                        }
-                    }
-                    reserved.resize(bytes).await.map_err(WriteError::Refused)?;
-                    pacer.tick().await;
                 }
-                for parts in [parts, last] {
-                    outcome.add(self.delete_rows(table, definition.version(), parts).await?);
+                for entries in [batch.other_indexes, batch.scanned_index] {
+                    outcome.add(self.delete_rows(table, definition.version(), entries).await?);
                 }
             }
-            let last = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
-            match (last, end.left) {
+
+            let resume_time = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
+            match (resume_time, end.left) {
                 (None, _) => return Ok(outcome),
                 // The scan cannot resume here, because a tablet treats time 0 as unbounded.
                 (Some(0), _) => {
                     let text = "the key has too many rows with the time 0: delete them again";
                     return Err(WriteError::Unknown(text.to_owned()));
                 }
-                (Some(ts), Some(left)) => (range.st, cursor.left) = (ts, Some(left)),
+                (Some(ts), Some(remaining_rows)) => {
+                    range.st = ts;
+                    cursor.left = Some(remaining_rows);
+                }
                 // An older tablet splits rows with the same time across pages only if they are very large.
                 (Some(ts), None) if ts > et.max(1) => range.st = ts - 1,
                 _ => return Ok(outcome),
@@ -272,6 +277,7 @@ impl Client {
         }
     }
 
+    /// Deletes index entries, in requests of bounded size.
     async fn delete_rows(
         &self,
         table: &TableHandle,
@@ -282,13 +288,16 @@ impl Client {
         for (pid, mut rows) in parts {
             // Sort the rows, because a tablet looks up those with the same key and time together.
             rows.sort_by(|a, b| (a.index, &a.key, a.ts).cmp(&(b.index, &b.key, b.ts)));
+
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
-                let (mut batch, mut size) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut size = 0;
                 while let Some(row) = rows.next_if(|_| size < limits::REQUEST / 4) {
                     size += row.key.len() + row.value.len();
                     batch.push(row);
                 }
+
                 let request =
                     pb::DeleteRequest { rows: batch, table_version, ..Default::default() };
                 outcome.add(
@@ -303,21 +312,60 @@ impl Client {
 /// Index entries to delete, by partition.
 type EntriesByPartition = BTreeMap<u32, Vec<pb::DeletedRow>>;
 
-/// Returns the entries of a row in all indexes, each with its partition.
-fn index_entries(
-    description: &Table,
+/// The index entries of some scanned rows.
+#[derive(Default)]
+struct EntryBatch {
+    other_indexes: EntriesByPartition,
+    /// These entries are deleted last, so that a retry finds the rows again.
+    scanned_index: EntriesByPartition,
+    /// The approximate memory of the entries.
+    bytes: usize,
+}
+
+/// Decides which index entries of the scanned rows the client deletes individually.
+struct DeletePlan<'a> {
+    definition: &'a Table,
+    /// The index that is scanned.
     index: u32,
-    ts: u64,
-    value: &Bytes,
-) -> Vec<(u32, pb::DeletedRow)> {
+    /// The partition of the scanned key.
+    own_pid: u32,
+    /// Selects the rows if the encoded key is ambiguous.
+    matcher: Option<&'a ExactKeyMatcher>,
+    deletion: Deletion,
+}
+
+impl DeletePlan<'_> {
+    /// Returns whether a scanned row is to be deleted.
+    fn covers(&self, ts: u64, value: &[u8]) -> bool {
+        let Some(matcher) = self.matcher else { return true };
+        matcher.matches_row(value) && self.deletion.newest.is_none_or(|newest| ts <= newest)
+    }
+
+    /// Adds the entries of a row to a batch. Unless the key is ambiguous, its partition deletes its own entries.
+    fn add_entries(&self, batch: &mut EntryBatch, ts: u64, value: &Bytes) {
+        let is_ambiguous = self.matcher.is_some();
+        for (pid, entry) in index_entries(self.definition, self.index, ts, value) {
+            batch.bytes += ENTRY_OVERHEAD_BYTES + entry.key.len();
+            if is_ambiguous && entry.index == self.index {
+                batch.scanned_index.entry(pid).or_default().push(entry);
+            } else if !self.deletion.only_there && (is_ambiguous || pid != self.own_pid) {
+                batch.other_indexes.entry(pid).or_default().push(entry);
+            }
+        }
+    }
+}
+
+/// Returns the entries of a row in all indexes, each with its partition.
+fn index_entries(table: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32, pb::DeletedRow)> {
     // A value that does not match the schema has no keys in other indexes.
-    let Ok(values) = row::decode(&description.columns, value) else { return Vec::new() };
-    let Some(found_by) = description.indexes.get(index as usize) else { return Vec::new() };
-    let entries = description.live_indexes().filter_map(|(at, definition)| {
-        let index = u32::try_from(at).ok()?;
-        let key = description.key(definition, &values);
-        let ts = description.time_beside(definition, &values, (found_by, ts));
-        let partition = partition_of(&key, description.partition_num).0;
+    let Ok(values) = row::decode(&table.columns, value) else { return Vec::new() };
+    let Some(scanned_index) = table.indexes.get(index as usize) else { return Vec::new() };
+
+    let entries = table.live_indexes().filter_map(|(position, definition)| {
+        let index = u32::try_from(position).ok()?;
+        let key = table.key(definition, &values);
+        let ts = table.time_beside(definition, &values, (scanned_index, ts));
+        let partition = partition_of(&key, table.partition_num).0;
         Some((partition, pb::DeletedRow { index, key, ts, value: value.clone() }))
     });
     entries.collect()

@@ -155,14 +155,25 @@ pub enum ReadFrom {
     After(WriteToken),
 }
 
+/// The fields of a read request that select the replicas which may serve it.
+struct ReplicaFields {
+    replicas: i32,
+    /// The offset that the replica must have reached.
+    at_least: u64,
+    /// The number of unclean elections that the replica must have seen.
+    at_least_uncleans: u64,
+}
+
 impl ReadFrom {
-    /// Returns the request fields: which replicas may serve the read, and the offset and unclean election count that
-    /// they must have reached.
-    fn to_request_fields(self) -> (i32, u64, u64) {
+    fn to_request_fields(self) -> ReplicaFields {
+        let any =
+            ReplicaFields { replicas: pb::ReadFrom::Any.into(), at_least: 0, at_least_uncleans: 0 };
         match self {
-            Self::Leader => (pb::ReadFrom::Leader.into(), 0, 0),
-            Self::Any => (pb::ReadFrom::Any.into(), 0, 0),
-            Self::After(token) => (pb::ReadFrom::Any.into(), token.offset, token.uncleans),
+            Self::Leader => ReplicaFields { replicas: pb::ReadFrom::Leader.into(), ..any },
+            Self::Any => any,
+            Self::After(token) => {
+                ReplicaFields { at_least: token.offset, at_least_uncleans: token.uncleans, ..any }
+            }
         }
     }
 }
@@ -183,7 +194,11 @@ pub(super) trait Answer: Sized {
 }
 
 /// The fields shared by all read replies: the outcome, the leader and its epoch.
-type ReplyHeader<'a> = (Result<(), Refusal>, &'a str, u64);
+pub(super) struct ReplyHeader<'a> {
+    pub(super) outcome: Result<(), Refusal>,
+    leader: &'a str,
+    epoch: u64,
+}
 
 macro_rules! answer {
     ($($kind:ident($reply:ident)),*) => {
@@ -194,10 +209,11 @@ macro_rules! answer {
         })*
 
         /// Returns the shared fields of a read reply, or `None` if `kind` is not a read reply.
-        pub(super) fn common(kind: &pb::answer::Kind) -> Option<ReplyHeader<'_>> {
+        pub(super) fn reply_header(kind: &pb::answer::Kind) -> Option<ReplyHeader<'_>> {
             match kind {
                 $(pb::answer::Kind::$kind(reply) => {
-                    Some((wire::outcome(reply.status.as_ref()), &reply.leader, reply.epoch))
+                    let outcome = wire::outcome(reply.status.as_ref());
+                    Some(ReplyHeader { outcome, leader: &reply.leader, epoch: reply.epoch })
                 })*
                 _ => None,
             }
@@ -244,14 +260,11 @@ impl Client {
         get: Get,
         from: ReadFrom,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = read_target(table, index, key);
-        let request = get_request(&q, index, key, get, from);
-        into_get_result(
-            self.send_read(&q, from, |epoch| {
-                pb::call::Kind::Get(with_epoch(&request, epoch, |r| &mut r.target))
-            })
-            .await,
-        )
+        let partition = read_target(table, index, key);
+        let request = get_request(&partition, index, key, get, from);
+        let call =
+            |epoch| pb::call::Kind::Get(with_epoch(&request, epoch, |copy| &mut copy.target));
+        into_get_result(self.send_read(&partition, from, call).await)
     }
 
     /// Reads the rows of a key in a time range, newest first. A key without rows has an empty result.
@@ -280,13 +293,14 @@ impl Client {
         options: ScanOptions<'_>,
         from: ReadFrom,
     ) -> Result<(Scanned, PageEnd), Refusal> {
-        let q = read_target(table, index, key);
-        let request = scan_request(&q, index, key, range, options, from);
+        let partition = read_target(table, index, key);
+        let request = scan_request(&partition, index, key, range, options, from);
         let reply: Result<pb::ScanReply, _> = self
-            .send_read(&q, from, |epoch| {
-                pb::call::Kind::Scan(with_epoch(&request, epoch, |r| &mut r.target))
+            .send_read(&partition, from, |epoch| {
+                pb::call::Kind::Scan(with_epoch(&request, epoch, |copy| &mut copy.target))
             })
             .await;
+
         let end = match &reply {
             Ok(reply) if options.oldest_first && !reply.oldest_first => {
                 let text = "a tablet of an older version cannot read the oldest rows first";
@@ -311,12 +325,12 @@ impl Client {
         filter: Option<Filter>,
         from: ReadFrom,
     ) -> Result<u64, Refusal> {
-        let q = read_target(table, index, key);
+        let partition = read_target(table, index, key);
         let key = Bytes::copy_from_slice(key);
-        let (replicas, at_least, at_least_uncleans) = from.to_request_fields();
+        let ReplicaFields { replicas, at_least, at_least_uncleans } = from.to_request_fields();
         let Filter { st, st_kind, et, et_kind, distinct } = filter.unwrap_or_default();
         let request = pb::CountRequest {
-            target: Some(q.target()),
+            target: Some(partition.target()),
             key,
             index,
             filter_expired: filter.is_some(),
@@ -329,9 +343,10 @@ impl Client {
             et_type: et_kind.into(),
             distinct,
         };
+
         let reply: Result<pb::CountReply, _> = self
-            .send_read(&q, from, |epoch| {
-                pb::call::Kind::Count(with_epoch(&request, epoch, |r| &mut r.target))
+            .send_read(&partition, from, |epoch| {
+                pb::call::Kind::Count(with_epoch(&request, epoch, |copy| &mut copy.target))
             })
             .await;
         match reply {
@@ -341,31 +356,32 @@ impl Client {
         }
     }
 
+    /// Sends a read with retries. `request` builds the call of an attempt from the epoch of its route.
     pub(super) async fn send_read<R: Answer>(
         &self,
-        q: &ReadTarget<'_>,
+        partition: &ReadTarget<'_>,
         from: ReadFrom,
         request: impl Fn(u64) -> pb::call::Kind + Send + Sync,
     ) -> Result<R, Refusal> {
-        self.send_read_with_wait(q, from, Duration::ZERO, request).await
+        self.send_read_with_wait(partition, from, Duration::ZERO, request).await
     }
 
     /// Like [`send_read`](Self::send_read), for a request that the tablet may hold for up to `wait`.
     pub(super) async fn send_read_with_wait<R: Answer>(
         &self,
-        q: &ReadTarget<'_>,
+        partition: &ReadTarget<'_>,
         from: ReadFrom,
         wait: Duration,
         request: impl Fn(u64) -> pb::call::Kind + Send + Sync,
     ) -> Result<R, Refusal> {
-        let (connection, kind) = self.read_with_retries(q, from, wait, &request).await?;
+        let (connection, kind) = self.read_with_retries(partition, from, wait, &request).await?;
         R::take(kind).ok_or_else(|| unexpected_reply(connection.endpoint()))
     }
 
     /// Retries a read until it has a definite outcome. Returns the reply and the connection that it came from.
     fn read_with_retries<'a>(
         &'a self,
-        q: &'a ReadTarget<'_>,
+        partition: &'a ReadTarget<'_>,
         from: ReadFrom,
         wait: Duration,
         request: &'a (dyn Fn(u64) -> pb::call::Kind + Send + Sync),
@@ -376,55 +392,66 @@ impl Client {
             // Long polls are exempt from the in-flight budget, because they would starve other requests.
             let _permit = match wait {
                 Duration::ZERO => {
-                    let permit =
-                        self.0.driver.reserve_in_flight(&q.table.in_flight, q.size, deadline).await;
+                    let permit = self
+                        .0
+                        .driver
+                        .reserve_in_flight(&partition.table.in_flight, partition.size, deadline)
+                        .await;
                     Some(permit.ok_or_else(|| Refusal::from(Code::Busy))?)
                 }
                 _ => None,
             };
-            let mut attempts = Attempts::new(&self.0, q.table, q.pid, deadline + wait);
+
+            let mut attempts =
+                Attempts::new(&self.0, partition.table, partition.pid, deadline + wait);
             attempts.extend_timeout(wait);
             attempts.allow_reply(allowance.max_reply_bytes(), Duration::ZERO);
             let mut chooser = match from {
                 ReadFrom::Leader => None,
-                _ => ReplicaChooser::new(&self.0, &q.table.routes, q.pid, q.key).map(Box::new),
+                _ => ReplicaChooser::new(
+                    &self.0,
+                    &partition.table.routes,
+                    partition.pid,
+                    partition.key,
+                )
+                .map(Box::new),
             };
-            for tries in 0.. {
+
+            let mut tries = 0;
+            let mut should_retry = true;
+            while should_retry {
                 let target = match from {
-                    ReadFrom::Any | ReadFrom::After(_) => {
-                        attempts.next_replica(tries, chooser.as_deref_mut())
-                    }
                     ReadFrom::Leader => attempts.target(),
+                    _ => attempts.next_replica(tries, chooser.as_deref_mut()),
                 };
-                let should_retry = match target {
-                    None => attempts.on_no_target().await,
-                    Some((connection, epoch)) => {
-                        match attempts.attempt(&connection, request(epoch), q.size).await {
-                            Err(lost) => attempts.on_no_response(&lost).await,
-                            Ok(pb::answer::Kind::NeededBytes(needed)) => {
-                                raise_allowance(&mut allowance, &mut attempts, needed).await?
-                            }
-                            Ok(kind) => match common(&kind) {
-                                None => return Err(unexpected_reply(connection.endpoint())),
-                                Some((Ok(()), ..)) => {
-                                    allowance.cover(&kind).await?;
-                                    return Ok((connection, kind));
-                                }
-                                Some((Err(refusal), leader, epoch)) => {
-                                    let advice =
-                                        attempts.retry_action_for(refusal.code, Some(q.index));
-                                    if advice.await == RetryAction::Fail {
-                                        return Err(refusal);
-                                    }
-                                    attempts.on_rejection(refusal, leader, epoch).await
-                                }
-                            },
+                tries += 1;
+                let Some((connection, epoch)) = target else {
+                    should_retry = attempts.on_no_target().await;
+                    continue;
+                };
+
+                should_retry =
+                    match attempts.attempt(&connection, request(epoch), partition.size).await {
+                        Err(failure) => attempts.on_no_response(&failure).await,
+                        Ok(pb::answer::Kind::NeededBytes(needed)) => {
+                            raise_allowance(&mut allowance, &mut attempts, needed).await?
                         }
-                    }
-                };
-                if !should_retry {
-                    break;
-                }
+                        Ok(kind) => {
+                            let header = reply_header(&kind)
+                                .ok_or_else(|| unexpected_reply(connection.endpoint()))?;
+                            let Err(refusal) = header.outcome else {
+                                allowance.cover(&kind).await?;
+                                return Ok((connection, kind));
+                            };
+
+                            let action =
+                                attempts.retry_action_for(refusal.code, Some(partition.index));
+                            if action.await == RetryAction::Fail {
+                                return Err(refusal);
+                            }
+                            attempts.on_rejection(refusal, header.leader, header.epoch).await
+                        }
+                    };
             }
             Err(attempts.into_error())
         })
@@ -442,9 +469,9 @@ async fn raise_allowance(
         return Ok(false);
     }
 
-    let began = Instant::now();
+    let started_at = Instant::now();
     allowance.raise_to(needed).await?;
-    attempts.allow_reply(allowance.max_reply_bytes(), began.elapsed());
+    attempts.allow_reply(allowance.max_reply_bytes(), started_at.elapsed());
     Ok(true)
 }
 
@@ -463,16 +490,16 @@ pub(super) fn read_target<'a>(table: &'a TableHandle, index: u32, key: &'a [u8])
 }
 
 pub(super) fn get_request(
-    q: &ReadTarget,
+    partition: &ReadTarget,
     index: u32,
     key: &[u8],
     get: Get,
     from: ReadFrom,
 ) -> pb::GetRequest {
-    let (from, at_least, at_least_uncleans) = from.to_request_fields();
+    let ReplicaFields { replicas: from, at_least, at_least_uncleans } = from.to_request_fields();
     let key = Bytes::copy_from_slice(key);
     pb::GetRequest {
-        target: Some(q.target()),
+        target: Some(partition.target()),
         key,
         index,
         ts: get.ts,
@@ -486,7 +513,7 @@ pub(super) fn get_request(
 }
 
 pub(super) fn scan_request(
-    q: &ReadTarget,
+    partition: &ReadTarget,
     index: u32,
     key: &[u8],
     range: Range,
@@ -495,9 +522,9 @@ pub(super) fn scan_request(
 ) -> pb::ScanRequest {
     let Range { st, et, limit, at_least: min_rows, skip, distinct } = range;
     let key = Bytes::copy_from_slice(key);
-    let (from, at_least, at_least_uncleans) = from.to_request_fields();
+    let ReplicaFields { replicas: from, at_least, at_least_uncleans } = from.to_request_fields();
     pb::ScanRequest {
-        target: Some(q.target()),
+        target: Some(partition.target()),
         key,
         index,
         st,
@@ -517,7 +544,7 @@ pub(super) fn scan_request(
 
 /// Returns an aggregate request in which only the replica selection is set.
 pub(super) fn aggregate_request(from: ReadFrom) -> pb::AggregateRequest {
-    let (from, at_least, at_least_uncleans) = from.to_request_fields();
+    let ReplicaFields { replicas: from, at_least, at_least_uncleans } = from.to_request_fields();
     pb::AggregateRequest { from, at_least, at_least_uncleans, ..Default::default() }
 }
 
@@ -547,7 +574,7 @@ pub(super) fn into_get_result(
 pub(super) fn into_scan_result(reply: Result<pb::ScanReply, Refusal>) -> Result<Scanned, Refusal> {
     match reply {
         Ok(reply) => {
-            let rows = reply.rows.into_iter().map(|r| (r.ts, r.value)).collect();
+            let rows = reply.rows.into_iter().map(|row| (row.ts, row.value)).collect();
             Ok(Scanned { rows, finished: reply.finished, commit: reply.commit })
         }
         Err(e) if e.code == Code::KeyNotFound => {

@@ -19,7 +19,7 @@ use crate::retry::attempts::{Attempts, RetryAction};
 use crate::retry::rate_limit::{RateLimitRetries, longest_delay};
 use crate::sending::Sending;
 use crate::table::added_since;
-use crate::table::session::Slot;
+use crate::table::session::{Session, Slot};
 use crate::transport::connection_pin::{ConnectionPin, PinnedConnection};
 use crate::{Client, Row, Shared, TableHandle, WriteError};
 
@@ -64,8 +64,8 @@ pub(super) struct PutOptions {
 }
 
 impl From<PutMode> for PutOptions {
-    fn from(when: PutMode) -> Self {
-        Self { ack: None, mode: when, once: None, newest: None, is_continuation: false }
+    fn from(mode: PutMode) -> Self {
+        Self { ack: None, mode, once: None, newest: None, is_continuation: false }
     }
 }
 
@@ -91,7 +91,7 @@ impl PutOutcome {
     /// Merges the outcome of a later write, keeping the last token of each partition.
     pub(super) fn add(&mut self, later: Self) {
         self.existed &= later.existed;
-        self.parts.retain(|one| later.parts.iter().all(|new| new.pid != one.pid));
+        self.parts.retain(|token| later.parts.iter().all(|new| new.pid != token.pid));
         self.parts.extend(later.parts);
     }
 }
@@ -101,7 +101,7 @@ pub(super) enum PartitionWrite {
     Rows {
         rows: Vec<pb::Row>,
         ack: pb::AckLevel,
-        when: PutMode,
+        mode: PutMode,
         /// The schema version for whose indexes the rows have keys.
         version: u32,
         /// For a compare-and-put, the expected newest row of the first key.
@@ -117,7 +117,7 @@ impl PartitionWrite {
     /// Returns whether any row has a key in the given index.
     fn has_index(&self, index: Option<u32>) -> bool {
         let Self::Rows { rows, .. } = self else { return false };
-        rows.iter().flat_map(|row| &row.dimensions).any(|d| Some(d.index) == index)
+        rows.iter().flat_map(|row| &row.dimensions).any(|dimension| Some(dimension.index) == index)
     }
 
     /// Makes the write conditional on `row` being the newest row of its first key.
@@ -205,6 +205,7 @@ impl Client {
         Box::pin(self.store(table, rows, options))
     }
 
+    /// Validates the rows, splits them by partition, and writes the parts.
     async fn store(
         &self,
         table: &TableHandle,
@@ -219,29 +220,30 @@ impl Client {
             Some(Ack::All) => pb::AckLevel::All,
             Some(Ack::Leader) => pb::AckLevel::Leader,
         };
-        let mut definition = table.routes.definition();
-        let complete = |definition: &Table, rows: &mut Vec<Row>| {
-            table
-                .add_new_index_keys(definition, rows)
-                .map_err(|e| WriteError::Refused(Refusal::new(Code::PutFailed, e.to_string())))
-        };
-        complete(&definition, &mut rows)?;
+
+        let definition = table.routes.definition();
+        add_missing_keys(table, &definition, &mut rows)?;
         let size = check_request_limits(&rows).map_err(WriteError::Refused)?;
-        let filling = definition.filling().and_then(|(at, _)| u32::try_from(at).ok());
+
+        let filling = definition.filling().and_then(|(index, _)| u32::try_from(index).ok());
         if filling.is_some() {
             table.routes.poll_backfill(&self.0);
         }
         // The backfill job may write the same rows, which must not be stored twice.
         let mode_for_index =
             |index| if Some(index) == filling { mode.max(PutMode::IfAbsent) } else { mode };
+
+        // The values are needed again if an index is added during the write.
         let typed_rows = rows.iter().filter(|_| definition.has_schema());
-        let kept: Vec<(u64, Bytes)> = typed_rows.map(|r| (r.time, r.value.clone())).collect();
-        let first = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
+        let values: Vec<(u64, Bytes)> =
+            typed_rows.map(|row| (row.time, row.value.clone())).collect();
+        let first_index = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
         let mut parts = split_by_partition(table, &definition, rows, ack, mode_for_index);
+
         let mut outcome = PutOutcome::default();
         if let Some(newest) = options.newest {
             // Write the part with the first key first, because its comparison decides whether the others are written.
-            let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first);
+            let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first_index);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
             let deciding = vec![(pid, part.if_newest(newest))];
             outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
@@ -250,6 +252,7 @@ impl Client {
                 return Ok(outcome);
             }
         }
+
         if !parts.is_empty() {
             let before = match (outcome.parts.is_empty(), options.is_continuation) {
                 (false, _) => Stored::OtherParts,
@@ -257,45 +260,58 @@ impl Client {
                 (true, false) => Stored::Nothing,
             };
             let stored = self.write_partitions(table, parts, size, once, before).await;
-            outcome = match stored {
-                Ok(stored) if outcome.parts.is_empty() => stored,
-                Ok(stored) => {
-                    PutOutcome { parts: [outcome.parts, stored.parts].concat(), existed: false }
-                }
-                Err(e) if outcome.parts.is_empty() => return Err(e),
-                Err(e) => {
-                    let text =
-                        format!("{e} (the row is stored, but may be missing in some indexes)");
-                    return Err(WriteError::Unknown(text));
-                }
+            outcome = if outcome.parts.is_empty() {
+                stored?
+            } else {
+                join_with_deciding_part(outcome, stored)?
             };
         }
+
+        let tokens =
+            self.write_to_added_indexes(table, definition, &values, ack, size, once).await?;
+        outcome.parts.extend(tokens);
+        Ok(outcome)
+    }
+
+    /// Writes stored rows, given as times and values, to the indexes that were added after `definition`.
+    async fn write_to_added_indexes(
+        &self,
+        table: &TableHandle,
+        mut definition: Arc<Table>,
+        values: &[(u64, Bytes)],
+        ack: pb::AckLevel,
+        size: usize,
+        once: Option<&IdempotentIds>,
+    ) -> Result<Vec<WriteToken>, WriteError> {
+        let partly_stored = |error: WriteError| {
+            WriteError::Unknown(format!("{error} (while writing to a newly added index)"))
+        };
+        let mut tokens = Vec::new();
         loop {
             let newest = table.routes.definition();
-            let since = definition.version();
-            if newest.version() <= since {
-                return Ok(outcome);
+            let written_version = definition.version();
+            if newest.version() <= written_version {
+                return Ok(tokens);
             }
-            // An index was added concurrently, and a leader already knew about it. Write the rows to that index only if
-            // absent, because the backfill job may write them too.
+
+            // Rebuild the rows with only their keys in the added indexes.
             let row = |(time, value): &(u64, Bytes)| Row {
                 time: *time,
                 dimensions: vec![],
                 value: value.clone(),
             };
-            let mut rows: Vec<Row> = kept.iter().map(row).collect();
-            let late = |e: &dyn std::fmt::Display| {
-                WriteError::Unknown(format!("{e} (while writing to a newly added index)"))
-            };
-            complete(&newest, &mut rows).map_err(|e| late(&e))?;
-            let added: Vec<u32> = added_since(&newest, since).map(|(at, _)| at).collect();
-            rows.iter_mut().for_each(|r| r.dimensions.retain(|(at, _)| added.contains(at)));
+            let mut rows: Vec<Row> = values.iter().map(row).collect();
+            add_missing_keys(table, &newest, &mut rows).map_err(partly_stored)?;
+            let added: Vec<u32> =
+                added_since(&newest, written_version).map(|(index, _)| index).collect();
+            for row in &mut rows {
+                row.dimensions.retain(|(index, _)| added.contains(index));
+            }
+
+            // Write them only if they are absent, because the backfill job may write them too.
             let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
-            let stored = self
-                .write_partitions(table, parts, size, once, Stored::OtherParts)
-                .await
-                .map_err(|e| late(&e))?;
-            outcome.parts.extend(stored.parts);
+            let stored = self.write_partitions(table, parts, size, once, Stored::OtherParts).await;
+            tokens.extend(stored.map_err(partly_stored)?.parts);
             definition = newest;
         }
     }
@@ -327,10 +343,12 @@ impl Client {
             let text = "the row is older than the one that it should replace";
             return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
         }
+
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
         self.put_rows(table, vec![row], PutOptions { newest, once, ..PutMode::Always.into() }).await
     }
 
+    /// Writes parts that are already split by partition, without an idempotency key.
     pub(super) fn write<'a>(
         &'a self,
         table: &'a TableHandle,
@@ -372,8 +390,10 @@ impl Client {
             skipped_rows: Vec::new(),
         };
         let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
+
         let mut retries = RateLimitRetries::new(&self.0, deadline);
-        let (mut results, mut stored) = (vec![], vec![]);
+        let mut results = Vec::new();
+        let mut stored = Vec::new();
         while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
             results = sent;
             let delay = longest_delay(&results);
@@ -382,10 +402,15 @@ impl Client {
             if delay.is_none() && !is_first_split {
                 break;
             }
+
+            // Only the rejected parts are sent again. Quotas prefer them once another part is stored.
             let mut has_failed = results.iter().map(Result::is_err);
             pending.retain(|_| has_failed.next() == Some(true));
             stored.extend(results.extract_if(.., |result| result.is_ok()));
-            pending.iter_mut().for_each(|part| part.is_continuation |= !stored.is_empty());
+            for part in &mut pending {
+                part.is_continuation |= !stored.is_empty();
+            }
+
             let is_partly_stored = before != Stored::Nothing || !stored.is_empty();
             if let Some(delay) = delay
                 && !Box::pin(retries.wait(delay, is_partly_stored)).await
@@ -393,6 +418,7 @@ impl Client {
                 break;
             }
         }
+
         if results.is_empty() && !pending.is_empty() {
             return Err(WriteError::Refused(Code::Busy.into()));
         }
@@ -414,6 +440,33 @@ impl Client {
             [part] => vec![write(part).await],
             parts => join_all(parts.iter_mut().map(write)).await,
         })
+    }
+}
+
+/// Gives the rows their keys in the indexes that were added after the table was opened.
+fn add_missing_keys(
+    table: &TableHandle,
+    definition: &Table,
+    rows: &mut [Row],
+) -> Result<(), WriteError> {
+    table
+        .add_new_index_keys(definition, rows)
+        .map_err(|error| WriteError::Refused(Refusal::new(Code::PutFailed, error.to_string())))
+}
+
+/// Returns the outcome of a compare-and-put whose deciding part is stored, given the result of its other parts.
+fn join_with_deciding_part(
+    deciding: PutOutcome,
+    others: Result<PutOutcome, WriteError>,
+) -> Result<PutOutcome, WriteError> {
+    match others {
+        Ok(others) => {
+            Ok(PutOutcome { parts: [deciding.parts, others.parts].concat(), existed: false })
+        }
+        Err(error) => {
+            let text = format!("{error} (the row is stored, but may be missing in some indexes)");
+            Err(WriteError::Unknown(text))
+        }
     }
 }
 
@@ -441,14 +494,17 @@ enum Stored {
 /// Returns whether some parts are stored and the storage quota has rejected all others. Tablets learn at different times
 /// that a database is full.
 fn is_split_by_storage_quota<T>(results: &[Result<T, WriteError>]) -> bool {
-    let is_full = |result: &&Result<T, WriteError>| matches!(result, Err(WriteError::Refused(e)) if e.code == Code::QuotaExceeded);
+    let is_full = |result: &&Result<T, WriteError>| match result {
+        Err(WriteError::Refused(refusal)) => refusal.code == Code::QuotaExceeded,
+        _ => false,
+    };
     let rejected = results.iter().filter(is_full).count();
     let stored = results.iter().filter(|result| result.is_ok()).count();
     rejected > 0 && stored > 0 && rejected + stored == results.len()
 }
 
-fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
-    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {limit}"))
+fn too_large(subject: &str, len: usize, limit: usize) -> Refusal {
+    Refusal::new(Code::TooLarge, format!("{subject} of {len} bytes is too large: at most {limit}"))
 }
 
 /// Checks the limits of keys and values. Returns the size of the row in bytes.
@@ -501,6 +557,7 @@ fn split_by_partition(
         (table.partition_of(key), mode, separate_index(*index, mode))
     };
     let to_wire = |(index, key)| pb::Dimension { index, key };
+
     for Row { time, dimensions, value } in rows {
         if let [only] = &dimensions[..] {
             // This row needs no copy, and its list of dimensions is converted in place.
@@ -509,31 +566,36 @@ fn split_by_partition(
             parts.entry((pid, mode)).or_default().push(pb::Row { time, dimensions, value });
             continue;
         }
+
         let mut groups: Vec<(DimensionGroup, Vec<pb::Dimension>)> = Vec::new();
         for dimension in dimensions {
             let group = group_of(&dimension);
-            match groups.iter_mut().find(|(p, _)| *p == group) {
-                Some((_, there)) => there.push(to_wire(dimension)),
+            match groups.iter_mut().find(|(other, _)| *other == group) {
+                Some((_, members)) => members.push(to_wire(dimension)),
                 None => groups.push((group, vec![to_wire(dimension)])),
             }
         }
+
         for ((pid, mode, _), dimensions) in groups {
             let row = pb::Row { time, dimensions, value: value.clone() };
             parts.entry((pid, mode)).or_default().push(row);
         }
     }
+
     let version = definition.version();
     let part = |((pid, mode), rows)| {
-        (pid, PartitionWrite::Rows { rows, ack, when: mode, version, newest: None, merge: None })
+        (pid, PartitionWrite::Rows { rows, ack, mode, version, newest: None, merge: None })
     };
     parts.into_iter().map(part).collect()
 }
 
+/// Combines the results of all partitions. The write counts as refused only if no part can have been applied.
 fn merge_outcomes(
     results: Vec<Result<(WriteToken, bool), WriteError>>,
 ) -> Result<PutOutcome, WriteError> {
-    let several = results.len() > 1;
-    let (mut parts, mut errors) = (Vec::with_capacity(results.len()), Vec::new());
+    let is_split = results.len() > 1;
+    let mut parts = Vec::with_capacity(results.len());
+    let mut errors = Vec::new();
     let mut all_existed = !results.is_empty();
     for result in results {
         match result {
@@ -544,13 +606,15 @@ fn merge_outcomes(
             Err(error) => errors.push(error),
         }
     }
-    let unknown = errors.iter().any(|e| matches!(e, WriteError::Unknown(_)));
-    match errors.into_iter().reduce(|a, b| if matches!(a, WriteError::Unknown(_)) { a } else { b })
-    {
+
+    // An unknown outcome takes precedence over a rejection.
+    let is_unknown = |error: &WriteError| matches!(error, WriteError::Unknown(_));
+    let gravest_error = errors.into_iter().reduce(|a, b| if is_unknown(&a) { a } else { b });
+    match gravest_error {
         None => Ok(PutOutcome { parts, existed: all_existed }),
-        Some(error) if !several || (parts.is_empty() && !unknown) => Err(error),
+        Some(error) if !is_split || (parts.is_empty() && !is_unknown(&error)) => Err(error),
         Some(error) => {
-            let stored: Vec<String> = parts.iter().map(|p| p.pid.to_string()).collect();
+            let stored: Vec<String> = parts.iter().map(|token| token.pid.to_string()).collect();
             let stored = if stored.is_empty() { "none".into() } else { stored.join(",") };
             Err(WriteError::Unknown(format!(
                 "{error} (partitions that have acknowledged their part: {stored})"
@@ -559,6 +623,7 @@ fn merge_outcomes(
     }
 }
 
+/// Builds the call for one attempt. `again` is set if an earlier attempt may have been applied.
 fn build_request(
     table: &TableHandle,
     pid: u32,
@@ -570,8 +635,9 @@ fn build_request(
 ) -> pb::call::Kind {
     let target = Some(pb::Target { tid: table.tid(), pid, epoch });
     let (session, seq) = id.session_and_seq();
+
     match part {
-        PartitionWrite::Rows { rows, ack, when, version, newest, merge } => {
+        PartitionWrite::Rows { rows, ack, mode, version, newest, merge } => {
             let put = pb::PutRequest {
                 target,
                 session,
@@ -579,14 +645,15 @@ fn build_request(
                 rows: rows.clone(),
                 again,
                 ack: (*ack).into(),
-                if_absent: *when != PutMode::Always,
+                if_absent: *mode != PutMode::Always,
                 table_version: *version,
-                filling: *when == PutMode::Backfill,
+                filling: *mode == PutMode::Backfill,
                 once: matches!(id, WriteId::Once(_)),
                 escapes: true,
                 continuation,
                 merge: merge.clone(),
             };
+
             match newest.clone() {
                 None => pb::call::Kind::Put(put),
                 Some(newest) => {
@@ -633,6 +700,7 @@ fn may_be_in_log(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::LeaseExpired | Code::WriteDataFailed)
 }
 
+/// Retries the write to one partition until its outcome is known. Returns its token, and whether all rows existed.
 async fn write_part(
     shared: &Arc<Shared>,
     table: &TableHandle,
@@ -645,117 +713,170 @@ async fn write_part(
     let Some(session) = table.sessions.get(pid as usize) else {
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
+
     let pinned = pin_connection(shared, &session.connection_pin, is_bulk, deadline).await?;
     let mut attempts = Attempts::new(shared, table, pid, deadline);
-    // Whether an earlier attempt may have been applied, or still may be.
-    let mut maybe_applied = false;
-    let mut sessions = 0;
-    let mut rate_limit = RateLimitRetries::new(shared, deadline);
-    let mut id = match once {
+    let id = match once {
         Some(once) => WriteId::Once(once),
         None => WriteId::Slot(acquire_request_id(shared, session, deadline).await?),
     };
+    let mut write = WriteState::new(shared, session, deadline, id);
+
     let finder = &shared.nameservers.finder;
-    loop {
+    let mut should_retry = true;
+    while should_retry {
         // A standby would accept the write if it has been removed since the client last asked for its role.
         if let Some(refusal) = table.schema().stream.and_then(|_| finder.standby_refusal()) {
             finder.suspect_primary();
-            if attempts.on_rejection(refusal, "", 0).await {
-                continue;
-            }
-            return Err(final_error(attempts, maybe_applied));
+            should_retry = attempts.on_rejection(refusal, "", 0).await;
+            continue;
         }
-        finder.check_unambiguous().map_err(|refusal| write_error(refusal, maybe_applied))?;
+        finder.check_unambiguous().map_err(|refusal| write.error(refusal))?;
 
         let Some((connection, epoch)) = attempts.target() else {
-            if attempts.on_no_target().await {
-                continue;
-            }
-            return Err(final_error(attempts, maybe_applied));
+            should_retry = attempts.on_no_target().await;
+            continue;
         };
         let connection = if pinned.is_bulk { connection.bulk() } else { connection };
-        let reply = match attempts
-            .attempt(
-                &connection,
-                build_request(table, pid, epoch, &id, part, maybe_applied, is_continuation),
-                size,
-            )
-            .await
-        {
+
+        let request =
+            build_request(table, pid, epoch, &write.id, part, write.maybe_applied, is_continuation);
+        let reply = match attempts.attempt(&connection, request, size).await {
             Ok(pb::answer::Kind::Put(reply)) => reply,
             Ok(_) => {
-                return Err(WriteError::Unknown(format!(
-                    "{} sent an unexpected reply to a write",
-                    connection.endpoint()
-                )));
+                let text = format!("{} sent an unexpected reply to a write", connection.endpoint());
+                return Err(WriteError::Unknown(text));
             }
-            Err(lost) => {
-                maybe_applied |= lost.sent;
-                if attempts.on_no_response(&lost).await {
-                    continue;
-                }
-                return Err(final_error(attempts, maybe_applied));
+            Err(failure) => {
+                write.maybe_applied |= failure.sent;
+                should_retry = attempts.on_no_response(&failure).await;
+                continue;
             }
         };
-        let refusal = match wire::outcome(reply.status.as_ref()) {
-            Ok(()) => {
-                if let WriteId::Slot(slot) = &mut id {
-                    slot.mark_acknowledged();
-                }
-                *skipped_rows = reply.skipped_rows;
-                // Older servers report this only in the status message.
-                let existed = reply.existed || reply.status.is_some_and(|s| s.msg == wire::EXISTED);
-                let (offset, epoch, uncleans) = (reply.offset, reply.epoch, reply.uncleans);
-                return Ok((WriteToken { pid, offset, epoch, uncleans }, existed));
-            }
-            Err(refusal) => refusal,
+
+        let Err(refusal) = wire::outcome(reply.status.as_ref()) else {
+            let acknowledgement = write.on_acknowledgement(pid, &reply);
+            *skipped_rows = reply.skipped_rows;
+            return Ok(acknowledgement);
         };
+        should_retry = write.on_rejection(&mut attempts, part, refusal, &reply).await?;
+    }
+    Err(write.error(attempts.into_error()))
+}
+
+/// The request id of a write to one partition, and what its attempts have revealed about the outcome.
+struct WriteState<'a> {
+    shared: &'a Shared,
+    session: &'a Session,
+    deadline: Instant,
+    id: WriteId<'a>,
+    /// Whether an earlier attempt may have been applied, or still may be.
+    maybe_applied: bool,
+    abandoned_sessions: u32,
+    rate_limit: RateLimitRetries<'a>,
+}
+
+impl<'a> WriteState<'a> {
+    fn new(shared: &'a Shared, session: &'a Session, deadline: Instant, id: WriteId<'a>) -> Self {
+        let rate_limit = RateLimitRetries::new(shared, deadline);
+        Self {
+            shared,
+            session,
+            deadline,
+            id,
+            maybe_applied: false,
+            abandoned_sessions: 0,
+            rate_limit,
+        }
+    }
+
+    /// Records the acknowledgement. Returns the token of the write, and whether all rows existed.
+    fn on_acknowledgement(&mut self, pid: u32, reply: &pb::PutReply) -> (WriteToken, bool) {
+        if let WriteId::Slot(slot) = &mut self.id {
+            slot.mark_acknowledged();
+        }
+
+        // Older servers report this only in the status message.
+        let existed = reply.existed
+            || reply.status.as_ref().is_some_and(|status| status.msg == wire::EXISTED);
+        let pb::PutReply { offset, epoch, uncleans, .. } = *reply;
+        (WriteToken { pid, offset, epoch, uncleans }, existed)
+    }
+
+    /// Prepares the next attempt, or fails if the rejection is final. Returns `false` once `attempts` gives up.
+    async fn on_rejection(
+        &mut self,
+        attempts: &mut Attempts<'_>,
+        part: &mut PartitionWrite,
+        refusal: Refusal,
+        reply: &pb::PutReply,
+    ) -> Result<bool, WriteError> {
         match (refusal.code, attempts.retry_action_for(refusal.code, None).await) {
             (Code::UnknownOutcome, _) => {
-                let WriteId::Slot(slot) = &id else {
-                    return Err(WriteError::Unknown(refusal.text));
-                };
-                slot.abandon_session();
-                sessions += 1;
-                // A new session is safe only if no earlier attempt can have been applied.
-                if maybe_applied || sessions == MAX_SESSION_ATTEMPTS {
-                    return Err(WriteError::Unknown(refusal.text));
-                }
-                id = WriteId::Slot(acquire_request_id(shared, session, deadline).await?);
+                self.renew_session(refusal).await?;
+                Ok(true)
             }
+
             // Retry with the newer schema version. The caller writes the rows to the new index afterwards.
-            (Code::StaleTable, _) => match part {
-                PartitionWrite::Rows { version, .. } => {
-                    match attempts.wait_for_newer_version(*version, refusal).await {
-                        Some(newer) => *version = newer,
-                        None => return Err(final_error(attempts, maybe_applied)),
-                    }
-                }
-                // The caller retries with a broader delete, so it does not matter whether this one was applied.
-                PartitionWrite::Delete(_) => return Err(WriteError::Refused(refusal)),
-            },
+            (Code::StaleTable, _) => {
+                let PartitionWrite::Rows { version, .. } = part else {
+                    // The caller retries with a broader delete, so it does not matter whether this one was applied.
+                    return Err(WriteError::Refused(refusal));
+                };
+                let Some(newer) = attempts.wait_for_newer_version(*version, refusal).await else {
+                    return Ok(false);
+                };
+                *version = newer;
+                Ok(true)
+            }
+
             // Only a retry with the same id can reveal the outcome of the earlier attempt, so this write keeps its id.
-            (Code::RateLimited, _) if maybe_applied => {
+            (Code::RateLimited, _) if self.maybe_applied => {
                 let delay = retry_after(&refusal).unwrap_or_default();
-                if !Box::pin(rate_limit.wait(delay, true)).await {
+                if !Box::pin(self.rate_limit.wait(delay, true)).await {
                     return Err(WriteError::Unknown(refusal.text));
                 }
+                Ok(true)
             }
-            (_, RetryAction::Fail) if maybe_applied => {
-                return Err(WriteError::Unknown(refusal.text));
-            }
-            (Code::WriteDataFailed, _) => return Err(WriteError::Unknown(refusal.text)),
-            (_, RetryAction::Fail) => return Err(WriteError::Refused(refusal)),
+
+            (_, RetryAction::Fail) if self.maybe_applied => Err(WriteError::Unknown(refusal.text)),
+            (Code::WriteDataFailed, _) => Err(WriteError::Unknown(refusal.text)),
+            (_, RetryAction::Fail) => Err(WriteError::Refused(refusal)),
             (code, _) => {
-                maybe_applied |= may_be_in_log(code);
-                if !attempts.on_rejection(refusal, &reply.leader, reply.epoch).await {
-                    return Err(final_error(attempts, maybe_applied));
-                }
+                self.maybe_applied |= may_be_in_log(code);
+                Ok(attempts.on_rejection(refusal, &reply.leader, reply.epoch).await)
             }
+        }
+    }
+
+    /// Takes a request id from a new session, because the partition has forgotten the current one.
+    async fn renew_session(&mut self, refusal: Refusal) -> Result<(), WriteError> {
+        let WriteId::Slot(slot) = &self.id else {
+            return Err(WriteError::Unknown(refusal.text));
+        };
+        slot.abandon_session();
+        self.abandoned_sessions += 1;
+
+        // A new session is safe only if no earlier attempt can have been applied.
+        if self.maybe_applied || self.abandoned_sessions == MAX_SESSION_ATTEMPTS {
+            return Err(WriteError::Unknown(refusal.text));
+        }
+        self.id =
+            WriteId::Slot(acquire_request_id(self.shared, self.session, self.deadline).await?);
+        Ok(())
+    }
+
+    /// Returns the error of the write, which is a definite rejection only if no attempt can have been applied.
+    fn error(&self, refusal: Refusal) -> WriteError {
+        if self.maybe_applied {
+            WriteError::Unknown(format!("{}: {refusal}", Code::UnknownOutcome.text()))
+        } else {
+            WriteError::Refused(refusal)
         }
     }
 }
 
+/// Chooses the connection that keeps the write in order with the earlier ones to its partition.
 async fn pin_connection<'a>(
     shared: &Shared,
     pin: &'a ConnectionPin,
@@ -765,15 +886,17 @@ async fn pin_connection<'a>(
     if let Some(pinned) = pin.try_acquire(is_bulk) {
         return Ok(pinned);
     }
+
     // A cooperative yield before the write has joined the queue would let a later one pass.
     let queued = tokio::task::unconstrained(pin.acquire(is_bulk));
     let pinned = Box::pin(shared.driver.timeout_at(deadline, queued)).await;
     pinned.ok_or_else(|| WriteError::Refused(Code::Busy.into()))
 }
 
+/// Waits until the session has a free sequence number.
 async fn acquire_request_id<'a>(
     shared: &Shared,
-    session: &'a crate::table::session::Session,
+    session: &'a Session,
     deadline: Instant,
 ) -> Result<Slot<'a>, WriteError> {
     match session.try_acquire_slot() {
@@ -783,18 +906,6 @@ async fn acquire_request_id<'a>(
             .timeout_at(deadline, session.acquire_slot())
             .await
             .ok_or_else(|| WriteError::Refused(Code::Busy.into())),
-    }
-}
-
-fn final_error(attempts: Attempts, maybe_applied: bool) -> WriteError {
-    write_error(attempts.into_error(), maybe_applied)
-}
-
-fn write_error(refusal: Refusal, maybe_applied: bool) -> WriteError {
-    if maybe_applied {
-        WriteError::Unknown(format!("{}: {refusal}", Code::UnknownOutcome.text()))
-    } else {
-        WriteError::Refused(refusal)
     }
 }
 

@@ -26,6 +26,7 @@ impl Client {
         let mut range = time
             .map_or_else(Range::default, |time| Range::default().oldest(time).newest(time.max(1)));
         let options = ScanOptions { oldest_first: true, ..ScanOptions::default() };
+
         loop {
             let (page, _) =
                 self.scan_page(table, index, key, range, options, ReadFrom::Leader).await?;
@@ -33,6 +34,8 @@ impl Client {
                 if time.is_some_and(|time| time != *row_time) || !visit(value) {
                     return Ok(());
                 }
+
+                // The next page starts at this time, after the rows of it that were visited.
                 range.skip = if *row_time == range.et { range.skip + 1 } else { 1 };
                 range.et = *row_time;
             }

@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metering::Reserved;
 use crate::read::{
-    Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed, common,
-    get_request, into_get_result, into_scan_result, read_target, scan_request, unexpected_reply,
+    Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed,
+    get_request, into_get_result, into_scan_result, read_target, reply_header, scan_request,
+    unexpected_reply,
 };
 use crate::transport::connection::OutgoingCall;
 use crate::write::PutMode;
@@ -31,8 +32,8 @@ impl TableHandle {
     /// # Errors
     /// Fails if a value does not have the type of its column.
     pub fn normalize_key(&self, index: u32, text: &str) -> Result<Bytes, Refusal> {
-        let given = GivenKey::Text(text.to_owned().into());
-        Ok(given.normalized(&self.routes.definition(), index)?.to_key())
+        let key = GivenKey::Text(text.to_owned().into());
+        Ok(key.normalized(&self.routes.definition(), index)?.to_key())
     }
 
     /// Like [`put_if_newest`](Self::put_if_newest), for JSON rows. `rounded` names the columns whose integers
@@ -118,7 +119,8 @@ impl<T> ScanRows<'_, T> {
     /// # Errors
     /// Returns the error reported by the cluster.
     pub async fn stored(self) -> Result<Vec<(u64, Bytes)>, Refusal> {
-        let (mut rows, mut rest) = (Vec::new(), Some(self));
+        let mut rows = Vec::new();
+        let mut rest = Some(self);
         while let Some(scan) = rest {
             let (page, more) = scan.fetch().await?;
             rows.extend(page);
@@ -203,10 +205,12 @@ impl Client {
         key: &[u8],
         ts: u64,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = read_target(table, index, key);
+        let partition = read_target(table, index, key);
         let get = Get { ts, ..Get::default() };
-        let request = get_request(&q, index, key, get, ReadFrom::Any);
-        into_get_result(self.read_from_endpoint(&q, endpoint, pb::call::Kind::Get(request)).await)
+        let request = get_request(&partition, index, key, get, ReadFrom::Any);
+        into_get_result(
+            self.read_from_endpoint(&partition, endpoint, pb::call::Kind::Get(request)).await,
+        )
     }
 
     /// Like [`scan`](Self::scan), but reads without retries from the replica at `endpoint` (`host:port`), which may
@@ -223,27 +227,31 @@ impl Client {
         key: &[u8],
         range: Range,
     ) -> Result<Scanned, Refusal> {
-        let q = read_target(table, index, key);
-        let request = scan_request(&q, index, key, range, ScanOptions::default(), ReadFrom::Any);
-        into_scan_result(self.read_from_endpoint(&q, endpoint, pb::call::Kind::Scan(request)).await)
+        let partition = read_target(table, index, key);
+        let request =
+            scan_request(&partition, index, key, range, ScanOptions::default(), ReadFrom::Any);
+        into_scan_result(
+            self.read_from_endpoint(&partition, endpoint, pb::call::Kind::Scan(request)).await,
+        )
     }
 
     async fn read_from_endpoint<R: Answer>(
         &self,
-        q: &ReadTarget<'_>,
+        partition: &ReadTarget<'_>,
         endpoint: &str,
         kind: pb::call::Kind,
     ) -> Result<R, Refusal> {
         let driver = &self.0.driver;
         let connection = driver.site().connection(endpoint);
         let deadline = Instant::now() + self.0.timeout;
-        let call = OutgoingCall { kind, size: q.size, max_reply_bytes: 0 };
+        let call = OutgoingCall { kind, size: partition.size, max_reply_bytes: 0 };
         let answer = connection
             .call(driver.handle(), call, deadline, || Box::pin(std::future::pending()))
             .await;
-        let kind = answer.map_err(|lost| Refusal::new(Code::RpcFailed, lost.text))?;
-        let (outcome, ..) = common(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
-        outcome?;
+
+        let kind = answer.map_err(|failure| Refusal::new(Code::RpcFailed, failure.text))?;
+        let header = reply_header(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
+        header.outcome?;
         R::take(kind).ok_or_else(|| unexpected_reply(endpoint))
     }
 

@@ -1,4 +1,4 @@
-//! Builds the rows of a bulk write with few allocations. Like `internals`, it is meant only for Stela's own servers.
+//! Builds the rows of a bulk write with few allocations. It is meant only for Stela's own servers.
 
 use bytes::{Bytes, BytesMut};
 use stela_types::code::{Code, Refusal};
@@ -35,18 +35,22 @@ impl RowBuilder {
         let schema = table.schema();
         fields::check_time(time)?;
         fields::check_index_times(schema, values)?;
-        let used =
+
+        let used_columns =
             values.iter().rposition(|value| *value != Value::Null).map_or(0, |last| last + 1);
-        let width = used.max(schema.first_columns()).min(values.len()).min(schema.columns.len());
+        let width =
+            used_columns.max(schema.first_columns()).min(values.len()).min(schema.columns.len());
         self.scratch.clear();
         row::encode_into(&schema.columns[..width], &values[..width], &mut self.scratch)
             .map_err(|error| Refusal::new(Code::PutFailed, error.to_string()))?;
         let value = self.take_scratch();
+
         let mut dimensions = Vec::with_capacity(schema.live_indexes().count());
         for (id, index) in (0..).zip(&schema.indexes).filter(|(_, index)| !index.deleted) {
             schema.write_key(index, values, &mut self.scratch);
             dimensions.push((id, self.take_scratch()));
         }
+
         let row = requests::reject_empty_keys(table, Row { time, dimensions, value })?;
         write::check_row_limits(&row).map(|_| row)
     }
@@ -56,6 +60,7 @@ impl RowBuilder {
         if self.scratch.len() > MAX_SHARED_BYTES {
             return std::mem::take(&mut self.scratch).into_boxed_slice().into();
         }
+
         if self.chunk.capacity() < self.scratch.len() {
             self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
         }

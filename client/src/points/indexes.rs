@@ -52,11 +52,11 @@ impl PointWrite<'_> {
         for index in self.indexes_with_more_history() {
             let mut positions = Vec::new();
             let mut entries = Vec::new();
-            for (at, (patch, stored)) in patches.iter().zip(&lookup.points).enumerate() {
+            for (position, (patch, stored)) in patches.iter().zip(&lookup.points).enumerate() {
                 if stored.is_none()
                     && let Some(entry) = self.entry_in(index, &patch.value, patch.time)?
                 {
-                    positions.push(at);
+                    positions.push(position);
                     entries.push(entry);
                 }
             }
@@ -66,8 +66,9 @@ impl PointWrite<'_> {
                 lookup.points.truncate(*first_unread);
             }
             lookup.memory.extend(other.memory);
-            for (at, stored) in positions.into_iter().zip(other.points) {
-                lookup.points[at] = stored.map(|stored| StoredPoint { is_expired: true, ..stored });
+            for (position, stored) in positions.into_iter().zip(other.points) {
+                lookup.points[position] =
+                    stored.map(|stored| StoredPoint { is_expired: true, ..stored });
             }
         }
         Ok(())
@@ -94,6 +95,7 @@ impl PointWrite<'_> {
                 self.send(*index, &entries, MergeMode::Any, &[]).await;
             }
 
+            // A point that has changed in the first index meanwhile must be copied again.
             let current = self.look_up(self.first_index, &points).await?.points;
             let mut changed = Vec::new();
             for (copied, current) in points.drain(..current.len()).zip(current) {
@@ -121,6 +123,7 @@ impl PointWrite<'_> {
         for point in points {
             entries.extend(self.entry_in(index, &point.value, point.time)?);
         }
+
         let is_readable = !self.table.routes.definition().indexes[index as usize].added.filling;
         if !self.throttling.reads_first || !is_readable {
             return Ok(entries);
@@ -131,9 +134,9 @@ impl PointWrite<'_> {
         while !entries.is_empty() {
             let stored = self.look_up(index, &entries).await?.points;
             for (entry, stored) in entries.drain(..stored.len()).zip(stored) {
-                absent.extend(
-                    stored.is_none_or(|stored| stored.newest != entry.value).then_some(entry),
-                );
+                if stored.is_none_or(|stored| stored.newest != entry.value) {
+                    absent.push(entry);
+                }
             }
         }
         Ok(absent)
@@ -152,12 +155,11 @@ impl PointWrite<'_> {
                     else {
                         continue;
                     };
+
                     let new = self.entry_in(index, &new.value, new.time)?;
                     if new.is_none_or(|new| new.key != key || new.ts != ts) {
-                        deletes.push(self.table.client.delete_entry(
-                            self.table,
-                            DeletedRow { index, key, ts: Some(ts), value },
-                        ));
+                        let entry = DeletedRow { index, key, ts: Some(ts), value };
+                        deletes.push(self.table.client.delete_entry(self.table, entry));
                     }
                 }
                 try_join_all(deletes).await.map_err(WriteError::refusal)?;

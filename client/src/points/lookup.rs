@@ -82,6 +82,7 @@ impl PointWrite<'_> {
         Ok(lookup)
     }
 
+    /// Reads the stored versions of a slot's points. The last points are omitted if the result would be too large.
     async fn scan_slot(&self, index: u32, slot: &[Point]) -> Result<Lookup, Refusal> {
         let _permit = self.throttling.reads.acquire().await;
         let positions: HashMap<_, usize> = slot
@@ -95,7 +96,7 @@ impl PointWrite<'_> {
 
         let mut record = |value: &Bytes| -> Result<(), Refusal> {
             let position = positions.get(&self.identity(value).map(<[u8]>::to_vec));
-            let Some(stored) = position.and_then(|at| points.get_mut(*at)) else { return Ok(()) };
+            let Some(stored) = position.and_then(|i| points.get_mut(*i)) else { return Ok(()) };
 
             // A copy does not keep the entire reply in memory.
             let newest = Bytes::copy_from_slice(value);
@@ -111,6 +112,7 @@ impl PointWrite<'_> {
             }
             Ok(())
         };
+
         let visit = |value: &Bytes| {
             outcome = record(value);
             outcome.is_ok()

@@ -130,6 +130,7 @@ impl<'a> PointWrite<'a> {
         let patches = self.to_points(rows)?;
         let mut patches = self.combine(patches)?;
 
+        // First send the patches without reading their points. The tablet skips those that need a merge.
         if !self.throttling.reads_first && self.indexes_with_more_history().is_empty() {
             // The other indexes need the replaced version, whose keys may differ.
             let mode = if self.other_indexes().is_empty() {
@@ -143,6 +144,7 @@ impl<'a> PointWrite<'a> {
             patches = Outcome::Skipped.select(&outcomes, &patches).cloned().collect();
         }
 
+        // The remaining patches are merged with their stored points, and retried after a conflict.
         lookup::group_by_slot(&mut patches);
         while !patches.is_empty() {
             let mut lookup = self.look_up(self.first_index, &patches).await?;
@@ -160,7 +162,7 @@ impl<'a> PointWrite<'a> {
     fn to_points(&self, rows: Vec<Row>) -> Result<Vec<Point>, Refusal> {
         let index = &self.definition.indexes[self.first_index as usize];
         let column = index.ts.as_ref().and_then(|name| self.definition.column(name));
-        let locator = column.map(|at| Locator::new(&self.definition.columns, at));
+        let locator = column.map(|position| Locator::new(&self.definition.columns, position));
 
         let mut points = Vec::with_capacity(rows.len());
         for Row { time, dimensions, value } in rows {
@@ -181,12 +183,13 @@ impl<'a> PointWrite<'a> {
             return Ok(patches);
         }
 
+        // Pair each later patch of a point with the position of its first one.
         let mut firsts = HashMap::with_capacity(patches.len());
         let mut repeats = Vec::new();
-        for (at, patch) in patches.iter().enumerate() {
+        for (position, patch) in patches.iter().enumerate() {
             match firsts.entry((&patch.key[..], patch.ts, self.identity(&patch.value))) {
-                Entry::Occupied(first) => repeats.push((*first.get(), at)),
-                Entry::Vacant(vacant) => _ = vacant.insert(at),
+                Entry::Occupied(first) => repeats.push((*first.get(), position)),
+                Entry::Vacant(vacant) => _ = vacant.insert(position),
             }
         }
         drop(firsts);
@@ -194,8 +197,10 @@ impl<'a> PointWrite<'a> {
         repeats.sort_unstable();
         for same_point in repeats.chunk_by(|a, b| a.0 == b.0) {
             let first = same_point[0].0;
-            let later: Vec<_> =
-                same_point.iter().map(|(_, at)| std::mem::take(&mut patches[*at].value)).collect();
+            let later: Vec<_> = same_point
+                .iter()
+                .map(|(_, position)| std::mem::take(&mut patches[*position].value))
+                .collect();
             match self.merge(&patches[first].value, &later)? {
                 merged if merged.len() > limits::VALUE => self.oversized += later.len(),
                 merged => patches[first].value = merged,
@@ -232,6 +237,7 @@ impl<'a> PointWrite<'a> {
             }
         }
 
+        // Each merged row is stored only if its point still has the version that was read.
         let expected: Vec<_> =
             origins.iter().map(|(_, old)| old.map_or(0, StoredPoint::version)).collect();
         let outcomes = self.send(self.first_index, &merged, MergeMode::Expected, &expected).await;
@@ -277,17 +283,16 @@ impl<'a> PointWrite<'a> {
             let is_needed = |(_, point): &(Row, Point)| {
                 let slot = (point.key.clone(), point.ts);
                 let is_needed = absent.contains(&point.value) || changed_keys.contains(&slot);
-                changed_keys.extend((is_needed && replaces).then_some(slot));
+                if is_needed && replaces {
+                    changed_keys.insert(slot);
+                }
                 is_needed
             };
             rows = rows.into_iter().zip(points).filter(is_needed).map(|(row, _)| row).collect();
         }
-        self.table
-            .client
-            .put_if_absent(self.table, rows)
-            .await
-            .map(drop)
-            .map_err(WriteError::refusal)
+
+        let outcome = self.table.client.put_if_absent(self.table, rows).await;
+        outcome.map(drop).map_err(WriteError::refusal)
     }
 }
 

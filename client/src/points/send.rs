@@ -46,8 +46,8 @@ impl PointWrite<'_> {
         expected: &[u64],
     ) -> Vec<Outcome> {
         let mut by_partition: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-        for (at, point) in points.iter().enumerate() {
-            by_partition.entry(self.table.partition_of(&point.key)).or_default().push(at);
+        for (position, point) in points.iter().enumerate() {
+            by_partition.entry(self.table.partition_of(&point.key)).or_default().push(position);
         }
 
         let mut writes = Vec::new();
@@ -55,35 +55,36 @@ impl PointWrite<'_> {
             let merge = pb::Merge {
                 mode: mode.into(),
                 layout: self.layout.clone().unwrap_or_default(),
-                expected: positions.iter().filter_map(|at| expected.get(*at).copied()).collect(),
+                expected: positions
+                    .iter()
+                    .filter_map(|position| expected.get(*position).copied())
+                    .collect(),
             };
-            let row = |at: &usize| {
-                let Point { key, time, value, .. } = points[*at].clone();
+            let row = |position: &usize| {
+                let Point { key, time, value, .. } = points[*position].clone();
                 pb::Row { time, dimensions: vec![pb::Dimension { index, key }], value }
             };
-            writes.push(self.send_to_partition(
-                *pid,
-                index,
-                positions.iter().map(row).collect(),
-                merge,
-            ));
+            let rows = positions.iter().map(row).collect();
+            writes.push(self.send_to_partition(*pid, index, rows, merge));
         }
         let results = join_all(writes).await;
 
+        // Each partition reports positions within its own request, which are mapped back to those in `points`.
         let mut outcomes = vec![Outcome::Stored; points.len()];
         for (positions, result) in by_partition.values().zip(results) {
             match result {
                 Ok(skipped) => {
-                    let ranges = skipped
-                        .as_chunks()
-                        .0
-                        .iter()
-                        .map(|[start, end]| *start as usize..*end as usize);
-                    let skipped = ranges.filter_map(|range| positions.get(range)).flatten();
-                    skipped.for_each(|at| outcomes[*at] = Outcome::Skipped);
+                    for [start, end] in skipped.as_chunks().0 {
+                        let range = *start as usize..*end as usize;
+                        for position in positions.get(range).unwrap_or_default() {
+                            outcomes[*position] = Outcome::Skipped;
+                        }
+                    }
                 }
                 Err(error) => {
-                    positions.iter().for_each(|at| outcomes[*at] = Outcome::Failed);
+                    for position in positions {
+                        outcomes[*position] = Outcome::Failed;
+                    }
                     self.error.get_or_insert(error);
                 }
             }
@@ -106,7 +107,7 @@ impl PointWrite<'_> {
         let part = PartitionWrite::Rows {
             rows,
             ack: pb::AckLevel::Table,
-            when: PutMode::IfAbsent,
+            mode: PutMode::IfAbsent,
             version: self.table.routes.definition().version(),
             newest: None,
             merge: Some(Box::new(merge)),
@@ -126,9 +127,13 @@ impl PointWrite<'_> {
                 Err(error) => error.refusal(),
             };
 
-            let delay = retry_after(&error).map(|delay| delay.max(backoff(tries)));
-            let delay = delay.filter(|delay| Instant::now() + *delay < self.throttling.wait_until);
-            client.0.driver.sleep(delay.ok_or(error)?).await;
+            // Only a rate limit is retried, and only if its delay ends in time.
+            let Some(delay) = retry_after(&error) else { return Err(error) };
+            let delay = delay.max(backoff(tries));
+            if Instant::now() + delay >= self.throttling.wait_until {
+                return Err(error);
+            }
+            client.0.driver.sleep(delay).await;
             tries += 1;
         }
     }

@@ -20,14 +20,14 @@ use stela_types::row::Value;
 use stela_types::schema::{Index, Table};
 use tokio::sync::watch;
 
-use super::{RowSelector, placed};
+use super::{RowSelector, selector_methods};
 use crate::metering::{Pacer, Reserved};
 use crate::read::{self, ReadFrom, with_epoch};
 use crate::sending::Sending;
 use crate::turn::Turn;
 use crate::{GivenKey, fields};
 
-placed!(AggregateRows<T>, conditions);
+selector_methods!(AggregateRows<T>, conditions);
 
 /// The number of partitions or keys that are queried concurrently.
 const MAX_CONCURRENT_SOURCES: usize = 4;
@@ -58,7 +58,7 @@ struct Source {
     filter: Option<Condition>,
 }
 
-/// One run of a query over all of its sources.
+/// One execution of a query over all of its sources.
 #[derive(Clone, Copy)]
 struct Pass<'a> {
     schema: &'a Table,
@@ -84,9 +84,9 @@ impl Pass<'_> {
 }
 
 impl<'a, T> AggregateRows<'a, T> {
-    pub(super) fn new(at: RowSelector<'a>, keys: Option<Vec<GivenKey>>) -> Self {
+    pub(super) fn new(selector: RowSelector<'a>, keys: Option<Vec<GivenKey>>) -> Self {
         Self {
-            selector: at,
+            selector,
             keys,
             range: (None, None),
             text: QueryText::default(),
@@ -268,22 +268,25 @@ impl<'a, T> AggregateRows<'a, T> {
             let all_keys = |pid| Source { pid, key: None, filter: self.matching.clone() };
             return Ok((0..table.schema().partition_num).map(all_keys).collect());
         };
-        let mut stored = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
+
+        // Keys with the same encoding share a source, whose filter accepts the rows of any of them.
+        let mut filters_by_key = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
         for key in keys {
             let selector = RowSelector { key: key.clone(), ..self.selector.clone() };
             let resolved = selector.resolve_cached()?;
-            let (only, known) =
-                (selector.exact_key_filter(&resolved)?, stored.entry(resolved.key).or_default());
-            if !known.contains(&only) {
-                known.push(only);
+            let filter = selector.exact_key_filter(&resolved)?;
+            let filters = filters_by_key.entry(resolved.key).or_default();
+            if !filters.contains(&filter) {
+                filters.push(filter);
             }
         }
-        let source = |(key, only): (Bytes, Vec<_>)| Source {
+
+        let source = |(key, filters): (Bytes, Vec<_>)| Source {
             pid: table.partition_of(&key),
             key: Some(key),
-            filter: only.into_iter().collect::<Option<_>>().map(Condition::Any),
+            filter: filters.into_iter().collect::<Option<_>>().map(Condition::Any),
         };
-        Ok(stored.into_iter().map(source).collect())
+        Ok(filters_by_key.into_iter().map(source).collect())
     }
 
     /// Fetches and merges the partial aggregates of one source, page by page.
@@ -298,9 +301,10 @@ impl<'a, T> AggregateRows<'a, T> {
         let RowSelector { table, replicas, .. } = self.selector;
         let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
-        let q = read::ReadTarget { table, pid: source.pid, index, key: &[], size: 0 };
+
+        let partition = read::ReadTarget { table, pid: source.pid, index, key: &[], size: 0 };
         let mut request = pb::AggregateRequest {
-            target: Some(q.target()),
+            target: Some(partition.target()),
             index,
             key: source.key,
             start,
@@ -309,11 +313,15 @@ impl<'a, T> AggregateRows<'a, T> {
             columns: u32::try_from(schema.columns.len()).unwrap_or(u32::MAX),
             ..read::aggregate_request(replicas)
         };
+
         loop {
-            let call =
-                |epoch| pb::call::Kind::Aggregate(with_epoch(&request, epoch, |r| &mut r.target));
-            let reply: pb::AggregateReply =
-                table.client.send_read_with_wait(&q, replicas, Duration::ZERO, call).await?;
+            let call = |epoch| {
+                pb::call::Kind::Aggregate(with_epoch(&request, epoch, |copy| &mut copy.target))
+            };
+            let reply: pb::AggregateReply = table
+                .client
+                .send_read_with_wait(&partition, replicas, Duration::ZERO, call)
+                .await?;
 
             // The reply's allowance also covers its decoded copy, which the merge moves into the answer.
             pass.merge(&mut answer, query.decode_partials(&reply.buckets, &schema.columns)?)?;
@@ -347,9 +355,9 @@ impl<'a, T> AggregateRows<'a, T> {
             .map(aggregate)
             .buffered(MAX_CONCURRENT_SOURCES);
         while let Some(finished) = partials.next().await {
-            let (parts, of_source) = finished?;
+            let (parts, source_memory) = finished?;
             pass.merge(answer, parts)?;
-            drop(of_source);
+            drop(source_memory);
             reserved.resize(answer.bytes()).await?;
             merged_sources.send_modify(|count| *count += 1);
         }
@@ -366,27 +374,27 @@ impl<'a, T> AggregateRows<'a, T> {
         mut self,
         reserved: &mut Reserved,
     ) -> Result<(Table, Vec<(u64, Vec<Value>)>), Refusal> {
-        let (index, (start, end)) = (self.selector.resolve().await?.index, self.range);
+        let index = self.selector.resolve().await?.index;
+        let (start, end) = self.range;
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
             let text = format!("the start of the range, {start}, must not be after its end, {end}");
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
+
+        // Compile the query, and check that the cluster and the selected keys support it.
         self.text.conditions.append(&mut self.selector.conditions);
-        let make = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
-        let (query, schema) = self.selector.table.prepare(make).await?;
-        let unit = schema
-            .indexes
-            .get(index as usize)
-            .and_then(|index| index.time_unit)
-            .unwrap_or_default();
+        let compile = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
+        let (query, schema) = self.selector.table.prepare(compile).await?;
+        let definition = schema.indexes.get(index as usize);
+        let unit = definition.and_then(|index| index.time_unit).unwrap_or_default();
         let query = query.in_unit(unit);
         self.selector
             .table
             .require_level(query.level(), "these aggregates and bucket options")
             .await?;
         let has_several_keys = self.keys.as_ref().is_none_or(|keys| keys.len() > 1);
-        if let Some(index) = schema.indexes.get(index as usize).filter(|_| has_several_keys) {
-            query.check_several_keys(&index.columns)?;
+        if has_several_keys && let Some(definition) = definition {
+            query.check_several_keys(&definition.columns)?;
         }
 
         let pass = Pass {
@@ -400,15 +408,16 @@ impl<'a, T> AggregateRows<'a, T> {
         let mut answer = QueryResult::new(&query, &schema.columns);
         self.run_pass(pass, &mut answer, reserved).await?;
 
+        // With a lookback, the first buckets continue from the values before the range.
         let mut earlier_rows = Vec::new();
-        let mut of_earlier = Reserved::default();
+        let mut earlier_memory = Reserved::default();
         if let Some(lookback) = self.text.lookback(&query)? {
             let search =
                 lookback::Search { request: &self, query: &query, pass, lookback, result: &answer };
             let mut earlier = QueryResult::new(&query, &schema.columns);
-            search.run(&mut earlier, &mut of_earlier).await?;
+            search.run(&mut earlier, &mut earlier_memory).await?;
 
-            of_earlier.add(earlier.max_row_bytes()).await?;
+            earlier_memory.add(earlier.max_row_bytes()).await?;
             earlier_rows = answer.continue_from(earlier, &lookback)?;
         }
 

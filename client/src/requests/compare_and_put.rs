@@ -14,20 +14,20 @@ use crate::write::{PutMode, PutOptions};
 use crate::{TableHandle, WriteError};
 
 /// Returns whether two values are equal, treating NaN as equal to itself.
-fn values_equal(one: &Value, other: &Value) -> bool {
-    let are_nan = match (one, other) {
-        (Value::Float(one), Value::Float(other)) => one.is_nan() && other.is_nan(),
-        (Value::Double(one), Value::Double(other)) => one.is_nan() && other.is_nan(),
+fn values_equal(a: &Value, b: &Value) -> bool {
+    let are_nan = match (a, b) {
+        (Value::Float(a), Value::Float(b)) => a.is_nan() && b.is_nan(),
+        (Value::Double(a), Value::Double(b)) => a.is_nan() && b.is_nan(),
         _ => false,
     };
-    are_nan || one == other
+    are_nan || a == b
 }
 
-/// Returns whether `given` could be `stored` rounded to 53 bits, as happens in JavaScript.
-fn is_rounded_from(given: &Value, stored: &Value) -> bool {
-    match (given, stored) {
-        (Value::BigInt(given), Value::BigInt(stored)) => {
-            given.unsigned_abs() >= 1 << 53 && *given as f64 == *stored as f64
+/// Returns whether `value` could be `stored` rounded to 53 bits, as happens in JavaScript.
+fn is_rounded_from(value: &Value, stored: &Value) -> bool {
+    match (value, stored) {
+        (Value::BigInt(value), Value::BigInt(stored)) => {
+            value.unsigned_abs() >= 1 << 53 && *value as f64 == *stored as f64
         }
         _ => false,
     }
@@ -45,68 +45,95 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
 ) -> Result<bool, WriteError> {
     let expected = expected.map(|row| fields::serialize_row(table.schema(), row)).transpose();
     let expected = expected.map_err(rejected_write)?;
-    let (mut given, time) =
+    let (mut new_fields, time) =
         fields::serialize_new_row(table.schema(), new).map_err(rejected_write)?;
     let time = time.unwrap_or_else(now);
-    let new = encode_row(table, (given.clone(), None), time).map_err(WriteError::Refused)?;
+    let new = encode_row(table, (new_fields.clone(), None), time).map_err(WriteError::Refused)?;
     let Some((index, key)) = new.dimensions.first() else {
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
     let once = id.map(|id| format!("exchange {id} {key:?}"));
+
     // Read the stored bytes, because the cluster compares those, and they depend on the schema version that wrote them.
-    let (client, get) = (&table.client, Get::default());
-    let newest = client.find(table, *index, key, get, ReadFrom::Leader).await;
+    let client = &table.client;
+    let newest = client.find(table, *index, key, Get::default(), ReadFrom::Leader).await;
     let newest = newest.map_err(WriteError::Refused)?;
-    // The cluster compares the newest row of the encoded key, which may belong to other column values.
-    let definition = table.routes.definition();
-    if let Some((_, value)) = &newest
-        && ExactKeyMatcher::for_row(&definition, *index, &new.value)
-            .is_some_and(|only| !only.matches_row(value))
-    {
-        let key = String::from_utf8_lossy(key);
-        let text = format!(
-            "rows cannot be compared under the key '{key}', which the index also has for rows with other columns: create the table again, since indexes tell them apart from format level 3 on"
-        );
-        return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+    if let Some((_, value)) = &newest {
+        check_same_key(table, *index, key, &new.value, value)?;
     }
-    let same = match (&newest, &expected) {
+
+    let is_expected = match (&newest, &expected) {
         (None, None) => true,
         (Some((ts, value)), Some((fields, time))) => {
-            let same = match fields {
-                Fields::Plain { key: of, value: expected } => (of, expected) == (key, value),
+            let has_same_fields = match fields {
+                Fields::Plain { key: expected_key, value: expected_value } => {
+                    expected_key == key && expected_value == value
+                }
                 Fields::Columns(values) => table.decode(value).is_ok_and(|stored| {
-                    restore_rounded_values(table, (values, &stored), &mut given, rounded);
-                    let same = |(at, (stored, value)): (usize, (&Value, &Value))| {
-                        let column = table.schema().columns.get(at).map(|c| c.name.as_str());
-                        let is_rounded = || column.is_some_and(|name| rounded.contains(&name));
-                        values_equal(stored, value)
-                            || is_rounded() && is_rounded_from(value, stored)
-                    };
-                    // Columns that were added since are null.
-                    stored.len() >= values.len() && stored.iter().zip(values).enumerate().all(same)
+                    restore_rounded_values(table, (values, &stored), &mut new_fields, rounded);
+                    columns_match(table, values, &stored, rounded)
                 }),
             };
-            same && time.is_none_or(|time| time == *ts)
+            has_same_fields && time.is_none_or(|time| time == *ts)
         }
         _ => false,
     };
-    if !same && once.is_some() {
+
+    if !is_expected && once.is_some() {
         // An earlier attempt may have stored the row. For a known id the leader returns the original result. It records
         // an unknown id as not stored, because no row matches this random expected value.
         let newest =
             Some(Some(pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() }));
-        let how = PutOptions { newest, once, ..PutMode::Always.into() };
-        return Ok(!client.put_rows(table, vec![new], how).await?.existed);
+        let options = PutOptions { newest, once, ..PutMode::Always.into() };
+        return Ok(!client.put_rows(table, vec![new], options).await?.existed);
     }
-    if !same {
+    if !is_expected {
         return Ok(false);
     }
+
     let new = if rounded.is_empty() {
         new
     } else {
-        encode_row(table, (given, None), time).map_err(WriteError::Refused)?
+        encode_row(table, (new_fields, None), time).map_err(WriteError::Refused)?
     };
     Ok(!client.put_if_newest_once(table, new, newest, once).await?.existed)
+}
+
+/// Fails if the newest row of an encoded key, which the cluster compares, has other key columns than the new row.
+fn check_same_key(
+    table: &TableHandle,
+    index: u32,
+    key: &[u8],
+    new_value: &[u8],
+    newest_value: &[u8],
+) -> Result<(), WriteError> {
+    let matcher = ExactKeyMatcher::for_row(&table.routes.definition(), index, new_value);
+    if matcher.is_none_or(|matcher| matcher.matches_row(newest_value)) {
+        return Ok(());
+    }
+
+    let key = String::from_utf8_lossy(key);
+    let text = format!(
+        "rows cannot be compared under the key '{key}', which the index also has for rows with other columns: create the table again, since indexes tell them apart from format level 3 on"
+    );
+    Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)))
+}
+
+/// Returns whether a stored row has the expected values, allowing for rounding in the `rounded` columns.
+fn columns_match(
+    table: &TableHandle,
+    expected: &[Value],
+    stored: &[Value],
+    rounded: &[&str],
+) -> bool {
+    let is_match = |(position, (stored, expected)): (usize, (&Value, &Value))| {
+        let column = table.schema().columns.get(position);
+        let is_rounded = || column.is_some_and(|column| rounded.contains(&column.name.as_str()));
+        values_equal(stored, expected) || is_rounded() && is_rounded_from(expected, stored)
+    };
+
+    // Columns that were added since are null.
+    stored.len() >= expected.len() && stored.iter().zip(expected).enumerate().all(is_match)
 }
 
 /// Replaces unchanged rounded integers in the new row with their exact stored values.
@@ -117,12 +144,10 @@ fn restore_rounded_values(
     rounded: &[&str],
 ) {
     let Fields::Columns(new) = new else { return };
-    for (at, column) in table.schema().columns.iter().enumerate() {
-        let (Some(new), Some(expected), Some(stored)) =
-            (new.get_mut(at), expected.get(at), stored.get(at))
-        else {
-            continue;
-        };
+    for (position, column) in table.schema().columns.iter().enumerate() {
+        let Some(new) = new.get_mut(position) else { continue };
+        let Some(expected) = expected.get(position) else { continue };
+        let Some(stored) = stored.get(position) else { continue };
         if rounded.contains(&&*column.name) && new == expected && is_rounded_from(new, stored) {
             new.clone_from(stored);
         }

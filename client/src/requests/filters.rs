@@ -30,16 +30,17 @@ impl TableHandle {
     /// Builds a filter or a query from the table's schema, after checking that all tablets support them.
     pub(crate) async fn prepare<T>(
         &self,
-        make: impl Fn(Arc<Table>) -> Result<T, Refusal>,
+        compile: impl Fn(Arc<Table>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
         self.require_level(FILTER_LEVEL, "aggregates and conditions").await?;
-        if let Ok(built) = make(self.routes.definition()) {
-            return Ok(built);
+        if let Ok(compiled) = compile(self.routes.definition()) {
+            return Ok(compiled);
         }
+
         // The expression may use a newly added column. If no nameserver responds, report the error for the cached
         // schema.
         let _ = self.refresh().await;
-        make(self.routes.definition())
+        compile(self.routes.definition())
     }
 
     /// Builds the filter that combines all `conditions` and `extra` with AND. Returns `None` if `conditions` is empty.
@@ -51,12 +52,13 @@ impl TableHandle {
         if conditions.is_empty() {
             return Ok(None);
         }
-        let make = |table: Arc<Table>| {
+
+        let compile = |table: Arc<Table>| {
             let parsed = Condition::parse_all(conditions, &table.columns)?;
             let condition = Condition::both(extra.clone(), parsed);
             condition.map(|condition| RowFilter::new(condition, table)).transpose()
         };
         // Box the future, so that it does not enlarge the futures of unfiltered reads.
-        Box::pin(self.prepare(make)).await
+        Box::pin(self.prepare(compile)).await
     }
 }

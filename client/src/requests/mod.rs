@@ -4,11 +4,11 @@
 
 mod aggregate;
 pub(super) mod compare_and_put;
-pub(crate) mod filters;
+mod filters;
 mod newest;
 mod read;
 mod selector;
-pub(crate) mod time_unit;
+mod time_unit;
 mod traverse;
 mod write;
 
@@ -168,18 +168,18 @@ impl TableHandle {
         &self,
         keys: impl IntoIterator<Item = impl Key>,
     ) -> Result<Vec<Option<T>>, Refusal> {
-        let found = keys.into_iter().map(|key| self.get(key).into_future());
-        stream::iter(found).buffered(MAX_CONCURRENT_GETS).try_collect().await
+        let reads = keys.into_iter().map(|key| self.get(key).into_future());
+        stream::iter(reads).buffered(MAX_CONCURRENT_GETS).try_collect().await
     }
 
     /// Reads the newest row of every key, in no particular order.
     #[must_use]
     pub fn newest<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
         // Tablets of the first release return the older rows as well.
-        let mut last = Bytes::new();
+        let mut last_key = Bytes::new();
         let newest = self.traverse_partitions(true, None).try_filter(move |(key, ..)| {
-            let other = std::mem::replace(&mut last, key.clone()) != *key;
-            future::ready(other)
+            let is_new_key = std::mem::replace(&mut last_key, key.clone()) != *key;
+            future::ready(is_new_key)
         });
         self.deserialize_stream(newest)
     }
@@ -264,8 +264,11 @@ impl TableHandle {
     /// written as a string. Use [`key_of`](Self::key_of) for null keys.
     pub fn key_by(&self, columns: &[(&str, &str)]) -> Result<(String, String), Refusal> {
         let (name, key) = self.key_of(columns)?;
-        let (definition, index) = (self.routes.definition(), self.index(Some(&name))?);
+        let definition = self.routes.definition();
+        let index = self.index(Some(&name))?;
         let stored = key.encode_for_index(&definition, index).0;
+
+        // The string form is usable only if it encodes to the same key again.
         let text = match key {
             GivenKey::Columns(mut columns) if columns.len() == 1 => columns.remove(0),
             _ => None,
@@ -287,10 +290,12 @@ impl TableHandle {
         let reject = |code, text: String| Err(Refusal::new(code, text));
         let definition = self.routes.definition();
         let named = |name: &str| columns.iter().find(|(column, _)| *column == name);
-        let all = |index: &&Index| {
-            index.columns.len() == columns.len() && index.columns.iter().all(|c| named(c).is_some())
+        let has_these_columns = |index: &&Index| {
+            index.columns.len() == columns.len()
+                && index.columns.iter().all(|name| named(name).is_some())
         };
-        let Some(index) = definition.live_indexes().map(|(_, index)| index).find(all) else {
+        let Some(index) = definition.live_indexes().map(|(_, index)| index).find(has_these_columns)
+        else {
             let requested: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
             let indexes = definition.live_indexes().map(|(_, index)| index.columns.join(" and "));
             let text = format!(
@@ -301,11 +306,13 @@ impl TableHandle {
             );
             return reject(Code::IndexNotFound, text);
         };
+
+        // The key lists the values in the order of the index's columns.
         let mut key = Vec::with_capacity(index.columns.len());
         for name in &index.columns {
             let column = definition
                 .column(name)
-                .map(|at| Column { not_null: false, ..definition.columns[at].clone() });
+                .map(|position| Column { not_null: false, ..definition.columns[position].clone() });
             let Some((column, (_, text))) = column.zip(named(name)) else { continue };
             match Value::parse(text, &column) {
                 Ok(Value::Null) => key.push(None),
@@ -340,8 +347,8 @@ impl TableHandle {
     pub(super) fn index(&self, name: Option<&str>) -> Result<u32, Refusal> {
         let Some(name) = name else { return Ok(self.first_index()) };
         let definition = self.routes.definition();
-        let at = definition.index(name).and_then(|at| u32::try_from(at).ok());
-        at.ok_or_else(|| {
+        let id = definition.index(name).and_then(|id| u32::try_from(id).ok());
+        id.ok_or_else(|| {
             let names: Vec<&str> =
                 definition.live_indexes().map(|(_, index)| index.name.as_str()).collect();
             let text =
@@ -375,7 +382,8 @@ impl TableHandle {
     }
 }
 
-macro_rules! placed {
+/// Gives a request builder the methods that refine its selector: the index, and optionally replicas and filters.
+macro_rules! selector_methods {
     ($name:ident$(<$row:ident>)?) => {
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
             /// Selects the index that the key belongs to. The default is the first index.
@@ -386,7 +394,7 @@ macro_rules! placed {
         }
     };
     ($name:ident$(<$row:ident>)?, replicas) => {
-        placed!($name$(<$row>)?);
+        selector_methods!($name$(<$row>)?);
 
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
             /// Selects the replicas that may serve the read. The default is the leader, which has every acknowledged
@@ -398,7 +406,7 @@ macro_rules! placed {
         }
     };
     ($name:ident$(<$row:ident>)?, conditions) => {
-        placed!($name$(<$row>)?, replicas);
+        selector_methods!($name$(<$row>)?, replicas);
 
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
             /// Adds a filter, such as `celsius > 20 and room in ('hall', 'attic')`. Rows must match all filters. Pass
@@ -410,4 +418,5 @@ macro_rules! placed {
         }
     };
 }
-use placed;
+
+use selector_methods;

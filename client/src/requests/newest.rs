@@ -32,32 +32,41 @@ pub(crate) async fn split_ambiguous_keys(
     index: u32,
     page: Traversed,
 ) -> Result<Traversed, Refusal> {
-    let (definition, at) = (table.routes.definition(), index as usize);
-    if !page.rows.iter().any(|(key, ..)| is_ambiguous_key(&definition, at, key)) {
+    let definition = table.routes.definition();
+    let position = index as usize;
+    if !page.rows.iter().any(|(key, ..)| is_ambiguous_key(&definition, position, key)) {
         return Ok(page);
     }
-    let (mut rows, mut last) = (Vec::with_capacity(page.rows.len()), Bytes::new());
+
+    let mut rows = Vec::with_capacity(page.rows.len());
+    let mut last_key = Bytes::new();
     for (key, time, value) in page.rows {
-        if !is_ambiguous_key(&definition, at, &key)
+        if !is_ambiguous_key(&definition, position, &key)
             || ExactKeyMatcher::for_row(&definition, index, &value).is_none()
         {
             rows.push((key, time, value));
             continue;
         }
+
         // Tablets of the first release return the older rows as well.
-        if std::mem::replace(&mut last, key.clone()) == key {
+        if std::mem::replace(&mut last_key, key.clone()) == key {
             continue;
         }
-        let place =
-            RowSelector { index: Some(definition.indexes[at].name.clone()), ..table.selector(key) };
+
+        // The scan returns the newest rows first, so the first row of each exact key is its newest.
+        let selector = RowSelector {
+            index: Some(definition.indexes[position].name.clone()),
+            ..table.selector(key)
+        };
         let range = Range::default();
-        let scan = ScanRows::<()>::new(place, range, usize::MAX);
-        let (mut rest, mut seen) = (Some(scan), HashSet::new());
+        let scan = ScanRows::<()>::new(selector, range, usize::MAX);
+        let mut rest = Some(scan);
+        let mut seen = HashSet::new();
         while let Some(scan) = rest {
-            let (found, more) = scan.fetch().await?;
-            for (time, value) in found {
+            let (scanned, more) = scan.fetch().await?;
+            for (time, value) in scanned {
                 let values = row::decode(&definition.columns, &value).unwrap_or_default();
-                let key = definition.exact_key(&definition.indexes[at], &values);
+                let key = definition.exact_key(&definition.indexes[position], &values);
                 if seen.insert(key.clone()) {
                     rows.push((key, time, value));
                 }

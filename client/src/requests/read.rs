@@ -9,19 +9,19 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use stela_types::code::{Code, Refusal};
 
-use super::{RowSelector, ScannedRow, placed};
+use super::{RowSelector, ScannedRow, selector_methods};
 use crate::fields;
 use crate::key::Key as _;
 use crate::metering::Reserved;
-use crate::read::{Filter, Get, Range, ReadFrom, ScanOptions, TimeMatch};
+use crate::read::{Filter, Get, PageEnd, Range, ReadFrom, ScanOptions, Scanned, TimeMatch};
 use crate::sending::Sending;
 
 #[cfg(doc)]
 use crate::TableHandle;
 
-placed!(FindRow<T>, replicas);
-placed!(ScanRows<T>, conditions);
-placed!(CountRows, conditions);
+selector_methods!(FindRow<T>, replicas);
+selector_methods!(ScanRows<T>, conditions);
+selector_methods!(CountRows, conditions);
 
 /// The approximate maximum size of the rows in a page.
 const PAGE_BYTES: usize = 4 << 20;
@@ -71,14 +71,15 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for FindRow<'a, T> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let found =
+            let row =
                 if self.selector.is_empty { None } else { self.selector.find(self.get).await? };
-            self.selector.table.refresh_if_wider(found.iter().map(|(_, _, value)| value)).await;
+            self.selector.table.refresh_if_wider(row.iter().map(|(_, _, value)| value)).await;
+
             let schema = self.selector.table.schema();
-            let read = |(key, time, value): ScannedRow| {
+            let deserialize = |(key, time, value): ScannedRow| {
                 fields::deserialize_row(schema, &key, time, &value)
             };
-            Ok(found.map(read).transpose()?)
+            Ok(row.map(deserialize).transpose()?)
         })
     }
 }
@@ -104,19 +105,18 @@ pub struct ScanRows<'a, T> {
 }
 
 impl<'a, T> ScanRows<'a, T> {
-    pub(super) fn new(at: RowSelector<'a>, range: Range, limit: usize) -> Self {
-        let (left, first, of) = (None, None, PhantomData);
+    pub(super) fn new(selector: RowSelector<'a>, range: Range, limit: usize) -> Self {
         Self {
-            selector: at,
+            selector,
             range,
-            left,
+            left: None,
             oldest_first: false,
-            resume_time: first,
+            resume_time: None,
             only_time_zero: false,
             zeros_read: 0,
             is_resumed: false,
             limit,
-            row_type: of,
+            row_type: PhantomData,
         }
     }
 }
@@ -149,12 +149,16 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// Includes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.selector.times[1] = Some(time);
+
+        // The position of a page token stays in effect unless the new bound is older.
         if self.is_resumed && (self.only_time_zero || time >= self.range.st) {
             return self;
         }
         if std::mem::take(&mut self.is_resumed) {
-            (self.range.skip, self.left) = (0, None);
+            self.range.skip = 0;
+            self.left = None;
         }
+
         self.range.st = time.max(1);
         self.only_time_zero = time == 0;
         self
@@ -176,8 +180,10 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// # Errors
     /// See [`get`](crate::TableHandle::get).
     pub async fn page(self) -> Result<Page<T>, Refusal> {
-        let (table, key) = (self.selector.table, self.selector.key.to_key());
+        let table = self.selector.table;
+        let key = self.selector.key.to_key();
         let Page { rows, next } = self.fetch_page(&mut Reserved::default()).await?;
+
         let schema = table.schema();
         let read =
             |(time, value): (u64, Bytes)| fields::deserialize_row(schema, &key, time, &value);
@@ -195,6 +201,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
                 format!("'{next}' is not a page token of this scan"),
             )
         };
+
         let (oldest_first, numbers) =
             next.strip_prefix('o').map_or((false, next), |numbers| (true, numbers));
         let numbers: Vec<&str> = numbers.split('.').collect();
@@ -212,17 +219,21 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         };
         let time = time.parse().map_err(|_| invalid_token())?;
         self.range.skip = skip.parse().map_err(|_| invalid_token())?;
+
         match (oldest_first, self.oldest_first) {
             (true, true) => self.resume_time = Some(time),
             (false, false) if time == 0 => {
                 self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
-                (self.range.st, self.left, self.only_time_zero) = (1, None, true);
+                self.range.st = 1;
+                self.left = None;
+                self.only_time_zero = true;
             }
             // The range ends before the page begins, so none of its rows was returned yet.
             (false, false)
                 if self.only_time_zero || (self.range.st != 0 && self.range.st < time) =>
             {
-                (self.range.skip, self.left) = (0, None);
+                self.range.skip = 0;
+                self.left = None;
                 return Ok(self);
             }
             (false, false) => self.range.st = time,
@@ -235,13 +246,15 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// Streams the rows, fetching one page at a time, for results that do not fit in memory.
     #[must_use]
     pub fn stream(self) -> BoxStream<'a, Result<T, Refusal>> {
-        let (table, key) = (self.selector.table, self.selector.key.to_key());
+        let table = self.selector.table;
+        let key = self.selector.key.to_key();
         let pages = stream::try_unfold(Some(self), |scan| async move {
             match scan {
                 Some(scan) => scan.fetch().await.map(Some),
                 None => Ok(None),
             }
         });
+
         pages
             .map_ok(move |rows| {
                 let key = key.clone();
@@ -264,7 +277,7 @@ impl<T> ScanRows<'_, T> {
     /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
     /// is 0.
     fn page_token(&self) -> String {
-        let (st, skip) = (self.range.st, self.range.skip);
+        let Range { st, skip, .. } = self.range;
         match (self.resume_time, self.left) {
             _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
             (Some(first), _) => format!("o{first}.{skip}"),
@@ -290,9 +303,9 @@ impl<T> ScanRows<'_, T> {
             .take_if(|scan| rows.is_empty() || is_filtered && scan.limit > 0 && bytes < PAGE_BYTES)
         {
             reserved.resize(bytes + size_of_val(&rows[..])).await?;
-            let (found, more) = scan.fetch().await?;
-            bytes += found.iter().map(|(_, value)| value.len()).sum::<usize>();
-            rows.extend(found);
+            let (page, more) = scan.fetch().await?;
+            bytes += page.iter().map(|(_, value)| value.len()).sum::<usize>();
+            rows.extend(page);
             rest = more;
         }
         Ok(Page { rows, next: rest.map(|rest| rest.page_token()) })
@@ -304,38 +317,20 @@ impl<T> ScanRows<'_, T> {
         let mut filter = None;
         if !self.selector.conditions.is_empty() {
             // With a filter, the tablet can also exclude the rows of colliding keys.
-            let own = self.selector.exact_key_filter(&resolved)?;
-            filter = self.selector.table.row_filter(&self.selector.conditions, own).await?;
+            let key_filter = self.selector.exact_key_filter(&resolved)?;
+            filter = self.selector.table.row_filter(&self.selector.conditions, key_filter).await?;
             resolved.matcher = None;
         }
+
         if self.limit == 0 || self.selector.is_empty {
             return Ok((Vec::new(), None));
         }
+
         let limit = if self.only_time_zero { usize::MAX } else { self.limit };
         // A limit above `u32::MAX` becomes 0, which means as many rows as fit in a page.
         self.range.limit = u32::try_from(resolved.fetch_limit(limit)).unwrap_or(0);
-        let mut range = self.range;
-        if self.oldest_first {
-            let zero = range.et == 0 && !self.selector.above_zero;
-            let first = if zero { Some(0) } else { range.et.checked_add(1) };
-            if self
-                .resume_time
-                .take_if(|resumed| first.is_none_or(|first| *resumed < first))
-                .is_some()
-            {
-                // The range starts after the token's position, so none of its rows has been returned yet.
-                (self.range.skip, range.skip) = (0, 0);
-            }
-            // The range is empty if its upper bound is immediately before its lower bound.
-            let is_empty = |first: &u64| range.st != 0 && range.st.checked_add(1) == Some(*first);
-            let Some(first) = self.resume_time.or(first).filter(|first| !is_empty(first)) else {
-                return Ok((Vec::new(), None));
-            };
-            range.et = first;
-        } else if range.et == 0 && !self.selector.above_zero {
-            // Tablets omit rows with time 0 unless `at_least` requires them.
-            range.at_least = if range.limit == 0 { u32::MAX } else { range.limit };
-        }
+        let Some(range) = self.next_range() else { return Ok((Vec::new(), None)) };
+
         let RowSelector { table, replicas, .. } = &self.selector;
         let options = ScanOptions {
             left: self.left,
@@ -346,47 +341,93 @@ impl<T> ScanRows<'_, T> {
             table.client.scan_page(table, resolved.index, &resolved.key, range, options, *replicas);
         let (mut page, end) = scan.await?;
         table.refresh_if_wider(page.rows.iter().map(|(_, value)| value)).await;
-        let only = resolved.take_matching(&mut page, limit);
+
+        let matching_rows = resolved.take_matching(&mut page, limit);
+        let (rows, has_next) = self.advance(page, end, matching_rows)?;
+        Ok((rows, has_next.then_some(self)))
+    }
+
+    /// Returns the range of the next page as a tablet expects it, or `None` if it is empty.
+    fn next_range(&mut self) -> Option<Range> {
+        let includes_zero = self.range.et == 0 && !self.selector.above_zero;
+        if !self.oldest_first {
+            let mut range = self.range;
+            if includes_zero {
+                // Tablets omit rows with time 0 unless `at_least` requires them.
+                range.at_least = if range.limit == 0 { u32::MAX } else { range.limit };
+            }
+            return Some(range);
+        }
+
+        // The lower bound of an oldest-first scan is inclusive.
+        let start = if includes_zero { 0 } else { self.range.et.checked_add(1)? };
+        if self.resume_time.is_some_and(|time| time < start) {
+            // The range starts after the token's position, so none of its rows has been returned yet.
+            self.resume_time = None;
+            self.range.skip = 0;
+        }
+        let start = self.resume_time.unwrap_or(start);
+
+        // The range is empty if its upper bound is immediately before its lower bound.
+        if self.range.st != 0 && self.range.st.checked_add(1) == Some(start) {
+            return None;
+        }
+        Some(Range { et: start, ..self.range })
+    }
+
+    /// Moves the scan past a page, of which only `matching_rows` count if the key is ambiguous. Returns the rows for
+    /// the caller, and whether the scan continues.
+    fn advance(
+        &mut self,
+        page: Scanned,
+        end: PageEnd,
+        matching_rows: Option<Vec<(u64, Bytes)>>,
+    ) -> Result<(Vec<(u64, Bytes)>, bool), Refusal> {
         // The tablet's count does not apply if the client may have truncated the page.
-        let left = end.left.filter(|_| only.is_none());
-        let (last, same) = match end.last_examined {
+        let remaining_rows = end.left.filter(|_| matching_rows.is_none());
+        let (last_time, rows_at_last_time) = match end.last_examined {
             Some(last) => (Some(last.ts), last.same as usize),
             None => {
                 let last = page.rows.last().map(|(time, _)| *time);
                 (last, page.rows.iter().rev().take_while(|(time, _)| Some(*time) == last).count())
             }
         };
-        let last = last.filter(|_| !page.finished);
-        let mut rows = only.unwrap_or(page.rows);
-        let mut has_more = last == Some(0);
+        let last_time = last_time.filter(|_| !page.finished);
+
+        let mut rows = matching_rows.unwrap_or(page.rows);
+        let mut has_more_zeros = last_time == Some(0);
         if self.only_time_zero {
             rows.retain(|(time, _)| *time == 0);
             rows.drain(..self.zeros_read.min(rows.len()));
-            has_more |= rows.len() > self.limit;
+            has_more_zeros |= rows.len() > self.limit;
             rows.truncate(self.limit);
         }
         self.limit = self.limit.saturating_sub(rows.len());
-        if has_more && !self.oldest_first {
-            // A tablet treats time 0 as unbounded, so every page restarts at the first row with time 0.
+
+        // A tablet treats time 0 as unbounded, so every page restarts at the first row with time 0.
+        if has_more_zeros && !self.oldest_first {
             self.zeros_read += rows.iter().filter(|(time, _)| *time == 0).count();
             if self.limit > 0 {
                 let text = format!("more than {} rows of a key have the time 0", self.zeros_read);
                 return Err(Refusal::new(Code::TooLarge, text));
             }
             // Released versions would restart at the newest row when given such a token.
-            let has_next = self.zeros_read > 0 && self.has_creation_time();
-            return Ok((rows, has_next.then_some(self)));
+            return Ok((rows, self.zeros_read > 0 && self.has_creation_time()));
         }
-        let Some(last) = last else { return Ok((rows, None)) };
-        let from = if self.oldest_first { self.resume_time } else { Some(self.range.st) };
-        let before = if from == Some(last) { self.range.skip } else { 0 };
-        self.range.skip = before.saturating_add(u32::try_from(same).unwrap_or(u32::MAX));
+
+        // The next page starts at the last time, and skips the rows of that time that this and earlier pages covered.
+        let Some(last_time) = last_time else { return Ok((rows, false)) };
+        let page_start = if self.oldest_first { self.resume_time } else { Some(self.range.st) };
+        let skipped = if page_start == Some(last_time) { self.range.skip } else { 0 };
+        self.range.skip =
+            skipped.saturating_add(u32::try_from(rows_at_last_time).unwrap_or(u32::MAX));
         if self.oldest_first {
-            self.resume_time = Some(last);
+            self.resume_time = Some(last_time);
         } else {
-            (self.range.st, self.left) = (last, left);
+            self.range.st = last_time;
+            self.left = remaining_rows;
         }
-        Ok((rows, Some(self)))
+        Ok((rows, true))
     }
 }
 
@@ -445,10 +486,8 @@ impl CountRows<'_> {
     pub fn until(mut self, time: u64) -> Self {
         self.selector.times[1] = Some(time);
         // A tablet treats time 0 as unbounded.
-        (self.filter.st, self.filter.st_kind) = match time {
-            0 => (1, TimeMatch::Lt),
-            _ => (time, TimeMatch::default()),
-        };
+        self.filter.st = time.max(1);
+        self.filter.st_kind = if time == 0 { TimeMatch::Lt } else { TimeMatch::default() };
         self
     }
 }

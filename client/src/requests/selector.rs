@@ -7,7 +7,7 @@ use bytes::Bytes;
 use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
-use stela_types::schema::ColumnType;
+use stela_types::schema::{Column, ColumnType};
 
 use super::{AggregateRows, ScanRows, ScannedRow};
 use crate::fields;
@@ -54,15 +54,16 @@ impl RowSelector<'_> {
 
     /// Resolves the key using the cached schema. Rejects range bounds that are in another unit than the index.
     pub(super) fn resolve_cached(&self) -> Result<ResolvedKey, Refusal> {
-        let at = self.table.index(self.index.as_deref())?;
+        let id = self.table.index(self.index.as_deref())?;
         let table = self.table.routes.definition();
-        if let Some(index) = table.indexes.get(at as usize) {
+        if let Some(index) = table.indexes.get(id as usize) {
             for time in self.times.into_iter().flatten() {
                 fields::check_bound(&table, index, time)?;
             }
         }
-        let (key, only) = self.key.normalized(&table, at)?.encode_for_index(&table, at);
-        Ok(ResolvedKey { index: at, key, matcher: only })
+
+        let (key, matcher) = self.key.normalized(&table, id)?.encode_for_index(&table, id);
+        Ok(ResolvedKey { index: id, key, matcher })
     }
 
     /// Returns a filter that excludes the rows of colliding keys, or `None` if the encoded key is unambiguous.
@@ -70,43 +71,37 @@ impl RowSelector<'_> {
         &self,
         resolved: &ResolvedKey,
     ) -> Result<Option<Condition>, Refusal> {
-        let (Some(_), GivenKey::Columns(key)) = (&resolved.matcher, &self.key) else {
+        if resolved.matcher.is_none() {
             return Ok(None);
-        };
+        }
+        let GivenKey::Columns(key) = &self.key else { return Ok(None) };
+
         let table = self.table.routes.definition();
         let names =
             table.indexes.get(resolved.index as usize).map_or(&[][..], |index| &index.columns);
-        let tests = names.iter().zip(key).filter_map(|(name, text)| {
-            let at = table.column(name)?;
-            let column = &table.columns[at];
-            let test = text.as_ref().map(|text| {
-                let text = String::from_utf8_lossy(text);
-                let value = match column.kind {
-                    ColumnType::Varchar => Ok(Value::Varchar(text.into())),
-                    _ => Value::parse(&text, column),
-                };
-                value.map(|value| ColumnPredicate::Is(Comparison::Equal, value))
-            });
-            Some(
-                test.unwrap_or(Ok(ColumnPredicate::Null(true)))
-                    .map(|test| Condition::Column(at, test)),
-            )
-        });
-        let tests: Result<Vec<_>, _> = tests.collect();
-        let tests = tests.map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
-        Ok(Some(Condition::All(tests)))
+        let mut predicates = Vec::new();
+        for (name, text) in names.iter().zip(key) {
+            let Some(position) = table.column(name) else { continue };
+            let predicate = equality_predicate(&table.columns[position], text.as_ref())?;
+            predicates.push(Condition::Column(position, predicate));
+        }
+        Ok(Some(Condition::All(predicates)))
     }
 
+    /// Reads the row that `get` selects.
     pub(super) async fn find(&self, get: Get) -> Result<Option<ScannedRow>, Refusal> {
-        let ResolvedKey { index, key, matcher: only } = self.resolve().await?;
-        if only.is_none() {
-            let found = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
-            return Ok(found.map(|(time, value)| (key, time, value)));
+        let ResolvedKey { index, key, matcher } = self.resolve().await?;
+        if matcher.is_none() {
+            let row = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
+            return Ok(row.map(|(time, value)| (key, time, value)));
         }
+
+        // The tablet's row could belong to a colliding key, so scan for the first one that matches.
         let only_time_zero = get.kind == TimeMatch::Lt;
         let is_exact = get.ts != 0 && !only_time_zero && get.kind != TimeMatch::Le;
         let range = Range::default().newest(get.ts);
         let range = if is_exact { range.oldest(get.ts - 1) } else { range };
+
         let scan = self.scan(range, 1);
         let mut rest = Some(if only_time_zero { scan.until(0) } else { scan });
         while let Some(scan) = rest {
@@ -119,15 +114,17 @@ impl RowSelector<'_> {
         Ok(None)
     }
 
+    /// Counts the selected rows within the time bounds of `filter`.
     pub(super) async fn count(&self, filter: Filter) -> Result<u64, Refusal> {
-        let ResolvedKey { index, key, matcher: only } = self.resolve().await?;
+        let ResolvedKey { index, key, matcher } = self.resolve().await?;
         if self.is_empty {
             return Ok(0);
         }
         if !self.conditions.is_empty() {
             return self.count_where(filter).await;
         }
-        if only.is_none() {
+
+        if matcher.is_none() {
             let filter = match filter.et {
                 0 if self.above_zero => Filter { et: 1, et_kind: TimeMatch::Ge, ..filter },
                 _ => filter,
@@ -135,10 +132,13 @@ impl RowSelector<'_> {
             let client = &self.table.client;
             return client.count(self.table, index, &key, Some(filter), self.replicas).await;
         }
+
+        // The tablet would include the rows of colliding keys, so count those of a scan.
         let range = Range::default().newest(filter.st).oldest(filter.et);
         let scan = self.scan(range, usize::MAX);
         let only_time_zero = filter.st_kind == TimeMatch::Lt;
-        let (mut count, mut rest) = (0, Some(if only_time_zero { scan.until(0) } else { scan }));
+        let mut count = 0;
+        let mut rest = Some(if only_time_zero { scan.until(0) } else { scan });
         while let Some(scan) = rest {
             let (rows, more) = scan.fetch().await?;
             count += rows.len() as u64;
@@ -166,6 +166,18 @@ impl RowSelector<'_> {
     }
 }
 
+/// Returns the predicate that a column has this value of a key, where `None` is null.
+fn equality_predicate(column: &Column, text: Option<&Bytes>) -> Result<ColumnPredicate, Refusal> {
+    let Some(text) = text else { return Ok(ColumnPredicate::Null(true)) };
+    let text = String::from_utf8_lossy(text);
+    let value = match column.kind {
+        ColumnType::Varchar => Value::Varchar(text.into()),
+        _ => Value::parse(&text, column)
+            .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?,
+    };
+    Ok(ColumnPredicate::Is(Comparison::Equal, value))
+}
+
 impl ResolvedKey {
     /// Returns how many rows to request in order to find `limit` matching ones.
     pub(super) fn fetch_limit(&self, limit: usize) -> usize {
@@ -179,14 +191,20 @@ impl ResolvedKey {
         page: &mut Scanned,
         limit: usize,
     ) -> Option<Vec<(u64, Bytes)>> {
-        let only = self.matcher.as_ref()?;
-        let (mut matching, mut seen) = (Vec::new(), 0);
-        while let Some(row) = page.rows.get(seen).filter(|_| matching.len() < limit) {
-            matching.extend(only.matches_row(&row.1).then(|| row.clone()));
-            seen += 1;
+        let matcher = self.matcher.as_ref()?;
+        let mut matching = Vec::new();
+        let mut examined = 0;
+        while matching.len() < limit
+            && let Some(row) = page.rows.get(examined)
+        {
+            if matcher.matches_row(&row.1) {
+                matching.push(row.clone());
+            }
+            examined += 1;
         }
-        page.finished &= seen == page.rows.len();
-        page.rows.truncate(seen);
+
+        page.finished &= examined == page.rows.len();
+        page.rows.truncate(examined);
         Some(matching)
     }
 }

@@ -23,9 +23,11 @@ impl TableHandle {
         index: Option<&str>,
         keys: &[GivenKey],
     ) -> Result<TimeUnit, Refusal> {
-        let at = self.find_index(index).await?;
+        let id = self.find_index(index).await?;
         let table = self.routes.definition();
-        let Some(index) = table.indexes.get(at as usize) else { return Ok(TimeUnit::default()) };
+        let Some(index) = table.indexes.get(id as usize) else { return Ok(TimeUnit::default()) };
+
+        // Without a declared unit, check the newest row of each key, or a sample of the whole table.
         if table.has_unknown_unit(index) {
             if keys.is_empty()
                 && let Some(time) = self.sample_time(index).await?
@@ -33,9 +35,9 @@ impl TableHandle {
                 check_for_instant(&table, index, time)?;
             }
             for key in keys {
-                let (key, _) = key.normalized(&table, at)?.encode_for_index(&table, at);
+                let (key, _) = key.normalized(&table, id)?.encode_for_index(&table, id);
                 if let Some((newest, _)) =
-                    self.client.get(self, at, &key, 0, ReadFrom::Leader).await?
+                    self.client.get(self, id, &key, 0, ReadFrom::Leader).await?
                 {
                     check_for_instant(&table, index, newest)?;
                 }

@@ -37,13 +37,15 @@ impl Client {
         cursor: Bytes,
         Selection { newest, filter }: Selection<'_>,
     ) -> Result<Traversed, Refusal> {
-        let q = ReadTarget { table, pid, index, key: &[], size: cursor.len() };
-        let target = Some(q.target());
+        let partition = ReadTarget { table, pid, index, key: &[], size: cursor.len() };
+        let target = Some(partition.target());
+
         // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
         let client_filter = filter.filter(|_| {
             newest && may_have_ambiguous_keys(&table.routes.definition(), index as usize)
         });
         let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::to_wire);
+
         let request = pb::TraverseRequest {
             target,
             index,
@@ -54,11 +56,12 @@ impl Client {
             ..Default::default()
         };
         let reply: pb::TraverseReply = self
-            .send_read(&q, ReadFrom::Leader, |epoch| {
-                pb::call::Kind::Traverse(with_epoch(&request, epoch, |r| &mut r.target))
+            .send_read(&partition, ReadFrom::Leader, |epoch| {
+                pb::call::Kind::Traverse(with_epoch(&request, epoch, |copy| &mut copy.target))
             })
             .await?;
-        let rows = reply.rows.into_iter().map(|r| (r.key, r.ts, r.value)).collect();
+
+        let rows = reply.rows.into_iter().map(|row| (row.key, row.ts, row.value)).collect();
         let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
         let mut page =
             if newest { Box::pin(split_ambiguous_keys(table, index, page)).await? } else { page };

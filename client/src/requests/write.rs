@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::future::IntoFuture;
+use std::iter::Peekable;
 
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
 use tokio_util::sync::CancellationToken;
 
-use super::placed;
 use super::selector::{ResolvedKey, RowSelector};
+use super::selector_methods;
 use crate::clock::now;
 use crate::fields::{self, ConversionError, Fields};
 use crate::metering::Reserved;
@@ -27,7 +28,7 @@ const ALLOCATION_OVERHEAD_BYTES: usize = 64;
 /// Encoded rows are reserved whenever they have grown by this size.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
-placed!(DeleteRows);
+selector_methods!(DeleteRows);
 
 /// A request to store rows: see [`TableHandle::put`].
 #[must_use = "nothing is stored until it is awaited"]
@@ -65,67 +66,97 @@ impl PutRows<'_> {
         Self { options: PutOptions { once: Some(id.into()), ..self.options }, ..self }
     }
 
+    /// Encodes and checks all rows before any is sent.
     async fn send(self) -> Result<PutOutcome, WriteError> {
-        self.time.map_or(Ok(()), fields::check_time).map_err(rejected_write)?;
-        let (table, time) = (self.table, self.time.unwrap_or_else(now));
-        let given = match self.rows {
-            Ok(given) => given,
+        if let Some(time) = self.time {
+            fields::check_time(time).map_err(rejected_write)?;
+        }
+        let table = self.table;
+        let time = self.time.unwrap_or_else(now);
+        let row_fields = match self.rows {
+            Ok(row_fields) => row_fields,
             Err(e) => {
                 // The row may use a newly added column. Refresh the schema so that a retry can succeed.
                 let _ = table.refresh().await;
                 return Err(rejected_write(e));
             }
         };
-        let untimed: Vec<bool> =
-            given.iter().map(|(_, own)| own.is_none() && self.time.is_none()).collect();
+
+        let untimed: Vec<bool> = row_fields
+            .iter()
+            .map(|(_, own_time)| own_time.is_none() && self.time.is_none())
+            .collect();
         let mut reserved = Reserved::default();
-        let encoding = encode_rows(table, given, time, &mut reserved);
+        let encoding = encode_rows(table, row_fields, time, &mut reserved);
         let encoded = match &self.stop {
             Some(stop) => stop.run_until_cancelled(encoding).await,
             None => Some(encoding.await),
         };
         let rows = encoded.ok_or_else(disconnected_error)?.map_err(WriteError::Refused)?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
-        let (total, mut stored, mut sent) = (rows.len(), 0, 0);
-        let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
-        let mut rows = rows.into_iter().peekable();
-        while rows.peek().is_some() {
-            let (mut batch, mut size): (Vec<Row>, usize) = (Vec::new(), 0);
-            let once = self.options.once.is_some();
-            while let Some(row) = rows.next_if(|row| match once {
-                true => batch.len() < IDEMPOTENT_BATCH_ROWS,
-                false => size == 0 || size + row.size() <= BATCH_BYTES,
-            }) {
-                size += row.size();
-                batch.push(row);
-            }
-            let count = batch.len();
-            sent += 1;
-            // Each batch has its own id.
-            let once = self.options.once.as_ref().map(|id| format!("{sent} {id}"));
-            let how = PutOptions { once, is_continuation: stored > 0, ..self.options.clone() };
-            let result = match &self.stop {
-                Some(stop) if stop.is_cancelled() => Err(disconnected_error()),
-                _ => table.client.put_rows(table, batch, how).await,
-            };
-            match result {
-                Ok(done) => outcome.add(done),
-                Err(e) if stored == 0 => return Err(e),
-                Err(e) => {
-                    let rest = match &e {
-                        WriteError::Refused(_) => "and no others".to_owned(),
-                        WriteError::Unknown(_) => format!("and of the next {count} some may be"),
-                    };
-                    let e = e.refusal();
-                    let text =
-                        format!("{e} (of {total} rows, the first {stored} are stored, {rest})");
-                    return Err(WriteError::Unknown(text));
-                }
-            }
-            stored += count;
-        }
-        Ok(outcome)
+
+        send_batches(table, rows, &self.options, self.stop.as_ref()).await
     }
+}
+
+/// Sends rows one batch at a time, until all are stored, a batch fails, or `stop` is cancelled.
+async fn send_batches(
+    table: &TableHandle,
+    rows: Vec<Row>,
+    options: &PutOptions,
+    stop: Option<&CancellationToken>,
+) -> Result<PutOutcome, WriteError> {
+    let total = rows.len();
+    let mut stored = 0;
+    let mut batch_number = 0;
+    let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
+
+    let mut rows = rows.into_iter().peekable();
+    while rows.peek().is_some() {
+        let batch = take_batch(&mut rows, options.once.is_some());
+        let count = batch.len();
+        batch_number += 1;
+
+        // Each batch has its own id.
+        let once = options.once.as_ref().map(|id| format!("{batch_number} {id}"));
+        let options = PutOptions { once, is_continuation: stored > 0, ..options.clone() };
+        let result = match stop {
+            Some(stop) if stop.is_cancelled() => Err(disconnected_error()),
+            _ => table.client.put_rows(table, batch, options).await,
+        };
+
+        match result {
+            Ok(batch_outcome) => outcome.add(batch_outcome),
+            Err(error) if stored == 0 => return Err(error),
+            // Earlier batches are stored, so the put as a whole was not refused.
+            Err(error) => {
+                let rest = match &error {
+                    WriteError::Refused(_) => "and no others".to_owned(),
+                    WriteError::Unknown(_) => format!("and of the next {count} some may be"),
+                };
+                let error = error.refusal();
+                let text =
+                    format!("{error} (of {total} rows, the first {stored} are stored, {rest})");
+                return Err(WriteError::Unknown(text));
+            }
+        }
+        stored += count;
+    }
+    Ok(outcome)
+}
+
+/// Takes the rows of the next request: a fixed number if the put has an idempotency key, and otherwise by size.
+fn take_batch(rows: &mut Peekable<impl Iterator<Item = Row>>, is_idempotent: bool) -> Vec<Row> {
+    let mut batch = Vec::new();
+    let mut size = 0;
+    while let Some(row) = rows.next_if(|row| match is_idempotent {
+        true => batch.len() < IDEMPOTENT_BATCH_ROWS,
+        false => size == 0 || size + row.size() <= BATCH_BYTES,
+    }) {
+        size += row.size();
+        batch.push(row);
+    }
+    batch
 }
 
 impl<'a> IntoFuture for PutRows<'a> {
@@ -188,24 +219,21 @@ impl<'a> IntoFuture for DeleteRows<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let ResolvedKey { index, key, matcher: only } =
+            let ResolvedKey { index, key, matcher } =
                 self.selector.resolve().await.map_err(WriteError::Refused)?;
             if self.selector.is_empty {
                 return Ok(PutOutcome { parts: Vec::new(), existed: false });
             }
+
             let table = self.selector.table;
+            let client = &table.client;
+            let matcher = matcher.as_ref();
             match &self.id {
                 None => {
-                    table
-                        .client
-                        .delete_matching(table, index, &key, only.as_ref(), self.deletion, None)
-                        .await
+                    client.delete_matching(table, index, &key, matcher, self.deletion, None).await
                 }
                 Some(id) => {
-                    table
-                        .client
-                        .delete_once(table, index, &key, only.as_ref(), self.deletion, id)
-                        .await
+                    client.delete_once(table, index, &key, matcher, self.deletion, id).await
                 }
             }
         })
@@ -219,18 +247,18 @@ fn disconnected_error() -> WriteError {
 /// Encodes and checks all rows of a put. `reserved` grows to cover them.
 async fn encode_rows(
     table: &TableHandle,
-    given: Vec<(Fields, Option<u64>)>,
+    row_fields: Vec<(Fields, Option<u64>)>,
     time: u64,
     reserved: &mut Reserved,
 ) -> Result<Vec<Row>, Refusal> {
-    let is_batch = given.len() > 1;
-    let mut rows = Vec::with_capacity(given.len());
+    let is_batch = row_fields.len() > 1;
+    let mut rows = Vec::with_capacity(row_fields.len());
     let mut unreserved_bytes = 0;
-    for (at, fields) in given.into_iter().enumerate() {
+    for (i, fields) in row_fields.into_iter().enumerate() {
         let encoded =
             encode_row(table, fields, time).and_then(|row| check_row_limits(&row).map(|_| row));
         let row = encoded.map_err(|error| match is_batch {
-            true => Refusal::new(error.code, format!("row {}: {}", at + 1, error.text)),
+            true => Refusal::new(error.code, format!("row {}: {}", i + 1, error.text)),
             false => error,
         })?;
 
@@ -251,13 +279,14 @@ fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result
     if schema.options.replace.is_nothing() || !schema.time_from_request() {
         return Ok(());
     }
+
     let mut seen = HashMap::new();
-    for (at, row) in rows.iter().enumerate().filter(|(at, _)| untimed[*at]) {
-        if let Some(earlier) = seen.insert(row.dimensions.first(), at) {
+    for (i, row) in rows.iter().enumerate().filter(|(i, _)| untimed[*i]) {
+        if let Some(earlier) = seen.insert(row.dimensions.first(), i) {
             let text = format!(
                 "rows {} and {} have the same key and no time, so one would replace the other (replace=time): give each row a time",
                 earlier + 1,
-                at + 1
+                i + 1
             );
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
@@ -272,10 +301,10 @@ pub(super) fn rejected_write(e: ConversionError) -> WriteError {
 /// Encodes a row, using `time` if it has no time of its own. Rejects empty keys.
 pub(super) fn encode_row(
     table: &TableHandle,
-    (fields, own): (Fields, Option<u64>),
+    (fields, own_time): (Fields, Option<u64>),
     time: u64,
 ) -> Result<Row, Refusal> {
-    let time = own.unwrap_or(time);
+    let time = own_time.unwrap_or(time);
     reject_empty_keys(table, build(table, fields, time)?)
 }
 
@@ -283,6 +312,7 @@ pub(crate) fn reject_empty_keys(table: &TableHandle, row: Row) -> Result<Row, Re
     let Some((index, _)) = row.dimensions.iter().find(|(_, key)| key.is_empty()) else {
         return Ok(row);
     };
+
     let index = table.schema().indexes.get(*index as usize);
     let text = match index.and_then(|index| index.columns.first()) {
         Some(column) => format!("column {column} has an index, and must not be an empty string"),

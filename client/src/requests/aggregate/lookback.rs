@@ -34,10 +34,10 @@ impl<T> Search<'_, T> {
         let read = |number: usize| searches[number].read_ranges();
 
         let mut finished = stream::iter(0..searches.len()).map(read).buffered(concurrency);
-        while let Some(found) = finished.next().await {
-            let (parts, of_search) = found?;
+        while let Some(outcome) = finished.next().await {
+            let (parts, search_memory) = outcome?;
             earlier.merge(parts)?;
-            drop(of_search);
+            drop(search_memory);
             reserved.resize(earlier.bytes()).await?;
         }
         Ok(())
@@ -72,26 +72,25 @@ impl<T> Search<'_, T> {
 
         while let Some(Range { start, end }) = ranges.current() {
             let pass = Pass { start, end: Some(end), lookback: Some((lookback, result)), ..pass };
-            let mut found = QueryResult::new(query, &pass.schema.columns);
-            let mut of_range = Reserved::default();
-            match request.run_pass(pass, &mut found, &mut of_range).await {
+            let mut range_result = QueryResult::new(query, &pass.schema.columns);
+            let mut range_memory = Reserved::default();
+            match request.run_pass(pass, &mut range_result, &mut range_memory).await {
                 Err(error) if error.code == Code::TooLarge && ranges.shorten() => continue,
                 outcome => outcome?,
             }
 
-            lookback.add_range(&mut earlier, found.into_partial_result())?;
-            drop(of_range);
+            lookback.add_range(&mut earlier, range_result.into_partial_result())?;
+            drop(range_memory);
             reserved.resize(earlier.bytes()).await?;
             ranges.advance();
             if ranges.current().is_none() || lookback.is_complete(&earlier, result) {
                 break;
             }
 
+            // For a single key, a scan can skip the ranges that have no rows.
             let Some([key]) = pass.keys else { continue };
-            match self
-                .newest_time(key, ranges.remaining(), lookback.missing_columns(&earlier))
-                .await
-            {
+            let missing_columns = lookback.missing_columns(&earlier);
+            match self.newest_time(key, ranges.remaining(), missing_columns).await {
                 Ok(Some(time)) => ranges.skip_to(time),
                 Ok(None) => break,
                 // The scan is only a shortcut, and its filter can exceed a limit that the query keeps.
@@ -111,8 +110,9 @@ impl<T> Search<'_, T> {
     ) -> Result<Option<u64>, Refusal> {
         let AggregateRows { selector, text, .. } = self.request;
         let Pass { schema, index, .. } = self.pass;
-        let has_value =
-            |at: usize| format!("\"{}\" is not null", schema.columns[at].name.replace('"', "\"\""));
+        let has_value = |column: usize| {
+            format!("\"{}\" is not null", schema.columns[column].name.replace('"', "\"\""))
+        };
         let has_any_value =
             columns.map(|columns| Vec::from_iter(columns.into_iter().map(has_value)).join(" or "));
 
@@ -122,6 +122,7 @@ impl<T> Search<'_, T> {
             .index(&schema.indexes[index as usize].name)
             .read_from(selector.replicas);
         let scan = text.conditions.iter().chain(&has_any_value).fold(scan, ScanRows::filter);
+
         let mut rest = Some(scan.start(range.start).until(range.end - 1).limit(1));
         while let Some(scan) = rest {
             let (page, more) = scan.fetch().await?;
