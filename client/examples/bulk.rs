@@ -25,6 +25,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let nameservers = arguments.next().unwrap_or_else(|| "127.0.0.1:6527".into());
     let rows: u64 = arguments.next().map_or(Ok(100_000), |rows| rows.parse())?;
     let client = Client::connect(nameservers).await?;
+
     let table = NewTable::new("events")
         .column("user", Varchar)
         .column("at", Timestamp)
@@ -37,20 +38,22 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let events = client.table("", "events").await?;
 
     let started = Instant::now();
-    let event = |n: u64| Event {
-        user: format!("user{}", n % 1000),
-        at: 1_766_000_000_000 + n,
-        amount: i64::try_from(n % 100).unwrap_or_default(),
+    let event = |number: u64| Event {
+        user: format!("user{}", number % 1000),
+        at: 1_766_000_000_000 + number,
+        amount: i64::try_from(number % 100).unwrap_or_default(),
     };
     let batches = stream::iter(0..rows.div_ceil(BATCH_ROWS)).map(|batch| {
         let events = &events;
         async move {
-            let rows: Vec<Event> =
-                (batch * BATCH_ROWS..rows.min((batch + 1) * BATCH_ROWS)).map(event).collect();
+            let first_row = batch * BATCH_ROWS;
+            let end_row = rows.min(first_row + BATCH_ROWS);
+            let rows: Vec<Event> = (first_row..end_row).map(event).collect();
             events.put_all(&rows).once(format!("events {batch}")).await
         }
     });
     batches.buffer_unordered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
+
     let seconds = started.elapsed().as_secs_f64();
     println!("{rows} rows in {seconds:.1} s: {:.0} per second", rows as f64 / seconds);
     Ok(())

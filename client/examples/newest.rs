@@ -25,10 +25,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         watch = watch.after(token.parse()?);
     }
     let mut watch = watch.await?;
+
     let mut newest = readings.newest::<Reading>();
     while let Some(reading) = newest.try_next().await? {
         println!("{reading:?}");
     }
+
     while let Some(new) = watch.next().await {
         match new {
             Ok(new) => println!("{:?}\n  token {}", new.row, new.token),

@@ -19,6 +19,7 @@ struct Reading {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let nameservers = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:6527".into());
     let client = Client::connect(nameservers).await?;
+
     let table = NewTable::new("readings")
         .column("sensor", Varchar)
         .column("at", Timestamp)
@@ -35,8 +36,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let readings = readings.clone();
         tokio::spawn(async move {
             for step in 0..10 {
-                let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let at = u64::try_from(at.as_millis()).unwrap_or_default();
+                let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                let at = u64::try_from(since_epoch.as_millis()).unwrap_or_default();
                 let celsius = 20.0 + f64::from(number % 7) + f64::from(step) / 10.0;
                 readings.put(&Reading { sensor: format!("s{number}"), at, celsius }).await?;
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -44,9 +45,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Ok::<_, stela_client::WriteError>(())
         })
     });
+
+    // Collecting starts all tasks before the first one is awaited.
     for sensor in sensors.collect::<Vec<_>>() {
         sensor.await??;
     }
+
     println!("{} readings of s0", readings.count("s0").await?);
     Ok(())
 }

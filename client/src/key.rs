@@ -8,7 +8,7 @@ use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
 use stela_types::key;
 use stela_types::row::{self, Value};
-use stela_types::schema::{ColumnType, Table};
+use stela_types::schema::{ColumnType, Index, Table};
 
 /// A key of an index.
 ///
@@ -69,25 +69,8 @@ impl GivenKey {
         else {
             return Ok(Cow::Borrowed(self));
         };
-        let invalid = |problem: &dyn fmt::Display| {
-            let (name, columns) = (&index.name, index.columns.join(", "));
-            Refusal::new(
-                Code::InvalidParameter,
-                format!("invalid key for index {name} ({columns}): {problem}"),
-            )
-        };
-        let normalize = |name: &String, text: &Bytes| {
-            let column = table.column(name).map(|at| &table.columns[at]);
-            let Some(column) =
-                column.filter(|column| column.kind != ColumnType::Varchar && text != key::NULL)
-            else {
-                return Ok(text.clone());
-            };
-            match Value::parse(&String::from_utf8_lossy(text), column).map_err(|e| invalid(&e))? {
-                Value::Null => Ok(text.clone()),
-                value => Ok::<_, Refusal>(Bytes::from(value.text())),
-            }
-        };
+
+        let normalize = |name: &String, text: &Bytes| normalize_value(table, index, name, text);
         Ok(Cow::Owned(match (self, &index.columns[..]) {
             (Self::Text(text), [name]) => Self::Text(normalize(name, text)?),
             // The values are already joined. They can be split only if there is no escape and their number matches.
@@ -101,20 +84,17 @@ impl GivenKey {
                 Self::Text(parts.collect::<Result<Vec<_>, _>>()?.join(&b'|').into())
             }
             (Self::Columns(values), names) if values.len() == names.len() => {
-                let each = names.iter().zip(values).map(|(name, text)| {
+                let normalized = names.iter().zip(values).map(|(name, text)| {
                     text.as_ref().map(|text| normalize(name, text)).transpose()
                 });
-                Self::Columns(each.collect::<Result<_, _>>()?)
+                Self::Columns(normalized.collect::<Result<_, _>>()?)
             }
             // An index without escaping also accepts values that are already joined.
             (Self::Columns(values), names)
                 if !values.iter().flatten().any(|text| text.contains(&b'|')) =>
             {
-                return Err(invalid(&format!(
-                    "it must have {} values, not {}",
-                    names.len(),
-                    values.len()
-                )));
+                let problem = format!("it must have {} values, not {}", names.len(), values.len());
+                return Err(invalid_key(index, &problem));
             }
             _ => return Ok(Cow::Borrowed(self)),
         }))
@@ -130,6 +110,7 @@ impl GivenKey {
         let index = index as usize;
         let definition = table.indexes.get(index).filter(|index| !index.columns.is_empty());
         let Some(definition) = definition else { return (self.to_key(), None) };
+
         let (key, exact) = match self {
             Self::Text(text) if definition.escaped && definition.columns.len() == 1 => {
                 table.key_of(definition, &[Some(text)])
@@ -141,6 +122,32 @@ impl GivenKey {
         };
         (key, exact.map(|key| ExactKeyMatcher { table: table.clone(), index, key }))
     }
+}
+
+/// Formats the value of the key column `name` as that column stores it.
+fn normalize_value(
+    table: &Table,
+    index: &Index,
+    name: &str,
+    text: &Bytes,
+) -> Result<Bytes, Refusal> {
+    let Some(position) = table.column(name) else { return Ok(text.clone()) };
+    let column = &table.columns[position];
+    if column.kind == ColumnType::Varchar || text == key::NULL {
+        return Ok(text.clone());
+    }
+
+    match Value::parse(&String::from_utf8_lossy(text), column) {
+        Ok(Value::Null) => Ok(text.clone()),
+        Ok(value) => Ok(Bytes::from(value.text())),
+        Err(error) => Err(invalid_key(index, &error)),
+    }
+}
+
+fn invalid_key(index: &Index, problem: &dyn fmt::Display) -> Refusal {
+    let columns = index.columns.join(", ");
+    let text = format!("invalid key for index {} ({columns}): {problem}", index.name);
+    Refusal::new(Code::InvalidParameter, text)
 }
 
 /// Selects the rows of one key when an index without escaping stores other column values under the same encoded key.
@@ -164,8 +171,8 @@ impl ExactKeyMatcher {
 
     /// Returns whether the encoded row has this exact key.
     pub(super) fn matches_row(&self, value: &[u8]) -> bool {
-        let values = row::decode(&self.table.columns, value);
-        values.is_ok_and(|v| self.table.exact_key(&self.table.indexes[self.index], &v) == self.key)
+        let Ok(values) = row::decode(&self.table.columns, value) else { return false };
+        self.table.exact_key(&self.table.indexes[self.index], &values) == self.key
     }
 }
 
@@ -254,14 +261,14 @@ macro_rules! lists {
 lists!([Option<K>], Vec<Option<K>>);
 
 macro_rules! tuples {
-    ($(($($name:ident $at:tt),*))*) => {
+    ($(($($name:ident $position:tt),*))*) => {
         $(impl<$($name: Key),*> Key for ($($name,)*) {
             fn to_key(&self) -> Bytes {
                 self.given().to_key()
             }
 
             fn given(&self) -> GivenKey {
-                GivenKey::Columns([$(self.$at.given().into_columns()),*].concat())
+                GivenKey::Columns([$(self.$position.given().into_columns()),*].concat())
             }
         })*
     };
@@ -313,7 +320,8 @@ mod tests {
 
     #[test]
     fn string_is_escaped_and_bytes_are_used_verbatim() {
-        let (old, new) = (table(false), table(true));
+        let old = table(false);
+        let new = table(true);
         let stored = |key: &dyn Key, table, index| {
             let (key, only) = key.given().encode_for_index(table, index);
             (String::from_utf8(key.to_vec()).unwrap(), only.is_some())

@@ -114,6 +114,7 @@ impl Reserved {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(meter) = &self.meter else { return Ok(()) };
 
+        // Usage up to the peak of the pool is already covered by the budget.
         let (current, shortfall) = {
             let mut usage = meter.usage.lock();
             let pool = &mut usage.pools[self.pool as usize];
@@ -130,6 +131,7 @@ impl Reserved {
             meter.budget.grow_to(total).await?;
         }
 
+        // The peak rises only once the budget has granted it.
         let mut usage = meter.usage.lock();
         usage.granted = usage.granted.max(total);
         let pool = &mut usage.pools[self.pool as usize];

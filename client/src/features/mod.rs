@@ -103,6 +103,7 @@ impl Client {
             self.table(db, name).await.map_err(|error| definition.locate_table_error(name, error))
         });
         let tables = try_join_all(opening).await?;
+
         let features = Features::new(definition, &tables)?;
         for warning in features.warnings() {
             tracing::warn!("{warning}");
@@ -128,6 +129,7 @@ impl Features {
                 Refusal::new(Code::TableNotFound, format!("table {name} is not open"))
             })
         };
+
         let plan = FeaturePlan::new(definition, |name| Ok(find(name)?.1.clone()))?;
         let tables = plan
             .steps
@@ -159,8 +161,8 @@ impl Features {
     /// Returns the name of the field that has an entity's time, and its unit.
     #[must_use]
     pub fn time_field(&self) -> (&str, crate::TimeUnit) {
-        let (at, unit) = self.plan.time;
-        (&self.plan.input.columns[at].name, unit)
+        let (field, unit) = self.plan.time;
+        (&self.plan.input.columns[field].name, unit)
     }
 
     /// Returns the position and the unit of each [`input`](Self::input) field whose times have a declared unit.
@@ -205,15 +207,17 @@ impl Features {
         reserved.resize(input_bytes).await?;
         self.check_units().await?;
 
+        // Each step of each entity is a job. The jobs run concurrently, and their results arrive in order.
         let steps = self.plan.steps.len();
         let max_scans =
             if reserved.is_metered() { MAX_METERED_SCANS } else { MAX_CONCURRENT_SCANS };
         let finished_jobs = watch::Sender::new(0);
-        let run = |job: usize| {
+        let start_job = |job: usize| {
             let turn = Turn::new(&finished_jobs, job);
             self.run_step(&entities[job / steps], job % steps, turn)
         };
-        let mut computed = stream::iter(0..entities.len() * steps).map(run).buffered(max_scans);
+        let mut computed =
+            stream::iter(0..entities.len() * steps).map(start_job).buffered(max_scans);
 
         let width = self.plan.output.columns.len();
         let mut results = Vec::new();
@@ -224,16 +228,18 @@ impl Features {
             reserved.add(size_of::<Value>() * width).await?;
             let mut values = vec![Value::Null; width];
             for _ in 0..steps {
-                let Computed { fields, reserved: of_step } =
+                let Computed { fields, reserved: step_memory } =
                     computed.next().await.ok_or(Code::Malformed)??;
                 let strings: usize = fields.iter().map(|(_, value)| string_bytes(value)).sum();
                 result_bytes += strings;
                 check_result_size(result_bytes)?;
 
-                drop(of_step);
+                drop(step_memory);
                 finished_jobs.send_modify(|count| *count += 1);
                 reserved.add(strings).await?;
-                fields.into_iter().for_each(|(at, value)| values[at] = value);
+                for (field, value) in fields {
+                    values[field] = value;
+                }
             }
             results.push(values);
             pacer.tick().await;
@@ -263,9 +269,10 @@ impl Features {
             .steps
             .iter()
             .flat_map(|(source, _)| &source.key)
-            .map(|at| self.plan.input.columns[*at].name.as_str())
+            .map(|field| self.plan.input.columns[*field].name.as_str())
     }
 
+    /// Converts the application's entities. Those without a time all get the same current time.
     fn convert<'e, E: Serialize + ?Sized + 'e>(
         &self,
         entities: impl IntoIterator<Item = &'e E>,
@@ -276,39 +283,48 @@ impl Features {
             else {
                 return Err(Code::Malformed.into());
             };
-            values.iter_mut().for_each(nan_to_null);
+            for value in &mut values {
+                nan_to_null(value);
+            }
             self.plan.set_missing_time(&mut values, now);
-            let (time, event) =
-                (self.plan.time_of(&values)?.unwrap_or(now), self.plan.event_of(&values));
+
+            let time = self.plan.time_of(&values)?.unwrap_or(now);
+            let event = self.plan.event_of(&values);
             Ok::<_, Refusal>(Entity { values, time, event })
         };
+
         let max_entities =
             MAX_ENTITIES.min(MAX_RESULT_BYTES / FIELD_BYTES / self.plan.input.columns.len());
-        let converted =
-            entities.into_iter().enumerate().map(|(at, entity)| match at < max_entities {
-                true => convert(entity).map_err(|error| {
-                    Refusal::new(error.code, format!("entity {}: {}", at + 1, error.text))
-                }),
-                false => Err(Refusal::new(
-                    Code::TooLarge,
-                    format!("a call must have at most {max_entities} entities"),
-                )),
-            });
-        converted.collect()
+        let mut converted = Vec::new();
+        for (i, entity) in entities.into_iter().enumerate() {
+            if i >= max_entities {
+                let text = format!("a call must have at most {max_entities} entities");
+                return Err(Refusal::new(Code::TooLarge, text));
+            }
+            let name_entity = |error: Refusal| {
+                Refusal::new(error.code, format!("entity {}: {}", i + 1, error.text))
+            };
+            converted.push(convert(entity).map_err(name_entity)?);
+        }
+        Ok(converted)
     }
 
+    /// Computes the fields that one step of the plan contributes to an entity's result.
     async fn run_step(
         &self,
         entity: &Entity,
         number: usize,
         turn: Turn,
     ) -> Result<Computed, Refusal> {
-        let ((source, step), table) = (&self.plan.steps[number], &self.tables[number]);
-        let text = |at: &usize| key_text(&entity.values[*at]);
+        let (source, step) = &self.plan.steps[number];
+        let table = &self.tables[number];
+
+        let text = |field: &usize| key_text(&entity.values[*field]);
         let key: Vec<Option<Bytes>> = source.key.iter().map(text).collect();
         let has_null = key.contains(&None);
         let key = GivenKey::Columns(key);
         let scan = || table.scan(&key).index(&source.index);
+
         match step {
             Step::Windows(windows) => {
                 let pass = WindowPass::new(source, windows, entity.time);
@@ -373,8 +389,10 @@ async fn run_steps(
     turn: &mut Turn,
 ) -> Result<(), Refusal> {
     // While this scan yields, the others reuse the allowance of its reply.
-    let mut of_page = Reserved::default();
-    of_page.resize(page.iter().map(|(_, row)| size_of::<TimedRow<'_>>() + row.len()).sum()).await?;
+    let mut page_memory = Reserved::default();
+    page_memory
+        .resize(page.iter().map(|(_, row)| size_of::<TimedRow<'_>>() + row.len()).sum())
+        .await?;
 
     let mut pacer = Pacer::default();
     for step in steps {
@@ -389,6 +407,7 @@ async fn run_steps(
     reserved.resize(pass.bytes()).await
 }
 
+/// Returns the fields of the newest row that matches a lookup, or no fields if there is no such row.
 async fn look_up(
     source: &Source,
     lookup: &Lookup,
@@ -412,6 +431,7 @@ async fn look_up(
                     format!("a row of table {}: {error}", source.table.name),
                 )
             })?;
+
             let strings: usize =
                 lookup.fields.iter().map(|(_, column)| string_bytes(&values[*column])).sum();
             reserved.add(strings).await?;

@@ -53,11 +53,8 @@ impl Features {
         for table in &self.tables {
             if let Entry::Vacant(entry) = definitions.entry(table.name()) {
                 // Reads need no nameserver, so the cached TTLs apply if none responds.
-                entry.insert(
-                    fetch_definition(table)
-                        .await
-                        .map_or_else(|| table.routes.definition(), Arc::new),
-                );
+                let fetched = fetch_definition(table).await;
+                entry.insert(fetched.map_or_else(|| table.routes.definition(), Arc::new));
             }
         }
 
@@ -76,10 +73,12 @@ impl Features {
                 long_scans,
                 max_kept_rows: is_by_count.then_some(ttl.lat),
             };
+
             stream::iter(group_by_key(&entities, &source.key))
                 .map(Ok)
                 .try_for_each_concurrent(MAX_CONCURRENT_KEYS, |group| reader.read_key(group))
                 .await?;
+
             source.check_unchanged(&table.routes.definition())?;
             results.lock().finish_step(source, step, &entities, ttl, Duration::from_millis(now()));
         }
@@ -111,8 +110,8 @@ async fn fetch_definition(table: &TableHandle) -> Option<Table> {
     let timeout = pin!(table.client.0.driver.sleep(table.client.extend_timeout(REFRESH_TIMEOUT)));
     let Either::Left((Ok(reply), _)) = select(request, timeout).await else { return None };
 
-    let mut listed = reply.tables.iter().filter_map(|row| row.table.as_ref());
-    Table::try_from(listed.find(|other| other.db == table.db() && other.name == table.name())?).ok()
+    let mut tables = reply.tables.iter().filter_map(|row| row.table.as_ref());
+    Table::try_from(tables.find(|other| other.db == table.db() && other.name == table.name())?).ok()
 }
 
 /// The reads of one step of the plan.
@@ -190,7 +189,10 @@ impl<'a> StepReader<'a> {
             }
 
             let next = pass.add_page(page, rest.is_none(), &mut self.results.lock())?;
-            let (NextRead::Page, Some(rest)) = (next, rest) else { return Ok(()) };
+            let NextRead::Page = next else { return Ok(()) };
+            let Some(rest) = rest else { return Ok(()) };
+
+            // Further pages are larger, so only a few scans read them concurrently.
             scan = rest;
             limit = (limit * PAGE_GROWTH).min(MAX_PAGE_ROWS);
             if permit.is_none() {
@@ -214,7 +216,10 @@ fn group_by_key(entities: &Entities, fields: &[usize]) -> Vec<Vec<usize>> {
 
     for entity in 0..entities.count() {
         key.clear();
-        fields.iter().for_each(|field| append_to_key(&mut key, entities.value(entity, *field)));
+        for field in fields {
+            append_to_key(&mut key, entities.value(entity, *field));
+        }
+
         if let Some(number) = numbers.get(&key) {
             groups[*number].push(entity);
         } else {

@@ -85,13 +85,15 @@ impl<'de> Deserializer<'de> for Cell<'_> {
             },
             Content::Value(value) => match value {
                 Value::Null => visitor.visit_unit(),
-                Value::Bool(yes) => visitor.visit_bool(yes),
-                Value::SmallInt(n) => visitor.visit_i16(n),
-                Value::Int(n) => visitor.visit_i32(n),
-                Value::BigInt(n) | Value::Timestamp(n) => visitor.visit_i64(n),
+                Value::Bool(flag) => visitor.visit_bool(flag),
+                Value::SmallInt(number) => visitor.visit_i16(number),
+                Value::Int(number) => visitor.visit_i32(number),
+                Value::BigInt(number) | Value::Timestamp(number) => visitor.visit_i64(number),
                 // Convert through the decimal form, so that 21.1 does not become 21.100000381469727.
-                Value::Float(n) => visitor.visit_f64(n.to_string().parse().unwrap_or(f64::from(n))),
-                Value::Double(n) => visitor.visit_f64(n),
+                Value::Float(number) => {
+                    visitor.visit_f64(number.to_string().parse().unwrap_or(f64::from(number)))
+                }
+                Value::Double(number) => visitor.visit_f64(number),
                 Value::Varchar(text) => visitor.visit_string(text),
                 Value::Date(_) => visitor.visit_string(value.text()),
             },
@@ -101,7 +103,7 @@ impl<'de> Deserializer<'de> for Cell<'_> {
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConversionError> {
         match self.content {
-            Content::Value(Value::Float(n)) => visitor.visit_f32(n),
+            Content::Value(Value::Float(number)) => visitor.visit_f32(number),
             _ => self.deserialize_any(visitor),
         }
     }

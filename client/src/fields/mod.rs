@@ -74,29 +74,35 @@ pub(super) fn serialize_row<T: Serialize + ?Sized>(
     table: &Table,
     row: &T,
 ) -> Result<(Fields, Option<u64>), ConversionError> {
-    let names = table.columns.iter().map(|c| c.name.as_str());
+    let names = table.columns.iter().map(|column| column.name.as_str());
     let mut fields = match row.serialize(RowSerializer)? {
         RowFields::Named(fields) => fields,
         RowFields::Listed(values) => {
             let names: Vec<&str> =
                 if table.has_schema() { names.collect() } else { SCHEMALESS_FIELDS.into() };
             if values.len() != names.len() {
-                let (got, names) = (values.len(), names.join(", "));
-                return Err(ConversionError(format!("{got} values for the columns {names}")));
+                let names = names.join(", ");
+                return Err(ConversionError(format!(
+                    "{} values for the columns {names}",
+                    values.len()
+                )));
             }
             names.into_iter().map(str::to_owned).zip(values).collect()
         }
     };
+
+    // The time field is not a column, so it is removed before the others are matched.
     let mut time = None;
     if has_time_field(table)
-        && let Some(at) = fields.iter().position(|(name, _)| name == TIME)
+        && let Some(position) = fields.iter().position(|(name, _)| name == TIME)
     {
-        time = match fields.swap_remove(at).1 {
+        time = match fields.swap_remove(position).1 {
             Field::Null => None,
             Field::Int(ms) => Some(ms.try_into().map_err(|_| type_error(TIME, EXPECTED_MILLIS))?),
             _ => return Err(type_error(TIME, EXPECTED_MILLIS)),
         };
     }
+
     let fields = if table.has_schema() { columns(table, fields) } else { plain(table, fields) };
     Ok((fields?, time))
 }
@@ -117,15 +123,20 @@ pub(super) fn serialize_new_row<T: Serialize + ?Sized>(
     row: &T,
 ) -> Result<(Fields, Option<u64>), ConversionError> {
     let (fields, mut time) = serialize_row(table, row)?;
+
     let uses_time_column =
         table.created > 0 && table.live_indexes().any(|(_, index)| index.ts.is_none());
-    if let (Fields::Columns(values), Some(at), true) =
-        (&fields, table.column(TIME), uses_time_column)
-        && let Value::Timestamp(ms) = values[at]
+    if uses_time_column
+        && let Fields::Columns(values) = &fields
+        && let Some(position) = table.column(TIME)
+        && let Value::Timestamp(ms) = values[position]
     {
         time = Some(u64::try_from(ms).map_err(|_| negative_time_error(TIME))?);
     }
-    time.map_or(Ok(()), check_time)?;
+
+    if let Some(time) = time {
+        check_time(time)?;
+    }
     Ok((fields, time))
 }
 
@@ -138,15 +149,16 @@ pub(super) fn serialize_rows<'r, T: Serialize + ?Sized + 'r>(
     table: &Table,
     rows: impl IntoIterator<Item = &'r T>,
 ) -> Result<Vec<(Fields, Option<u64>)>, ConversionError> {
-    let (mut rows, mut done) = (rows.into_iter().peekable(), Vec::new());
+    let mut rows = rows.into_iter().peekable();
+    let mut converted = Vec::new();
     while let Some(row) = rows.next() {
         match serialize_new_row(table, row) {
-            Ok(fields) => done.push(fields),
-            Err(e) if done.is_empty() && rows.peek().is_none() => return Err(e),
-            Err(e) => return Err(ConversionError(format!("row {}: {e}", done.len() + 1))),
+            Ok(fields) => converted.push(fields),
+            Err(e) if converted.is_empty() && rows.peek().is_none() => return Err(e),
+            Err(e) => return Err(ConversionError(format!("row {}: {e}", converted.len() + 1))),
         }
     }
-    Ok(done)
+    Ok(converted)
 }
 
 /// Returns whether rows have a separate `time` field, which is the case if an index has no time column and no column
@@ -156,17 +168,20 @@ fn has_time_field(table: &Table) -> bool {
     table.column(TIME).is_none() && indexes.any(|(_, index)| index.ts.is_none())
 }
 
+/// Converts named fields to one value for each column.
 fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {
     let mut values: Vec<Option<Value>> = vec![None; table.columns.len()];
     for (name, field) in fields {
-        let at = table.column(&name).ok_or_else(|| unknown_column_error(table, &name))?;
-        values[at] = Some(field.into_column_value(&table.columns[at])?);
+        let position = table.column(&name).ok_or_else(|| unknown_column_error(table, &name))?;
+        values[position] = Some(field.into_column_value(&table.columns[position])?);
     }
-    let absent = |(value, column): (Option<Value>, _)| {
+
+    // A column without a field is null, if it may be.
+    let value_or_null = |(value, column): (Option<Value>, _)| {
         value.map_or_else(|| Field::Null.into_column_value(column), Ok)
     };
     let values: Vec<Value> =
-        values.into_iter().zip(&table.columns).map(absent).collect::<Result<_, _>>()?;
+        values.into_iter().zip(&table.columns).map(value_or_null).collect::<Result<_, _>>()?;
     check_index_times(table, &values).map(|()| Fields::Columns(values))
 }
 
@@ -174,13 +189,14 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Conver
 /// would still be stored.
 pub(super) fn check_index_times(table: &Table, values: &[Value]) -> Result<(), ConversionError> {
     for index in table.live_indexes().map(|(_, index)| index) {
-        let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
-        let name = &table.columns[at].name;
+        let Some(position) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
+        let name = &table.columns[position].name;
         let invalid =
             |reason: &dyn fmt::Display| ConversionError(format!("column {name}: {reason}"));
-        let Some(&(Value::Timestamp(time) | Value::BigInt(time))) = values.get(at) else {
+        let Some(&(Value::Timestamp(time) | Value::BigInt(time))) = values.get(position) else {
             return Err(invalid(&"it has the time of the row, and may not be null"));
         };
+
         let time = u64::try_from(time).map_err(|_| negative_time_error(name))?;
         if is_in_ms(table, index) {
             check_time(time).map_err(|e| invalid(&e))?;
@@ -189,20 +205,23 @@ pub(super) fn check_index_times(table: &Table, values: &[Value]) -> Result<(), C
     table.check_time_units(values).map_err(|e| ConversionError(e.text))
 }
 
+/// Converts named fields to a row of a schemaless table.
 fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {
-    let mut take = |wanted| {
-        let at = fields.iter().position(|(name, _)| name == wanted);
-        match at.map(|at| fields.swap_remove(at).1) {
+    let mut take = |field_name| {
+        let position = fields.iter().position(|(name, _)| name == field_name);
+        match position.map(|position| fields.swap_remove(position).1) {
             Some(Field::Text(text)) => Ok(Bytes::from(text)),
             Some(Field::Bytes(bytes)) => Ok(Bytes::from(bytes)),
-            Some(_) => Err(type_error(wanted, "text or bytes")),
+            Some(_) => Err(type_error(field_name, "text or bytes")),
             None => Err(ConversionError(format!(
-                "the row has no field '{wanted}': a row of table {} has the fields key and value, and may have time",
+                "the row has no field '{field_name}': a row of table {} has the fields key and value, and may have time",
                 table.name
             ))),
         }
     };
-    let (key, value) = (take(KEY)?, take(VALUE)?);
+    let key = take(KEY)?;
+    let value = take(VALUE)?;
+
     match fields.first() {
         None => Ok(Fields::Plain { key, value }),
         Some((name, _)) => Err(unknown_column_error(table, name)),
@@ -232,12 +251,12 @@ pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(),
 /// Returns whether the times of an index are known to be in ms. An integer column may have any unit.
 fn is_in_ms(table: &Table, index: &Index) -> bool {
     let column = index.ts.as_ref().and_then(|ts| table.column(ts));
-    column.is_none_or(|at| table.columns[at].kind == ColumnType::Timestamp)
+    column.is_none_or(|position| table.columns[position].kind == ColumnType::Timestamp)
 }
 
 fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
     let columns: Vec<&str> = match table.has_schema() {
-        true => table.columns.iter().map(|c| c.name.as_str()).collect(),
+        true => table.columns.iter().map(|column| column.name.as_str()).collect(),
         false => vec![KEY, VALUE, TIME],
     };
     ConversionError(format!(
@@ -247,13 +266,13 @@ fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
     ))
 }
 
-fn type_error(column: &str, wanted: &str) -> ConversionError {
-    ConversionError(format!("column {column} takes {wanted}"))
+fn type_error(column: &str, expected: &str) -> ConversionError {
+    ConversionError(format!("column {column} takes {expected}"))
 }
 
 /// Returns the field names of a stored row, in order.
 pub(super) fn names(table: &Table) -> Vec<&str> {
-    let columns = table.columns.iter().map(|c| c.name.as_str());
+    let columns = table.columns.iter().map(|column| column.name.as_str());
     let plain = SCHEMALESS_FIELDS.into_iter().filter(|_| !table.has_schema());
     columns.chain(plain).chain(has_time_field(table).then_some(TIME)).collect()
 }
@@ -270,6 +289,7 @@ pub(super) fn deserialize_row<T: DeserializeOwned>(
             row::decode(&table.columns, value).map_err(|e| ConversionError(e.to_string()))?;
         return deserialize_values(table, time, values);
     }
+
     let cell = |name, bytes| Cell { name, content: Content::Bytes(bytes) };
     let cells = [cell(KEY, Bytes::copy_from_slice(key)), cell(VALUE, value.clone())];
     T::deserialize(RowDeserializer(cells.into_iter().chain(time_cell(table, time)).collect()))
@@ -305,30 +325,32 @@ enum Field {
 impl Field {
     /// Converts the field to the type of `column`.
     fn into_column_value(self, column: &Column) -> Result<Value, ConversionError> {
-        let wanted = |what: &str| Err(type_error(&column.name, what));
+        let mismatch = |expected: &str| Err(type_error(&column.name, expected));
         macro_rules! integer {
-            ($kind:ident, $what:expr) => {
+            ($kind:ident, $expected:expr) => {
                 match self {
-                    Self::Int(n) => n.try_into().map(Value::$kind).map_err(|_| {
+                    Self::Int(number) => number.try_into().map(Value::$kind).map_err(|_| {
                         ConversionError(format!(
-                            "{n} does not fit column {}: {}",
-                            column.name, $what
+                            "{number} does not fit column {}: {}",
+                            column.name, $expected
                         ))
                     }),
-                    _ => wanted($what),
+                    _ => mismatch($expected),
                 }
             };
         }
+
         if self == Self::Null {
             return match column.not_null {
                 true => Err(ConversionError(format!("column {} may not be null", column.name))),
                 false => Ok(Value::Null),
             };
         }
+
         match column.kind {
             ColumnType::Bool => match self {
-                Self::Bool(yes) => Ok(Value::Bool(yes)),
-                _ => wanted("true or false"),
+                Self::Bool(flag) => Ok(Value::Bool(flag)),
+                _ => mismatch("true or false"),
             },
             ColumnType::SmallInt => integer!(SmallInt, "an integer of 16 bits"),
             ColumnType::Int => integer!(Int, "an integer of 32 bits"),
@@ -338,25 +360,27 @@ impl Field {
                 let number = match self {
                     Self::Float(number) => number,
                     Self::Int(number) => number as f64,
-                    _ => return wanted("a number"),
+                    _ => return mismatch("a number"),
                 };
                 if column.kind == ColumnType::Double {
                     return Ok(Value::Double(number));
                 }
                 match number as f32 {
-                    small if small.is_finite() || !number.is_finite() => Ok(Value::Float(small)),
-                    _ => wanted("a number of 32 bits"),
+                    narrowed if narrowed.is_finite() || !number.is_finite() => {
+                        Ok(Value::Float(narrowed))
+                    }
+                    _ => mismatch("a number of 32 bits"),
                 }
             }
             ColumnType::Varchar => match self {
                 Self::Text(text) => Ok(Value::Varchar(text)),
-                _ => wanted("text"),
+                _ => mismatch("text"),
             },
             ColumnType::Date => match &self {
                 Self::Text(text) => {
                     Value::parse(text, column).map_err(|e| ConversionError(e.to_string()))
                 }
-                _ => wanted("a day as text: 2026-12-31"),
+                _ => mismatch("a day as text: 2026-12-31"),
             },
         }
     }

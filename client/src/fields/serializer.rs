@@ -32,8 +32,8 @@ const INVALID_ROW_MESSAGE: &str =
     "a row is a struct or a map with a field for each column, or a tuple of all columns";
 
 macro_rules! refuse {
-    ($why:expr; $($method:ident($($of:ty),*) $(-> $part:ident)?),* $(,)?) => {
-        $(fn $method(self $(, _: $of)*) -> Result<refuse!(@ $($part)?), ConversionError> { Err(ConversionError($why.into())) })*
+    ($message:expr; $($method:ident($($argument:ty),*) $(-> $part:ident)?),* $(,)?) => {
+        $(fn $method(self $(, _: $argument)*) -> Result<refuse!(@ $($part)?), ConversionError> { Err(ConversionError($message.into())) })*
 
         fn serialize_newtype_variant<T: Serialize + ?Sized>(
             self,
@@ -42,7 +42,7 @@ macro_rules! refuse {
             _: &'static str,
             _: &T,
         ) -> Result<Self::Ok, ConversionError> {
-            Err(ConversionError($why.into()))
+            Err(ConversionError($message.into()))
         }
     };
     (@) => { Self::Ok };
@@ -145,8 +145,8 @@ impl SerializeStruct for Named {
 }
 
 macro_rules! listed {
-    ($($of:ident::$method:ident),*) => {
-        $(impl $of for Listed {
+    ($($serializer:ident::$method:ident),*) => {
+        $(impl $serializer for Listed {
             type Ok = RowFields;
             type Error = ConversionError;
 
@@ -185,8 +185,8 @@ pub(super) struct BytesSerializer(Vec<u8>);
 const INVALID_FIELD_MESSAGE: &str = "a column takes a single value";
 
 macro_rules! scalar {
-    ($($method:ident($of:ty) => $field:ident($by:expr)),* $(,)?) => {
-        $(fn $method(self, value: $of) -> Result<Field, ConversionError> { Ok(Field::$field($by(value))) })*
+    ($($method:ident($input:ty) => $field:ident($convert:expr)),* $(,)?) => {
+        $(fn $method(self, value: $input) -> Result<Field, ConversionError> { Ok(Field::$field($convert(value))) })*
     };
 }
 

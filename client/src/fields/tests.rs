@@ -149,7 +149,9 @@ fn time_in_wrong_unit_is_rejected() {
 #[test]
 fn bound_in_wrong_unit_is_rejected_except_for_bigint_column() {
     let index = |ts: Option<&str>| Index { ts: ts.map(Into::into), ..Index::new("i", &["text"]) };
-    let (plain, at, large) = (index(None), index(Some("at")), index(Some("large")));
+    let plain = index(None);
+    let at = index(Some("at"));
+    let large = index(Some("large"));
     let table = table();
     for invalid in [1_766_200_000, 1_766_200_000_000_000, 1_766_200_000_000_000_000] {
         for index in [&plain, &at] {

@@ -61,8 +61,9 @@ async fn follower_reads_are_spread_over_local_replicas_and_others_go_to_the_lead
 async fn a_local_replica_that_fails_is_avoided() {
     let behind = pb::GetReply { status: wire::refused(&Code::Behind.into()), ..Default::default() };
     let lagging = Tablet::start(move |_| CallAction::Reply(pb::answer::Kind::Get(behind.clone())));
-    let (remote, broken, down) =
-        (named("remote"), Tablet::start(|_| CallAction::HangUp), ClosedPort::reserve());
+    let remote = named("remote");
+    let broken = Tablet::start(|_| CallAction::HangUp);
+    let down = ClosedPort::reserve();
     let local = [&lagging.endpoint, &broken.endpoint, &down.endpoint].map(|e| (&**e, "here"));
     let replicas = [&[(&*remote.endpoint, "far")], &local[..]].concat();
     let (client, table, _nameserver) = open(&replicas).await;

@@ -166,7 +166,8 @@ async fn opening_a_table_does_not_wait_for_a_frozen_nameserver() {
 /// A long poll shows that no timeout is involved: its attempt outlasts the test.
 #[tokio::test]
 async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
-    let (old, new) = (Tablet::start(|_| CallAction::Ignore), Tablet::start(|_| stored(2)));
+    let old = Tablet::start(|_| CallAction::Ignore);
+    let new = Tablet::start(|_| stored(2));
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
     let mut attempts = crate::retry::attempts::Attempts::new(
@@ -195,7 +196,8 @@ async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
 
 #[tokio::test]
 async fn a_new_leader_is_learned_from_the_nameservers() {
-    let (old, new) = (Tablet::start(|_| stored(1)), Tablet::start(|_| stored(2)));
+    let old = Tablet::start(|_| stored(1));
+    let new = Tablet::start(|_| stored(2));
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
     client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
@@ -325,15 +327,16 @@ async fn many_callers_share_frames() {
     }
     release.send(()).unwrap();
     assert!(join_all(puts).await.iter().all(Result::is_ok));
-    let (frames, calls) = (*fake.frames.lock(), fake.calls.lock().len());
+    let frames = *fake.frames.lock();
+    let calls = fake.calls.lock().len();
     assert_eq!(calls, 200);
     assert!(frames * 2 < calls, "{frames} frames for {calls} calls");
 }
 
 #[tokio::test]
 async fn rows_are_one_request_per_partition() {
-    let (good, bad) =
-        (Tablet::start(|_| stored(5)), Tablet::start(|_| reject(Code::DiskFull, "", 1)));
+    let good = Tablet::start(|_| stored(5));
+    let bad = Tablet::start(|_| reject(Code::DiskFull, "", 1));
     let ends = [good.endpoint.as_str(), good.endpoint.as_str()];
     let (client, table, _nameserver) = client(table_row(&ends, &ends), TEST_TIMEOUT).await;
     let rows = || -> Vec<Row> { (0..20).map(|n| table.plain(key(n), "v", 1)).collect() };
@@ -352,10 +355,8 @@ async fn rows_are_one_request_per_partition() {
 
     // The row's keys are in two partitions. One rejects the write, so the row may be stored only in the other (R33).
     table.routes.apply_leader_hint(&client.0.driver.site(), 1, &bad.endpoint, 2);
-    let (a, b) = (
-        (0..).map(key).find(|k| table.partition_of(k) == 0),
-        (0..).map(key).find(|k| table.partition_of(k) == 1),
-    );
+    let a = (0..).map(key).find(|k| table.partition_of(k) == 0);
+    let b = (0..).map(key).find(|k| table.partition_of(k) == 1);
     let row =
         Row { time: 1, dimensions: vec![(0, a.unwrap()), (1, b.unwrap())], value: "v".into() };
     let error = client.put(&table, vec![row]).await.unwrap_err();
@@ -478,7 +479,8 @@ async fn connect_fails_fast_with_cause_and_remedy() {
     assert_eq!(client.cluster(), "prod");
 
     // None of these errors waits for the timeout.
-    let (began, timeout) = (Instant::now(), Duration::from_secs(60));
+    let began = Instant::now();
+    let timeout = Duration::from_secs(60);
     let options = |list| Options { timeout, ..Options::new(list) };
     let asked = Options { cluster: Some("test".into()), ..options(list) };
     let error = Client::connect(asked).await.err().unwrap();
@@ -504,7 +506,8 @@ fn failing() -> Metadata {
 
 #[tokio::test]
 async fn metadata_write_fails_over_with_the_same_id() {
-    let (a, b) = (Nameserver::start(failing()), Nameserver::start(Metadata::default()));
+    let a = Nameserver::start(failing());
+    let b = Nameserver::start(Metadata::default());
     let client = Client::connect(Options::new(vec![a.endpoint.clone()])).await.unwrap();
     let row = |e: &str| stela_proto::nameserver::NameserverRow {
         endpoint: e.into(),
@@ -517,7 +520,8 @@ async fn metadata_write_fails_over_with_the_same_id() {
         .update_peers(&stela_proto::nameserver::ClusterReply { nameservers, ..Default::default() });
     client.admin().conf_set("auto_failover", "false").await.unwrap();
     client.admin().conf_set("auto_failover", "true").await.unwrap();
-    let (failed, done) = (a.metadata.lock().writes.clone(), b.metadata.lock().writes.clone());
+    let failed = a.metadata.lock().writes.clone();
+    let done = b.metadata.lock().writes.clone();
     assert_eq!(failed, done[..1], "the same id");
     assert_eq!(done.iter().map(|r| r.seq).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(done[0].client, done[1].client);
@@ -525,7 +529,8 @@ async fn metadata_write_fails_over_with_the_same_id() {
 
 #[tokio::test]
 async fn metadata_writes_go_to_the_leader_and_elsewhere_when_it_is_gone() {
-    let (a, b) = (Nameserver::start(Metadata::default()), Nameserver::start(Metadata::default()));
+    let a = Nameserver::start(Metadata::default());
+    let b = Nameserver::start(Metadata::default());
     for server in [&a, &b] {
         server.metadata.lock().leader.clone_from(&b.endpoint);
     }

@@ -28,8 +28,8 @@ fn rows(table: &TableHandle) -> Vec<Row> {
 
 #[tokio::test]
 async fn only_the_rate_limited_part_is_sent_again_after_the_stated_delay() {
-    let (free, limited) =
-        (Tablet::start(|_| stored(1)), Tablet::start(steps(vec![rate_limited(SHORT_DELAY)])));
+    let free = Tablet::start(|_| stored(1));
+    let limited = Tablet::start(steps(vec![rate_limited(SHORT_DELAY)]));
     let (client, table, _nameserver) = open(&[&free, &limited]).await;
     let began = Instant::now();
     let outcome = client.put_once(&table, rows(&table), "id").await.unwrap();
@@ -52,7 +52,8 @@ async fn a_put_that_cannot_wait_is_rejected_immediately() {
 async fn a_partly_rejected_put_names_the_stored_partitions() {
     let full = || reject(Code::QuotaExceeded, "", 1);
     for rejections in [vec![rate_limited(2 * LONG_TIMEOUT)], vec![full(), full()]] {
-        let (free, limited) = (Tablet::start(|_| stored(1)), Tablet::start(steps(rejections)));
+        let free = Tablet::start(|_| stored(1));
+        let limited = Tablet::start(steps(rejections));
         let (client, table, _nameserver) = open(&[&free, &limited]).await;
         let error = client.put(&table, rows(&table)).await.unwrap_err();
         let is_clear = |text: &str| text.contains("quota") && text.contains("their part: 0)");
@@ -86,7 +87,8 @@ async fn the_rest_of_a_partly_stored_put_is_sent_as_a_continuation() {
     let is_continuation =
         |call: &pb::Call| matches!(&call.kind, Some(pb::call::Kind::Put(put)) if put.continuation);
     for rejection in [rate_limited(SHORT_DELAY), reject(Code::QuotaExceeded, "", 1)] {
-        let (free, limited) = (Tablet::start(|_| stored(1)), Tablet::start(steps(vec![rejection])));
+        let free = Tablet::start(|_| stored(1));
+        let limited = Tablet::start(steps(vec![rejection]));
         let (client, table, _nameserver) = open(&[&free, &limited]).await;
         client.put(&table, rows(&table)).await.unwrap();
         let flags: Vec<_> = limited.calls.lock().iter().map(is_continuation).collect();

@@ -45,6 +45,9 @@ const PARTITION_BYTES: usize = 4 << 10;
 /// The memory of a filter or a key, as a multiple of its encoded length.
 const DECODED_SIZE_FACTOR: usize = 16;
 
+/// The watched partitions with their encoded keys. An empty list selects all keys.
+type KeysByPartition = BTreeMap<u32, Vec<Bytes>>;
+
 /// For each ambiguous encoded key, the matchers that select the watched rows.
 type KeyMatchers = HashMap<Bytes, Vec<Option<ExactKeyMatcher>>>;
 
@@ -104,24 +107,36 @@ impl<'a, T> WatchRows<'a, T> {
         Self { after: Some(token), ..self }
     }
 
-    async fn start(self) -> Result<Watch<'a, T>, Refusal> {
-        let (table, index) = (self.table, self.table.find_index(self.index.as_deref()).await?);
-        let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
-        let (mut matchers, definition) = (KeyMatchers::new(), table.routes.definition());
-        for given in &self.keys {
-            let (key, only) =
-                given.normalized(&definition, index)?.encode_for_index(&definition, index);
-            keys.entry(table.partition_of(&key)).or_default().push(key.clone());
-            matchers.entry(key).or_default().push(only);
+    /// Encodes the keys, and groups them by partition. Without keys, every partition is watched.
+    fn resolve_keys(&self, index: u32) -> Result<(KeysByPartition, KeyMatchers), Refusal> {
+        let definition = self.table.routes.definition();
+        let mut keys = KeysByPartition::new();
+        let mut matchers = KeyMatchers::new();
+        for key in &self.keys {
+            let (key, matcher) =
+                key.normalized(&definition, index)?.encode_for_index(&definition, index);
+            keys.entry(self.table.partition_of(&key)).or_default().push(key.clone());
+            matchers.entry(key).or_default().push(matcher);
         }
-        matchers.retain(|_, only| only.iter().all(Option::is_some));
+
+        // A key without a matcher selects all rows with its encoding, so those need no check.
+        matchers.retain(|_, matchers| matchers.iter().all(Option::is_some));
         if keys.is_empty() {
-            keys = (0..table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
+            keys = (0..self.table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
         }
+        Ok((keys, matchers))
+    }
+
+    async fn start(self) -> Result<Watch<'a, T>, Refusal> {
+        let table = self.table;
+        let index = table.find_index(self.index.as_deref()).await?;
+        let (keys, matchers) = self.resolve_keys(index)?;
+
         let filter = table.row_filter(&self.conditions, None).await?.map(Arc::new);
         let filter_bytes = filter.as_ref().map_or(0, |filter| filter.to_wire().encoded_len());
         let sends_filter = filter_bytes * keys.len() <= MAX_SENT_FILTER_BYTES;
 
+        // The keys and the copies of the filter stay in memory for as long as the watch.
         let filter_copies = if sends_filter { keys.len() + 1 } else { 1 };
         let key_bytes: usize = keys.values().flatten().map(|key| key.len() + 2).sum();
         let encoded_bytes = filter_copies * filter_bytes + key_bytes;
@@ -136,31 +151,11 @@ impl<'a, T> WatchRows<'a, T> {
             filter: filter.clone(),
             sends_filter,
         };
-        let watched = keys.into_iter().map(partition);
-        let watched: Vec<WatchedPartition<'a>> = watched.collect();
-        let token = match self.after {
-            Some(token)
-                if [table.tid(), token_table_id(table)].contains(&token.tid)
-                    && token.positions.keys().copied().eq(watched.iter().map(|w| w.pid)) =>
-            {
-                token
-            }
-            Some(_) => {
-                let text = "the token belongs to another table, or to a watch of other keys";
-                return Err(Refusal::new(Code::InvalidParameter, text));
-            }
-            None => {
-                let requests = FuturesUnordered::new();
-                watched.iter().for_each(|partition| requests.push(partition.current_position()));
-                let positions = requests.try_collect().await?;
-                WatchToken { tid: 0, positions, packed: false }
-            }
-        };
-        // The cluster of an older table may have servers that cannot parse packed tokens.
-        let token =
-            WatchToken { tid: token_table_id(table), packed: table.schema().created > 0, ..token };
+        let partitions: Vec<_> = keys.into_iter().map(partition).collect();
+        let token = initial_token(table, &partitions, self.after).await?;
+
         let mut batches = SelectAll::new();
-        for partition in watched {
+        for partition in partitions {
             let position = token.positions.get(&partition.pid).copied().unwrap_or_default();
             batches.push(partition.batches(position));
         }
@@ -186,6 +181,33 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for WatchRows<'a, T> {
     }
 }
 
+/// Returns the token at which a watch starts: `after` if it is given, and otherwise the current end of each partition.
+async fn initial_token(
+    table: &TableHandle,
+    partitions: &[WatchedPartition<'_>],
+    after: Option<WatchToken>,
+) -> Result<WatchToken, Refusal> {
+    let positions = if let Some(token) = after {
+        let is_same_table = [table.tid(), token_table_id(table)].contains(&token.tid);
+        let pids = partitions.iter().map(|partition| &partition.pid);
+        if !is_same_table || !token.positions.keys().eq(pids) {
+            let text = "the token belongs to another table, or to a watch of other keys";
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+        token.positions
+    } else {
+        let requests = FuturesUnordered::new();
+        for partition in partitions {
+            requests.push(partition.current_position());
+        }
+        requests.try_collect().await?
+    };
+
+    // The cluster of an older table may have servers that cannot parse packed tokens.
+    Ok(WatchToken { tid: token_table_id(table), positions, packed: table.schema().created > 0 })
+}
+
+/// The long poll of one partition.
 struct WatchedPartition<'a> {
     table: &'a TableHandle,
     pid: u32,
@@ -207,13 +229,13 @@ struct Batch {
 
 impl<'a> WatchedPartition<'a> {
     async fn fetch_changes(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
-        let q =
+        let partition =
             ReadTarget { table: self.table, pid: self.pid, index: self.index, key: &[], size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
         let sent_filter = self.filter.as_deref().filter(|_| self.sends_filter);
         let call = |epoch| {
             pb::call::Kind::Changes(pb::ChangesRequest {
-                target: Some(pb::Target { epoch, ..q.target() }),
+                target: Some(pb::Target { epoch, ..partition.target() }),
                 index: self.index,
                 after: after.map(|_| offset),
                 uncleans,
@@ -223,10 +245,11 @@ impl<'a> WatchedPartition<'a> {
                 with_deletes: false,
             })
         };
+
         let reply = self
             .table
             .client
-            .send_read_with_wait(&q, ReadFrom::Leader, LONG_POLL_TIMEOUT, call)
+            .send_read_with_wait(&partition, ReadFrom::Leader, LONG_POLL_TIMEOUT, call)
             .await;
         reply.map_err(|e| match e.code {
             Code::Malformed => {
@@ -249,22 +272,24 @@ impl<'a> WatchedPartition<'a> {
         let next = |state: Option<(Self, Position)>| async move {
             let (this, from) = state?;
             loop {
-                match this.fetch_changes(Some(from)).await {
-                    Ok(mut reply) => {
-                        if let Some(filter) = this.filter.as_ref().filter(|_| !this.sends_filter) {
-                            reply.rows.retain(|row| filter.passes(&row.value));
-                        }
-                        this.table.refresh_if_wider(reply.rows.iter().map(|row| &row.value)).await;
-                        let batch = Batch::new(this.pid, from, reply);
-                        if batch.end != from {
-                            let end = batch.end;
-                            return Some((Ok(batch), Some((this, end))));
-                        }
-                    }
-                    Err(e) => {
-                        let next = (!is_fatal(e.code)).then_some((this, from));
-                        return Some((Err(e), next));
-                    }
+                let mut reply = match this.fetch_changes(Some(from)).await {
+                    Ok(reply) => reply,
+                    Err(error) if is_fatal(error.code) => return Some((Err(error), None)),
+                    Err(error) => return Some((Err(error), Some((this, from)))),
+                };
+
+                if !this.sends_filter
+                    && let Some(filter) = &this.filter
+                {
+                    reply.rows.retain(|row| filter.passes(&row.value));
+                }
+                this.table.refresh_if_wider(reply.rows.iter().map(|row| &row.value)).await;
+
+                // A poll that has made no progress is repeated without yielding a batch.
+                let batch = Batch::new(this.pid, from, reply);
+                if batch.end != from {
+                    let end = batch.end;
+                    return Some((Ok(batch), Some((this, end))));
                 }
             }
         };
@@ -283,24 +308,35 @@ impl Batch {
     fn new(pid: u32, from: Position, reply: pb::ChangesReply) -> Self {
         let pb::ChangesReply { rows, offset, uncleans, .. } = reply;
         let end = Position { offset, rows: 0, uncleans };
+
         let mut new_rows = Vec::with_capacity(rows.len());
         for row in rows {
-            let (offset, rows) = (row.offset.saturating_sub(1), u64::from(row.place) + 1);
+            let offset = row.offset.saturating_sub(1);
+            let rows = u64::from(row.place) + 1;
             let after = Position { offset, rows, uncleans };
             // Skip the rows of the first request that were already returned.
             if after.offset > from.offset || after.rows > from.rows {
                 new_rows.push((after, row));
             }
         }
+
         // The position after a request's last row covers the whole request.
-        for at in 0..new_rows.len() {
-            let request_offset = new_rows[at].1.offset;
-            if new_rows.get(at + 1).is_none_or(|(_, next)| next.offset != request_offset) {
-                new_rows[at].0 = Position { offset: request_offset, rows: 0, uncleans };
+        for i in 0..new_rows.len() {
+            let request_offset = new_rows[i].1.offset;
+            if new_rows.get(i + 1).is_none_or(|(_, next)| next.offset != request_offset) {
+                new_rows[i].0 = Position { offset: request_offset, rows: 0, uncleans };
             }
         }
         Self { pid, rows: new_rows, end }
     }
+}
+
+/// A step of a watch to the position `after` in one partition.
+struct Advance {
+    pid: u32,
+    after: Position,
+    /// The row to return, or `None` at the end of a batch.
+    row: Option<pb::NewRow>,
 }
 
 /// An endless stream of a table's new rows.
@@ -312,7 +348,7 @@ pub struct Watch<'a, T> {
     matchers: KeyMatchers,
     batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
     /// Rows that have been received but not yet returned.
-    ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
+    ready: VecDeque<Advance>,
     buffered_bytes: usize,
     token: Arc<WatchToken>,
     _reserved: Reserved,
@@ -344,21 +380,24 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            while let Some((pid, after, row)) = this.ready.pop_front() {
+            while let Some(Advance { pid, after, row }) = this.ready.pop_front() {
                 // The token is cloned only if the application still holds the previous one.
                 Arc::make_mut(&mut this.token).positions.insert(pid, after);
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
                 this.buffered_bytes -= key.len() + value.len();
-                let only = this.matchers.get(&key);
-                if only
-                    .is_some_and(|only| !only.iter().flatten().any(|only| only.matches_row(&value)))
+
+                // Skip the rows of other keys with the same encoding.
+                if let Some(matchers) = this.matchers.get(&key)
+                    && !matchers.iter().flatten().any(|matcher| matcher.matches_row(&value))
                 {
                     continue;
                 }
+
                 let row = fields::deserialize_row(this.table.schema(), &key, ts, &value);
                 let new = |row| NewRow { row, token: this.token.clone() };
                 return Poll::Ready(Some(row.map(new).map_err(Refusal::from)));
             }
+
             match ready!(this.batches.poll_next_unpin(cx)) {
                 None => return Poll::Ready(None),
                 Some(Err(e)) => {
@@ -371,8 +410,12 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 Some(Ok(Batch { pid, rows, end })) => {
                     this.buffered_bytes +=
                         rows.iter().map(|(_, row)| row.key.len() + row.value.len()).sum::<usize>();
-                    this.ready.extend(rows.into_iter().map(|(after, row)| (pid, after, Some(row))));
-                    this.ready.push_back((pid, end, None));
+                    this.ready.extend(rows.into_iter().map(|(after, row)| Advance {
+                        pid,
+                        after,
+                        row: Some(row),
+                    }));
+                    this.ready.push_back(Advance { pid, after: end, row: None });
                 }
             }
         }

@@ -42,14 +42,12 @@ pub struct WatchToken {
 
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.positions.len() > if self.packed { PACK_THRESHOLD } else { FORCED_PACK_THRESHOLD } {
-            return write!(
-                f,
-                "{}{PACKED_MARKER}{}",
-                self.tid,
-                BASE64_URL_SAFE_NO_PAD.encode(self.pack())
-            );
+        let threshold = if self.packed { PACK_THRESHOLD } else { FORCED_PACK_THRESHOLD };
+        if self.positions.len() > threshold {
+            let packed = BASE64_URL_SAFE_NO_PAD.encode(self.pack());
+            return write!(f, "{}{PACKED_MARKER}{packed}", self.tid);
         }
+
         write!(f, "{}", self.tid)?;
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
             write!(f, "_{pid}.{offset}.{rows}.{uncleans}")?;
@@ -68,9 +66,11 @@ impl FromStr for WatchToken {
                 let positions = unpack(&packed)?;
                 return Some(Self { tid: tid.parse().ok()?, positions, packed: true });
             }
+
+            // The long form has `_pid.offset.rows.uncleans` for each partition.
             let (tid, rest) = text.split_once('_')?;
             let position = |part: &str| {
-                let mut numbers = part.split('.').map(|n| n.parse::<u64>().ok());
+                let mut numbers = part.split('.').map(|number| number.parse::<u64>().ok());
                 let mut next = || numbers.next().flatten();
                 let pid = u32::try_from(next()?).ok()?;
                 let position = Position { offset: next()?, rows: next()?, uncleans: next()? };
@@ -79,6 +79,7 @@ impl FromStr for WatchToken {
             let positions = rest.split('_').map(position).collect::<Option<_>>()?;
             Some(Self { tid: tid.parse().ok()?, positions, packed: false })
         };
+
         // Released applications match on this message.
         parse().ok_or_else(|| {
             Refusal::new(Code::InvalidParameter, format!("'{text}' is no token of a watch"))
@@ -89,61 +90,78 @@ impl FromStr for WatchToken {
 impl WatchToken {
     /// Encodes the positions as varints. Each partition starts with the zigzag-encoded difference from the previous
     /// offset, which is small because partitions get similar numbers of requests. The lowest bit flags three more
-    /// values that are usually 0: the gap in partition ids, `rows` and `uncleans`. A run of partitions for which all of
-    /// this is 0 is written as 0 followed by the run's length.
+    /// values that are usually 0: the gap in partition ids, `rows` and `uncleans`. Consecutive partitions for which all
+    /// of this is 0 are written as 0 followed by their number.
     fn pack(&self) -> Vec<u8> {
-        let (mut packed, mut next, mut last, mut same) = (Vec::new(), 0, 0, 0);
+        let mut packed = Vec::new();
+        let mut next_pid = 0;
+        let mut last_offset = 0;
+        let mut repeats = 0;
+
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
-            let more = *rows != 0 || *uncleans != 0 || *pid != next;
-            let change = offset.wrapping_sub(last).cast_signed();
+            let has_details = *rows != 0 || *uncleans != 0 || *pid != next_pid;
+            let change = offset.wrapping_sub(last_offset).cast_signed();
             // Zigzag encoding keeps small differences of either sign small.
             let change = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
-            let first = change.cast_unsigned() << 1 | u128::from(more);
-            if first == 0 {
-                same += 1;
+            let header = change.cast_unsigned() << 1 | u128::from(has_details);
+
+            if header == 0 {
+                repeats += 1;
             } else {
-                write_run(&mut packed, std::mem::take(&mut same));
-                varint::write::<u128>(&mut packed, first);
+                write_repeats(&mut packed, std::mem::take(&mut repeats));
+                varint::write::<u128>(&mut packed, header);
             }
-            if more {
-                varint::write::<u128>(&mut packed, (pid - next).into());
+            if has_details {
+                varint::write::<u128>(&mut packed, (pid - next_pid).into());
                 varint::write::<u128>(&mut packed, (*rows).into());
                 varint::write::<u128>(&mut packed, (*uncleans).into());
             }
-            (next, last) = (pid + 1, *offset);
+
+            next_pid = pid + 1;
+            last_offset = *offset;
         }
-        write_run(&mut packed, same);
+        write_repeats(&mut packed, repeats);
         packed
     }
 }
 
-fn write_run(to: &mut Vec<u8>, partitions: u128) {
+fn write_repeats(packed: &mut Vec<u8>, partitions: u128) {
     if partitions > 0 {
-        to.push(0);
-        varint::write::<u128>(to, partitions);
+        packed.push(0);
+        varint::write::<u128>(packed, partitions);
     }
 }
 
+/// Reverses [`WatchToken::pack`]. Returns `None` if the bytes are invalid.
 fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
-    let (mut positions, mut next, mut last) = (BTreeMap::new(), 0u32, 0u64);
+    let mut positions = BTreeMap::new();
+    let mut next_pid = 0u32;
+    let mut last_offset = 0u64;
+
     while !packed.is_empty() {
-        let first = varint::read::<u128>(&mut packed)?;
-        let change = first >> 1;
+        let header = varint::read::<u128>(&mut packed)?;
+        let change = header >> 1;
         let change = (change >> 1).cast_signed() ^ -(change & 1).cast_signed();
-        let offset = last.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
-        let (mut pid, mut position) = (next, Position { offset, ..Position::default() });
-        if first & 1 == 1 {
+        let offset = last_offset.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
+
+        let mut pid = next_pid;
+        let mut position = Position { offset, ..Position::default() };
+        if header & 1 == 1 {
             let mut number = || u64::try_from(varint::read::<u128>(&mut packed)?).ok();
-            pid = next.checked_add(u32::try_from(number()?).ok()?)?;
-            (position.rows, position.uncleans) = (number()?, number()?);
+            pid = next_pid.checked_add(u32::try_from(number()?).ok()?)?;
+            position.rows = number()?;
+            position.uncleans = number()?;
         }
+
+        // The limit keeps a short token from expanding into a huge map.
         let count =
-            if first == 0 { u32::try_from(varint::read::<u128>(&mut packed)?).ok()? } else { 1 };
+            if header == 0 { u32::try_from(varint::read::<u128>(&mut packed)?).ok()? } else { 1 };
         if count as usize > limits::PARTITIONS as usize - positions.len() {
             return None;
         }
-        (next, last) = (pid.checked_add(count)?, offset);
-        positions.extend((pid..next).map(|pid| (pid, position)));
+        next_pid = pid.checked_add(count)?;
+        last_offset = offset;
+        positions.extend((pid..next_pid).map(|pid| (pid, position)));
     }
     Some(positions)
 }
