@@ -19,7 +19,7 @@ use crate::read::{
     get_request, into_get_result, into_scan_result, read_target, reply_header, scan_request,
     unexpected_reply,
 };
-use crate::transport::connection::OutgoingCall;
+use crate::transport::call::OutgoingCall;
 use crate::write::PutMode;
 use crate::{
     AggregateRows, Client, GivenKey, Key as _, Page, PutOutcome, PutRows, Row, ScanRows,

@@ -9,9 +9,10 @@ use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
 use stela_proto::nameserver as pb;
 
+use super::peer::{ContactError, Peer, fetch_cluster, new_peer};
 use super::primary_finder::PrimaryFinder;
 use super::seed_survey::SeedSurvey;
-use super::{ContactError, Nameservers, Peer, SURVEY_PERIOD, fetch_cluster, new_peer};
+use super::{Nameservers, SURVEY_PERIOD};
 use crate::backoff::backoff;
 use crate::error::{ConnectError, TIMED_OUT_PREFIX};
 use crate::secure;

@@ -2,7 +2,8 @@
 //! not respond.
 //!
 //! A new client makes its first contact in [`connect`], where [`seed_survey`] chooses the cluster. [`primary_finder`]
-//! follows failovers between clusters, and [`request_ids`] makes writes safe to retry.
+//! follows failovers between clusters, and [`request_ids`] makes writes safe to retry. A [`peer`] is one nameserver, and
+//! [`mod@reply`] erases the types of its messages.
 //!
 //! Invariants:
 //! * No request is sent to a nameserver of another cluster.
@@ -12,32 +13,32 @@
 //!   stick to the nameserver that last responded.
 
 mod connect;
+mod peer;
 pub(crate) mod primary_finder;
+mod reply;
 pub(crate) mod request_ids;
 mod seed_survey;
 
-use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
-use prost::{DecodeError, Message};
+use prost::Message;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_types::code::{Code, Refusal};
-use stela_types::{endpoint, wire};
-use tonic::transport::Endpoint;
 
+use self::peer::{AttemptError, Peer, fetch_cluster, new_peer};
 use self::primary_finder::PrimaryFinder;
+use self::reply::{Reply, Request, downcast_reply, unary_request};
 use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
-use crate::error::{ACCESS_DENIED_PREFIX, TLS_ALERT};
-use crate::secure::{self, Channel, NetworkPath};
+use crate::secure::{self, Channel};
 use crate::sending::Sending;
-use crate::status::{is_denial, root_cause, status_message, unsupported_method_error};
+use crate::status::status_message;
 use crate::transport::connection::MAX_MESSAGE_BYTES;
 use crate::transport::driver::Driver;
 use crate::transport::unary;
@@ -53,129 +54,6 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) type Client = NameserverClient<Channel>;
-
-/// A reply with a status.
-pub(super) trait Reply: Any + Send {
-    /// Converts the reply's status to a result.
-    fn outcome(&self) -> Result<(), Refusal>;
-}
-
-macro_rules! reply {
-    ($($name:ident),*) => {
-        $(impl Reply for pb::$name {
-            fn outcome(&self) -> Result<(), Refusal> {
-                wire::outcome(self.status.as_ref())
-            }
-        })*
-    };
-}
-
-reply!(
-    ShowTabletReply,
-    ShowTableReply,
-    ShowOpStatusReply,
-    ConfGetReply,
-    ShowDbReply,
-    CandidatesReply,
-    ShowJobsReply,
-    ShowLevelReply,
-    MembersReply,
-    MetadataPart,
-    ShowAccessReply,
-    ChangeUserReply,
-    ShowPlacementReply,
-    ShowTimelineReply,
-    PlanJobReply,
-    ShowQuotasReply,
-    ChangeReplicationReply,
-    ShowReplicationReply,
-    WriteReply
-);
-
-impl Reply for pb::ClusterReply {
-    fn outcome(&self) -> Result<(), Refusal> {
-        Ok(())
-    }
-}
-
-/// An error that takes the place of a reply, and is not retried.
-impl Reply for Refusal {
-    fn outcome(&self) -> Result<(), Refusal> {
-        Err(self.clone())
-    }
-}
-
-/// A type-erased request, so that the retry loop is compiled once rather than for each request type.
-type Request<'a> =
-    dyn Fn(Channel) -> Sending<'a, Result<Box<dyn Reply>, tonic::Status>> + Send + Sync + 'a;
-
-/// Builds a request that has a single reply message.
-fn unary_request<'a, R: Reply + Message + Default>(
-    call: &'static str,
-    request: &impl Message,
-) -> Box<Request<'a>> {
-    let decode = |reply: Bytes| Ok(Box::new(R::decode(reply)?) as Box<dyn Reply>);
-    encoded_request(call, request.encode_to_vec().into(), decode)
-}
-
-fn encoded_request<'a>(
-    call: &'static str,
-    request: Bytes,
-    decode: fn(Bytes) -> Result<Box<dyn Reply>, DecodeError>,
-) -> Box<Request<'a>> {
-    Box::new(move |channel| {
-        let request = request.clone();
-        Box::pin(async move {
-            let reply = match unary::call(channel, call, request).await {
-                Ok(reply) => reply,
-                Err(status) => match unsupported_method_error(call, &status) {
-                    Some(error) => return Ok(Box::new(error) as Box<dyn Reply>),
-                    None => return Err(status),
-                },
-            };
-            decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))
-        })
-    })
-}
-
-/// Downcasts a type-erased reply to the type that the request expects.
-fn downcast_reply<R: Reply>(any: Box<dyn Reply>) -> Result<R, Refusal> {
-    let reply = (any as Box<dyn Any>).downcast();
-    reply.map(|reply| *reply).map_err(|_| Code::Malformed.into())
-}
-
-struct Peer {
-    endpoint: String,
-    channel: Channel,
-    /// Whether the application listed this address. Such an address may forward to another, so it is never forgotten.
-    is_seed: bool,
-    /// Whether the nameserver has confirmed that it belongs to this cluster.
-    verified: AtomicBool,
-}
-
-impl Peer {
-    /// Starts to measure the latency, which extends the timeouts of later attempts.
-    fn measure_latency(&self, driver: &Driver, estimate: Option<Duration>) {
-        let _inside = driver.handle().enter();
-        let path = NetworkPath {
-            security: driver.security(),
-            source: driver.source(),
-            endpoint: &self.endpoint,
-        };
-        path.measure(estimate);
-    }
-
-    /// Returns the deadline of an attempt that starts now, and that may take `base` on a local network.
-    fn deadline(&self, base: Duration) -> Instant {
-        Instant::now() + secure::extend_timeout(&self.endpoint, base)
-    }
-
-    /// Returns the channel, which checks the cluster ID because it may have reconnected to another process since the
-    /// last request.
-    fn channel(&self, driver: &Driver) -> Channel {
-        self.channel.clone().for_cluster(driver.site().identity.id())
-    }
-}
 
 /// The known nameservers of a cluster.
 pub(super) struct Nameservers {
@@ -618,42 +496,6 @@ impl RetryState {
     }
 }
 
-/// The reason why an attempt got no reply.
-enum AttemptError {
-    /// The message itself was rejected, so a retry would not help.
-    InvalidRequest(String),
-    /// Authentication failed, possibly because the nameserver does not know a new user yet.
-    Denied(String),
-    /// The client is not authorized for the request.
-    Forbidden(String),
-    /// The nameserver belongs to a cluster with another ID.
-    OtherCluster(String),
-    NoAnswer {
-        sent: bool,
-        text: String,
-    },
-}
-
-impl AttemptError {
-    fn unsent(peer: &Peer, text: &str) -> Self {
-        Self::NoAnswer { sent: false, text: format!("{}: {text}", peer.endpoint) }
-    }
-
-    fn from_status(peer: &Peer, status: &tonic::Status) -> Self {
-        let text = format!("{}: {}", peer.endpoint, status_message(status));
-        match status.code() {
-            tonic::Code::PermissionDenied => Self::Forbidden(text),
-            tonic::Code::FailedPrecondition => Self::OtherCluster(text),
-            _ if is_denial(status) => Self::Denied(text),
-            tonic::Code::InvalidArgument | tonic::Code::Unimplemented | tonic::Code::OutOfRange => {
-                Self::InvalidRequest(text)
-            }
-            // The connection was refused: nothing was sent.
-            _ => Self::NoAnswer { sent: !wire::connection_refused(status), text },
-        }
-    }
-}
-
 /// Returns the error for a denied request. An earlier attempt may itself have changed who has access.
 fn denial(mut text: String, may_be_applied: bool) -> Refusal {
     if may_be_applied {
@@ -662,64 +504,6 @@ fn denial(mut text: String, may_be_applied: bool) -> Refusal {
     Refusal::new(Code::NotAllowed, text)
 }
 
-/// The reason why a nameserver cannot be contacted.
-#[derive(Debug, thiserror::Error)]
-enum ContactError {
-    #[error(transparent)]
-    InvalidEndpoint(#[from] endpoint::EndpointError),
-    #[error("'{endpoint}' is not host:port: {}", root_cause(cause))]
-    InvalidUri { endpoint: String, cause: tonic::transport::Error },
-    #[error("{ACCESS_DENIED_PREFIX}{endpoint}: {}", status_message(status))]
-    Denied { endpoint: String, status: Box<tonic::Status> },
-    #[error("{endpoint}: {}", status_message(status))]
-    Failed { endpoint: String, status: Box<tonic::Status> },
-    #[error("{0}: timed out")]
-    TimedOut(String),
-}
-
-impl ContactError {
-    fn is_denial(&self) -> bool {
-        matches!(self, Self::Denied { .. })
-    }
-
-    fn is_tls_alert(&self) -> bool {
-        matches!(self, Self::Failed { status, .. } if status_message(status).contains(TLS_ALERT))
-    }
-
-    fn is_timeout(&self) -> bool {
-        matches!(self, Self::TimedOut(_))
-    }
-}
-
-fn new_peer(driver: &Driver, endpoint: &str, is_seed: bool) -> Result<Arc<Peer>, ContactError> {
-    endpoint::check_listen(endpoint)?;
-    let address = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|cause| ContactError::InvalidUri { endpoint: endpoint.to_owned(), cause })?
-        .connect_timeout(Duration::from_millis(500))
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(1));
-
-    // The channel's background task must run on the driver thread.
-    let _inside = driver.handle().enter();
-    let channel = driver.security().connect_lazy_from(&address, driver.source());
-    let verified = AtomicBool::new(false);
-    Ok(Arc::new(Peer { endpoint: endpoint.to_owned(), channel, is_seed, verified }))
-}
-
 fn client(channel: Channel) -> Client {
     Client::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-/// Requests a nameserver's cluster information. Returns `None` if there is no response by `until`.
-async fn fetch_cluster(
-    driver: &Driver,
-    peer: &Peer,
-    until: Instant,
-) -> Option<Result<pb::ClusterReply, tonic::Status>> {
-    let answer = unary::call(peer.channel(driver), "cluster", Bytes::new());
-    let answer = driver.timeout_at(until, answer).await?;
-    Some(answer.and_then(|reply| {
-        pb::ClusterReply::decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))
-    }))
 }

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use super::follower_reads::ReplicaChooser;
 use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
 use crate::table::routing::Route;
-use crate::transport::connection::{CallFailure, Deadline, OutgoingCall, TabletConnection};
+use crate::transport::call::{CallFailure, Deadline, OutgoingCall};
+use crate::transport::connection::TabletConnection;
 use crate::{Shared, TableHandle};
 
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually

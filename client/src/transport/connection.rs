@@ -22,14 +22,13 @@ use futures::Stream;
 use futures::future::{self, BoxFuture, Either};
 use parking_lot::Mutex;
 use stela_proto::tablet::tablet_client::TabletClient;
-use stela_proto::tablet::{
-    Answer, Call, IdentityRequest, SessionAnswer, SessionFrame, answer, call,
-};
+use stela_proto::tablet::{Answer, Call, IdentityRequest, SessionAnswer, SessionFrame};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
+use super::call::{CallEvent, CallFailure, Deadline, OutgoingCall, QueuedCall, Reply, Waiter};
 use super::identity::ClusterIdentity;
 use crate::secure::{Channel, NetworkPath, Security};
 use crate::status::{is_denial, root_cause, status_message};
@@ -68,43 +67,7 @@ impl Upload {
 
 /// How often calls are checked for expired deadlines.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
-/// A call is stalled once nothing has arrived from the tablet for this many sweeps while the call was pending.
-const STALLED_AFTER_SWEEPS: u8 = 4;
 const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
-
-/// The time at which a call fails without a response.
-#[derive(Clone, Copy)]
-pub(crate) struct Deadline {
-    pub(crate) expiry: Instant,
-    /// The latest time to which reports that the call is queued can postpone it.
-    pub(crate) limit: Instant,
-}
-
-impl From<Instant> for Deadline {
-    fn from(expiry: Instant) -> Self {
-        Self { expiry, limit: expiry }
-    }
-}
-
-/// The error of a call that got no response.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct CallFailure {
-    /// Whether the tablet may have received the call.
-    pub(crate) sent: bool,
-    /// Whether the tablet denied access to this client.
-    pub(crate) denied: bool,
-    /// The cause.
-    pub(crate) text: String,
-}
-
-type Reply = Result<answer::Kind, CallFailure>;
-
-/// An event that wakes a waiting caller. The connection reports stalls, so that calls need no timers of their own.
-enum CallEvent {
-    Completed(Reply),
-    /// The tablet is silent. The reply will arrive on the new channel.
-    Stalled(oneshot::Receiver<CallEvent>),
-}
 
 /// The connection to one tablet. After a failure, the next call reconnects.
 pub(crate) struct TabletConnection {
@@ -146,51 +109,6 @@ impl State {
             }
         }
         Some(waiter)
-    }
-}
-
-/// A call that has no ID yet.
-pub(crate) struct OutgoingCall {
-    pub(crate) kind: call::Kind,
-    /// The approximate size of the request in bytes.
-    pub(crate) size: usize,
-    /// The memory that the reply to a read may take, or 0 if it is unlimited.
-    pub(crate) max_reply_bytes: u64,
-}
-
-struct QueuedCall {
-    call: Call,
-    size: usize,
-    waiter: Waiter,
-}
-
-struct Waiter {
-    deadline: Deadline,
-    answer: oneshot::Sender<CallEvent>,
-    /// The number of consecutive sweeps without a message from the tablet.
-    silent_sweeps: u8,
-    is_cancellable: bool,
-}
-
-impl Waiter {
-    fn complete(self, reply: Reply) {
-        let _ = self.answer.send(CallEvent::Completed(reply));
-    }
-
-    fn fail(self, sent: bool, text: &str) {
-        self.complete(Err(CallFailure { sent, denied: false, text: text.to_owned() }));
-    }
-
-    fn deny(self, text: &str) {
-        self.complete(Err(CallFailure { sent: false, denied: true, text: text.to_owned() }));
-    }
-
-    fn on_sweep(&mut self, is_silent: bool) {
-        self.silent_sweeps = if is_silent { self.silent_sweeps.saturating_add(1) } else { 0 };
-        if self.silent_sweeps == STALLED_AFTER_SWEEPS {
-            let (answer, reply) = oneshot::channel();
-            let _ = std::mem::replace(&mut self.answer, answer).send(CallEvent::Stalled(reply));
-        }
     }
 }
 
@@ -670,6 +588,8 @@ impl From<tonic::Status> for ConnectionFailure {
 
 #[cfg(test)]
 mod tests {
+    use stela_proto::tablet::call;
+
     use super::*;
 
     #[tokio::test]

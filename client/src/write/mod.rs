@@ -1,0 +1,370 @@
+//! Writes. Each partition gets one request with one id, which is retried unchanged until its outcome is known (R32,
+//! R33).
+//!
+//! A put is checked against the [`limits`] and [`split`] into parts. [`send`] sends the parts of puts and deletes, and
+//! [`partition`] retries each of them.
+
+mod limits;
+mod partition;
+mod send;
+mod split;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::{Ack, Table};
+
+use self::limits::check_request_limits;
+use self::send::{IdempotentIds, Stored};
+use self::split::split_by_partition;
+use crate::sending::Sending;
+use crate::table::added_since;
+use crate::{Client, Row, TableHandle, WriteError};
+
+pub(crate) use self::limits::check_row_limits;
+
+/// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteToken {
+    /// The id of the partition.
+    pub pid: u32,
+    /// The offset of the write in the log of the partition.
+    pub offset: u64,
+    /// The epoch of the leader that acknowledged it.
+    pub epoch: u64,
+    /// The number of unclean elections in the partition before the write (R16). Together with the offset, it tells a
+    /// replica what to wait for (R35).
+    pub uncleans: u64,
+}
+
+/// An acknowledged write: every partition involved has acknowledged its part.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PutOutcome {
+    /// One token per partition.
+    pub parts: Vec<WriteToken>,
+    /// Whether nothing was stored because every row already existed ([`put_if_absent`](Client::put_if_absent)).
+    pub existed: bool,
+}
+
+/// The options of a put.
+#[derive(Clone, Debug)]
+pub(crate) struct PutOptions {
+    /// The replicas that must have the rows, or `None` for the table's setting.
+    pub(crate) ack: Option<Ack>,
+    pub(crate) mode: PutMode,
+    /// The idempotency key, which identifies the request even if another process retries it.
+    pub(crate) once: Option<String>,
+    /// For a compare-and-put of a single row, the expected newest row of its first key.
+    pub(crate) newest: Option<Option<pb::ScanRow>>,
+    /// Whether earlier batches of the same request are stored.
+    pub(crate) is_continuation: bool,
+}
+
+impl From<PutMode> for PutOptions {
+    fn from(mode: PutMode) -> Self {
+        Self { ack: None, mode, once: None, newest: None, is_continuation: false }
+    }
+}
+
+impl PutOutcome {
+    /// Merges the outcome of a later write, keeping the last token of each partition.
+    pub(crate) fn add(&mut self, later: Self) {
+        self.existed &= later.existed;
+        self.parts.retain(|token| later.parts.iter().all(|new| new.pid != token.pid));
+        self.parts.extend(later.parts);
+    }
+}
+
+/// The part of a write that goes to one partition.
+pub(crate) enum PartitionWrite {
+    Rows {
+        rows: Vec<pb::Row>,
+        ack: pb::AckLevel,
+        mode: PutMode,
+        /// The schema version for whose indexes the rows have keys.
+        version: u32,
+        /// For a compare-and-put, the expected newest row of the first key.
+        newest: Option<Option<pb::ScanRow>>,
+        /// For a put of points, the versions that the rows may replace.
+        merge: Option<Box<pb::Merge>>,
+    },
+    /// A delete whose target and request id are filled in for each attempt.
+    Delete(pb::DeleteRequest),
+}
+
+impl PartitionWrite {
+    /// Returns whether any row has a key in the given index.
+    fn has_index(&self, index: Option<u32>) -> bool {
+        let Self::Rows { rows, .. } = self else { return false };
+        rows.iter().flat_map(|row| &row.dimensions).any(|dimension| Some(dimension.index) == index)
+    }
+
+    /// Makes the write conditional on `row` being the newest row of its first key.
+    fn if_newest(mut self, row: Option<pb::ScanRow>) -> Self {
+        if let Self::Rows { newest, .. } = &mut self {
+            *newest = Some(row);
+        }
+        self
+    }
+}
+
+/// The condition under which a row is stored.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum PutMode {
+    /// Store the row unconditionally.
+    Always,
+    /// Store the row unless it already exists.
+    IfAbsent,
+    /// Store the row only if it does not exist and the index is being backfilled.
+    #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only tablets fill one"))]
+    Backfill,
+}
+
+impl Client {
+    /// Stores rows. Each partition applies its part atomically. If the keys hash to several partitions, a failure may
+    /// leave only some parts applied (R33), in which case the error is [`WriteError::Unknown`].
+    ///
+    /// # Errors
+    /// After [`WriteError::Refused`], nothing was applied. [`WriteError::Unknown`] means that the write may have been
+    /// applied: the client's timeout expired, or the cluster has forgotten the request.
+    pub async fn put(&self, table: &TableHandle, rows: Vec<Row>) -> Result<PutOutcome, WriteError> {
+        self.put_as(table, rows, None).await
+    }
+
+    /// Stores rows with the acknowledgement level `ack`, which overrides the table's option (R34). With
+    /// [`Ack::Leader`], a failover may lose acknowledged rows, and a row becomes readable only once the in-sync set has
+    /// it.
+    ///
+    /// # Errors
+    /// See [`put`](Self::put).
+    pub async fn put_as(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+        ack: Option<Ack>,
+    ) -> Result<PutOutcome, WriteError> {
+        self.put_rows(table, rows, PutOptions { ack, ..PutMode::Always.into() }).await
+    }
+
+    /// Like [`put`](Self::put), with an idempotency key. If any process retries with the same `id` and the same rows in
+    /// the same order, nothing is stored twice. See [`PutRows::once`](crate::PutRows::once).
+    ///
+    /// # Errors
+    /// See [`put`](Self::put).
+    pub async fn put_once(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+        id: impl Into<String>,
+    ) -> Result<PutOutcome, WriteError> {
+        let options = PutOptions { once: Some(id.into()), ..PutMode::Always.into() };
+        self.put_rows(table, rows, options).await
+    }
+
+    /// Stores the rows that do not exist yet. A row exists if the same bytes are stored with the same time under the
+    /// first of its keys in a partition. Each partition decides for its part.
+    ///
+    /// # Errors
+    /// See [`put`](Self::put).
+    pub async fn put_if_absent(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+    ) -> Result<PutOutcome, WriteError> {
+        self.put_rows(table, rows, PutMode::IfAbsent.into()).await
+    }
+
+    /// Stores each row in all indexes that the table has at the time of the acknowledgement.
+    pub(crate) fn put_rows<'a>(
+        &'a self,
+        table: &'a TableHandle,
+        rows: Vec<Row>,
+        options: PutOptions,
+    ) -> Sending<'a, Result<PutOutcome, WriteError>> {
+        Box::pin(self.store(table, rows, options))
+    }
+
+    /// Validates the rows, splits them by partition, and writes the parts.
+    async fn store(
+        &self,
+        table: &TableHandle,
+        mut rows: Vec<Row>,
+        options: PutOptions,
+    ) -> Result<PutOutcome, WriteError> {
+        let mode = options.mode;
+        let once = options.once.clone().map(IdempotentIds::new);
+        let once = once.as_ref();
+        let ack = match options.ack {
+            None => pb::AckLevel::Table,
+            Some(Ack::All) => pb::AckLevel::All,
+            Some(Ack::Leader) => pb::AckLevel::Leader,
+        };
+
+        let definition = table.routes.definition();
+        add_missing_keys(table, &definition, &mut rows)?;
+        let size = check_request_limits(&rows).map_err(WriteError::Refused)?;
+
+        let filling = definition.filling().and_then(|(index, _)| u32::try_from(index).ok());
+        if filling.is_some() {
+            table.routes.poll_backfill(&self.0);
+        }
+        // The backfill job may write the same rows, which must not be stored twice.
+        let mode_for_index =
+            |index| if Some(index) == filling { mode.max(PutMode::IfAbsent) } else { mode };
+
+        // The values are needed again if an index is added during the write.
+        let typed_rows = rows.iter().filter(|_| definition.has_schema());
+        let values: Vec<(u64, Bytes)> =
+            typed_rows.map(|row| (row.time, row.value.clone())).collect();
+        let first_index = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
+        let mut parts = split_by_partition(table, &definition, rows, ack, mode_for_index);
+
+        let mut outcome = PutOutcome::default();
+        if let Some(newest) = options.newest {
+            // Write the part with the first key first, because its comparison decides whether the others are written.
+            let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first_index);
+            let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
+            let deciding = vec![(pid, part.if_newest(newest))];
+            outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
+                .await?;
+            if outcome.existed {
+                return Ok(outcome);
+            }
+        }
+
+        if !parts.is_empty() {
+            let before = match (outcome.parts.is_empty(), options.is_continuation) {
+                (false, _) => Stored::OtherParts,
+                (true, true) => Stored::EarlierBatches,
+                (true, false) => Stored::Nothing,
+            };
+            let stored = self.write_partitions(table, parts, size, once, before).await;
+            outcome = if outcome.parts.is_empty() {
+                stored?
+            } else {
+                join_with_deciding_part(outcome, stored)?
+            };
+        }
+
+        let tokens =
+            self.write_to_added_indexes(table, definition, &values, ack, size, once).await?;
+        outcome.parts.extend(tokens);
+        Ok(outcome)
+    }
+
+    /// Writes stored rows, given as times and values, to the indexes that were added after `definition`.
+    async fn write_to_added_indexes(
+        &self,
+        table: &TableHandle,
+        mut definition: Arc<Table>,
+        values: &[(u64, Bytes)],
+        ack: pb::AckLevel,
+        size: usize,
+        once: Option<&IdempotentIds>,
+    ) -> Result<Vec<WriteToken>, WriteError> {
+        let partly_stored = |error: WriteError| {
+            WriteError::Unknown(format!("{error} (while writing to a newly added index)"))
+        };
+        let mut tokens = Vec::new();
+        loop {
+            let newest = table.routes.definition();
+            let written_version = definition.version();
+            if newest.version() <= written_version {
+                return Ok(tokens);
+            }
+
+            // Rebuild the rows with only their keys in the added indexes.
+            let row = |(time, value): &(u64, Bytes)| Row {
+                time: *time,
+                dimensions: vec![],
+                value: value.clone(),
+            };
+            let mut rows: Vec<Row> = values.iter().map(row).collect();
+            add_missing_keys(table, &newest, &mut rows).map_err(partly_stored)?;
+            let added: Vec<u32> =
+                added_since(&newest, written_version).map(|(index, _)| index).collect();
+            for row in &mut rows {
+                row.dimensions.retain(|(index, _)| added.contains(index));
+            }
+
+            // Write them only if they are absent, because the backfill job may write them too.
+            let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
+            let stored = self.write_partitions(table, parts, size, once, Stored::OtherParts).await;
+            tokens.extend(stored.map_err(partly_stored)?.parts);
+            definition = newest;
+        }
+    }
+
+    /// Compare-and-put: stores `row` if `newest` is still the newest row of its first key. `newest` is the time and
+    /// stored bytes that [`get`](Self::get) returned, or `None` if the key must have no row. [`PutOutcome::existed`] is
+    /// set if the comparison failed and nothing was stored.
+    ///
+    /// # Errors
+    /// Fails like [`put`](Self::put). A row older than `newest` is rejected.
+    pub async fn put_if_newest(
+        &self,
+        table: &TableHandle,
+        row: Row,
+        newest: Option<(u64, Bytes)>,
+    ) -> Result<PutOutcome, WriteError> {
+        self.put_if_newest_once(table, row, newest, None).await
+    }
+
+    /// Like [`put_if_newest`](Self::put_if_newest). A retry with the same id gets the outcome of the first attempt.
+    pub(crate) async fn put_if_newest_once(
+        &self,
+        table: &TableHandle,
+        row: Row,
+        newest: Option<(u64, Bytes)>,
+        once: Option<String>,
+    ) -> Result<PutOutcome, WriteError> {
+        if newest.as_ref().is_some_and(|(ts, _)| table.time_in_first_index(&row) < *ts) {
+            let text = "the row is older than the one that it should replace";
+            return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+        }
+
+        let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
+        self.put_rows(table, vec![row], PutOptions { newest, once, ..PutMode::Always.into() }).await
+    }
+}
+
+/// Gives the rows their keys in the indexes that were added after the table was opened.
+fn add_missing_keys(
+    table: &TableHandle,
+    definition: &Table,
+    rows: &mut [Row],
+) -> Result<(), WriteError> {
+    table
+        .add_new_index_keys(definition, rows)
+        .map_err(|error| WriteError::Refused(Refusal::new(Code::PutFailed, error.to_string())))
+}
+
+/// Returns the outcome of a compare-and-put whose deciding part is stored, given the result of its other parts.
+fn join_with_deciding_part(
+    deciding: PutOutcome,
+    others: Result<PutOutcome, WriteError>,
+) -> Result<PutOutcome, WriteError> {
+    match others {
+        Ok(others) => {
+            Ok(PutOutcome { parts: [deciding.parts, others.parts].concat(), existed: false })
+        }
+        Err(error) => {
+            let text = format!("{error} (the row is stored, but may be missing in some indexes)");
+            Err(WriteError::Unknown(text))
+        }
+    }
+}
+
+/// A part of a write that its partition has not acknowledged yet.
+pub(crate) struct PendingWrite {
+    pub(crate) pid: u32,
+    pub(crate) part: PartitionWrite,
+    /// The request id that is derived from the idempotency key, if there is one.
+    pub(crate) once: Option<u64>,
+    /// Whether other parts of the write are stored, so that quotas should prefer this one to new puts.
+    pub(crate) is_continuation: bool,
+    /// The bounds of the ranges of rows that the acknowledgement reports as skipped.
+    pub(crate) skipped_rows: Vec<u32>,
+}

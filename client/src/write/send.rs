@@ -1,0 +1,188 @@
+//! Sends the parts of a write concurrently, resends those that a quota has rejected, and merges their outcomes.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use stela_types::code::Code;
+use stela_types::route::murmur64;
+
+use super::partition::write_part;
+use super::{PartitionWrite, PendingWrite, PutOutcome, WriteToken};
+use crate::retry::rate_limit::{RateLimitRetries, longest_delay};
+use crate::sending::Sending;
+use crate::{Client, TableHandle, WriteError};
+
+/// Derives request ids from an idempotency key, so that a retry by another process uses the same ids. Each id depends
+/// on the key and on the number of earlier requests to the same partition.
+#[derive(Debug)]
+pub(super) struct IdempotentIds {
+    id: String,
+    sent: Mutex<HashMap<u32, u64>>,
+}
+
+impl IdempotentIds {
+    pub(super) fn new(id: String) -> Self {
+        Self { id, sent: Mutex::default() }
+    }
+
+    fn next(&self, pid: u32) -> u64 {
+        let mut sent = self.sent.lock();
+        let sent = sent.entry(pid).or_default();
+        *sent += 1;
+        // 0 is "no request id" on the wire.
+        murmur64(self.id.as_bytes(), *sent).max(1)
+    }
+}
+
+/// The parts of a request that were stored before the current write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stored {
+    Nothing,
+    EarlierBatches,
+    /// The same rows in other indexes.
+    OtherParts,
+}
+
+impl Client {
+    /// Writes parts that are already split by partition, without an idempotency key.
+    pub(crate) fn write<'a>(
+        &'a self,
+        table: &'a TableHandle,
+        parts: Vec<(u32, PartitionWrite)>,
+        size: usize,
+    ) -> Sending<'a, Result<PutOutcome, WriteError>> {
+        Box::pin(self.write_partitions(table, parts, size, None, Stored::Nothing))
+    }
+
+    /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
+    pub(crate) async fn write_with_id(
+        &self,
+        table: &TableHandle,
+        part: (u32, PartitionWrite),
+        size: usize,
+        id: Option<&str>,
+    ) -> Result<PutOutcome, WriteError> {
+        let once = id.map(|id| IdempotentIds::new(id.to_owned()));
+        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref(), Stored::Nothing))
+            .await
+    }
+
+    /// Writes all parts, and sends those again that a quota has rejected. While it waits, the write holds neither
+    /// in-flight budget nor sequence numbers, so it delays no reads, deletes or other tables.
+    pub(super) async fn write_partitions(
+        &self,
+        table: &TableHandle,
+        parts: Vec<(u32, PartitionWrite)>,
+        size: usize,
+        once: Option<&IdempotentIds>,
+        before: Stored,
+    ) -> Result<PutOutcome, WriteError> {
+        let deadline = Instant::now() + self.0.timeout;
+        let pending = |(pid, part)| PendingWrite {
+            pid,
+            part,
+            once: once.map(|ids| ids.next(pid)),
+            is_continuation: before == Stored::OtherParts,
+            skipped_rows: Vec::new(),
+        };
+        let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
+
+        let mut retries = RateLimitRetries::new(&self.0, deadline);
+        let mut results = Vec::new();
+        let mut stored = Vec::new();
+        while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
+            results = sent;
+            let delay = longest_delay(&results);
+            let is_first_split = pending.iter().any(|part| !part.is_continuation)
+                && is_split_by_storage_quota(&results);
+            if delay.is_none() && !is_first_split {
+                break;
+            }
+
+            // Only the rejected parts are sent again. Quotas prefer them once another part is stored.
+            let mut has_failed = results.iter().map(Result::is_err);
+            pending.retain(|_| has_failed.next() == Some(true));
+            stored.extend(results.extract_if(.., |result| result.is_ok()));
+            for part in &mut pending {
+                part.is_continuation |= !stored.is_empty();
+            }
+
+            let is_partly_stored = before != Stored::Nothing || !stored.is_empty();
+            if let Some(delay) = delay
+                && !Box::pin(retries.wait(delay, is_partly_stored)).await
+            {
+                break;
+            }
+        }
+
+        if results.is_empty() && !pending.is_empty() {
+            return Err(WriteError::Refused(Code::Busy.into()));
+        }
+        results.splice(..0, stored);
+        merge_outcomes(results)
+    }
+
+    /// Sends the parts concurrently. Returns their results in order, or `None` if the in-flight budget stays exhausted.
+    pub(crate) async fn send_parts(
+        &self,
+        table: &TableHandle,
+        parts: &mut [PendingWrite],
+        size: usize,
+        deadline: Instant,
+    ) -> Option<Vec<Result<(WriteToken, bool), WriteError>>> {
+        let reservation = self.0.driver.reserve_for_write(&table.in_flight, size, deadline).await?;
+        let write = |part| write_part(&self.0, table, part, size, reservation.is_bulk, deadline);
+        Some(match parts {
+            [part] => vec![write(part).await],
+            parts => join_all(parts.iter_mut().map(write)).await,
+        })
+    }
+}
+
+/// Returns whether some parts are stored and the storage quota has rejected all others. Tablets learn at different times
+/// that a database is full.
+fn is_split_by_storage_quota<T>(results: &[Result<T, WriteError>]) -> bool {
+    let is_full = |result: &&Result<T, WriteError>| match result {
+        Err(WriteError::Refused(refusal)) => refusal.code == Code::QuotaExceeded,
+        _ => false,
+    };
+    let rejected = results.iter().filter(is_full).count();
+    let stored = results.iter().filter(|result| result.is_ok()).count();
+    rejected > 0 && stored > 0 && rejected + stored == results.len()
+}
+
+/// Combines the results of all partitions. The write counts as refused only if no part can have been applied.
+fn merge_outcomes(
+    results: Vec<Result<(WriteToken, bool), WriteError>>,
+) -> Result<PutOutcome, WriteError> {
+    let is_split = results.len() > 1;
+    let mut parts = Vec::with_capacity(results.len());
+    let mut errors = Vec::new();
+    let mut all_existed = !results.is_empty();
+    for result in results {
+        match result {
+            Ok((stored, existed)) => {
+                parts.push(stored);
+                all_existed &= existed;
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+
+    // An unknown outcome takes precedence over a rejection.
+    let is_unknown = |error: &WriteError| matches!(error, WriteError::Unknown(_));
+    let gravest_error = errors.into_iter().reduce(|a, b| if is_unknown(&a) { a } else { b });
+    match gravest_error {
+        None => Ok(PutOutcome { parts, existed: all_existed }),
+        Some(error) if !is_split || (parts.is_empty() && !is_unknown(&error)) => Err(error),
+        Some(error) => {
+            let stored: Vec<String> = parts.iter().map(|token| token.pid.to_string()).collect();
+            let stored = if stored.is_empty() { "none".into() } else { stored.join(",") };
+            Err(WriteError::Unknown(format!(
+                "{error} (partitions that have acknowledged their part: {stored})"
+            )))
+        }
+    }
+}
