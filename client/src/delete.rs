@@ -66,8 +66,8 @@ impl Client {
         self.delete_matching(table, index, key, None, deletion, None).await
     }
 
-    /// Like [`delete_matching`](Self::delete_matching), unless a delete with this id has already completed. The id is recorded
-    /// by the last step, so a retry resumes an interrupted delete.
+    /// Like [`delete_matching`](Self::delete_matching), unless a delete with this id has already completed. The id is
+    /// recorded by the last step, so a retry resumes an interrupted delete.
     pub(super) async fn delete_once(
         &self,
         table: &TableHandle,

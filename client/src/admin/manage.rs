@@ -121,8 +121,8 @@ impl NewTable {
         self
     }
 
-    /// Sets a table option by name, with its value written as in `ns_client`: `option("sync", "interval:100")`. An unknown
-    /// name or an invalid value makes [`Client::create_table`] fail with [`Code::InvalidParameter`].
+    /// Sets a table option by name, with its value written as in `ns_client`: `option("sync", "interval:100")`. An
+    /// unknown name or an invalid value makes [`Client::create_table`] fail with [`Code::InvalidParameter`].
     pub fn option(mut self, name: &str, value: &str) -> Self {
         if let Err(error) = self.table.options.set(name, value) {
             self.invalid_option.get_or_insert(error);
@@ -131,16 +131,16 @@ impl NewTable {
         self
     }
 
-    /// Sets which replicas must have a write before it is acknowledged. The default is [`Ack::All`]. With [`Ack::Leader`],
-    /// a failover may lose acknowledged writes.
+    /// Sets which replicas must have a write before it is acknowledged. The default is [`Ack::All`]. With
+    /// [`Ack::Leader`], a failover may lose acknowledged writes.
     pub fn ack(mut self, ack: Ack) -> Self {
         self.table.options.ack = ack;
         self.unspecified.remove("ack");
         self
     }
 
-    /// Sets when replicas sync writes to disk. The default is [`SyncMode::Commit`]. With [`SyncMode::Interval`], from 1 to
-    /// 60,000 ms, a power loss of all in-sync replicas may lose the writes of the last interval.
+    /// Sets when replicas sync writes to disk. The default is [`SyncMode::Commit`]. With [`SyncMode::Interval`], from 1
+    /// to 60,000 ms, a power loss of all in-sync replicas may lose the writes of the last interval.
     pub fn sync(self, mode: SyncMode) -> Self {
         // The parser rejects an interval of 0, which the wire format would turn into `Commit`.
         match mode {
@@ -162,7 +162,8 @@ impl NewTable {
         self.option("min_insync_zones", &zones.to_string())
     }
 
-    /// Prefers leaders in this zone. Below format level 4, [`Client::create_table`] then fails with [`Code::LevelTooLow`].
+    /// Prefers leaders in this zone. Below format level 4, [`Client::create_table`] then fails with
+    /// [`Code::LevelTooLow`].
     pub fn leader_zone(self, zone: &str) -> Self {
         self.option("leader_zone", zone)
     }

@@ -148,15 +148,15 @@ impl Admin {
         raise_level() -> WriteReply = raise_level(pb::RaiseLevelRequest {});
         /// Returns the users, and whether authentication is required.
         show_access() -> ShowAccessReply = show_access(pb::ShowAccessRequest {});
-        /// Returns the failure domains and capacity of the servers, and the failures that each table survives. A nameserver
-        /// of an older release causes [`LevelTooLow`](Code::LevelTooLow).
+        /// Returns the failure domains and capacity of the servers, and the failures that each table survives. A
+        /// nameserver of an older release causes [`LevelTooLow`](Code::LevelTooLow).
         show_placement() -> ShowPlacementReply = show_placement(pb::ShowPlacementRequest {});
-        /// Returns the moves that a `scaleout` or `scalein` job would make, without starting it. A nameserver of an older
-        /// release causes [`LevelTooLow`](Code::LevelTooLow).
+        /// Returns the moves that a `scaleout` or `scalein` job would make, without starting it. A nameserver of an
+        /// older release causes [`LevelTooLow`](Code::LevelTooLow).
         plan_job(kind: &str, endpoints: &[String]) -> PlanJobReply
             = plan_job(pb::PlanJobRequest { kind: kind.into(), endpoints: endpoints.to_vec() });
-        /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release causes
-        /// [`LevelTooLow`](Code::LevelTooLow).
+        /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release
+        /// causes [`LevelTooLow`](Code::LevelTooLow).
         show_quotas() -> ShowQuotasReply = show_quotas(pb::ShowQuotasRequest {});
         /// Returns this cluster's role in replication between clusters, and the lag of the standbys. A nameserver of an
         /// older release causes [`LevelTooLow`](Code::LevelTooLow).
@@ -449,17 +449,17 @@ impl Admin {
             = set_table_defaults(|request| pb::SetTableDefaultsRequest {
                 db: name.into(), changes: to_map(defaults), creates_database: true, request,
             });
-        /// Changes the defaults of a database for its new tables. The names are `ttl_minutes`, `ttl_rows`, `partitions`,
-        /// `replicas`, and those of the table options except `replace`. An empty value removes a default. Below format
-        /// level 5, this fails with [`LevelTooLow`](Code::LevelTooLow).
+        /// Changes the defaults of a database for its new tables. The names are `ttl_minutes`, `ttl_rows`,
+        /// `partitions`, `replicas`, and those of the table options except `replace`. An empty value removes a default.
+        /// Below format level 5, this fails with [`LevelTooLow`](Code::LevelTooLow).
         set_table_defaults(db: &str, changes: &[(&str, &str)])
             = set_table_defaults(|request| pb::SetTableDefaultsRequest {
                 db: db.into(), changes: to_map(changes), creates_database: false, request,
             });
         /// Removes an empty database.
         drop_db(name: &str) = drop_db(|request| pb::DbRequest { name: name.into(), request });
-        /// Sets the quotas of a database. `None` leaves a limit unchanged, and 0 removes it. Below format level 4, this fails
-        /// with [`LevelTooLow`](Code::LevelTooLow).
+        /// Sets the quotas of a database. `None` leaves a limit unchanged, and 0 removes it. Below format level 4, this
+        /// fails with [`LevelTooLow`](Code::LevelTooLow).
         set_quota(db: &str, max_bytes: Option<u64>, write_bytes_per_second: Option<u64>)
             = set_quota(|request| pb::SetQuotaRequest {
                 db: db.into(), max_bytes, write_bytes_per_second, request,

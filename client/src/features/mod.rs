@@ -252,7 +252,8 @@ impl Features {
         Ok(results)
     }
 
-    /// Rejects an index whose `bigint` times have no declared unit and are not in ms, where a window would cover other rows.
+    /// Rejects an index whose `bigint` times have no declared unit and are not in ms, where a window would cover other
+    /// rows.
     async fn check_units(&self) -> Result<(), Refusal> {
         if !self.are_units_checked.load(Ordering::Relaxed) {
             for ((source, _), table) in self.plan.steps.iter().zip(&self.tables) {

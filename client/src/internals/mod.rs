@@ -97,7 +97,8 @@ impl crate::Features {
 }
 
 impl PutRows<'_> {
-    /// Sends no further batch once `stop` is cancelled. Dropping the request instead could leave a row in only some indexes.
+    /// Sends no further batch once `stop` is cancelled. Dropping the request instead could leave a row in only some
+    /// indexes.
     pub fn until_cancelled(mut self, stop: CancellationToken) -> Self {
         self.stop = Some(stop);
         self
@@ -255,8 +256,8 @@ impl Client {
         R::take(kind).ok_or_else(|| unexpected_reply(endpoint))
     }
 
-    /// Makes puts fail with [`RateLimited`](Code::RateLimited) instead of waiting, for a server that leaves the waiting to
-    /// its callers. Only a request that is already partly stored waits, for up to `completion_timeout` per batch.
+    /// Makes puts fail with [`RateLimited`](Code::RateLimited) instead of waiting, for a server that leaves the waiting
+    /// to its callers. Only a request that is already partly stored waits, for up to `completion_timeout` per batch.
     pub fn reject_when_rate_limited(&self, completion_timeout: Duration) {
         self.0.completion_timeout.get_or_init(|| completion_timeout);
     }

@@ -54,7 +54,8 @@ impl Nameservers {
                 return Err(no_answer(conflict));
             }
 
-            // Unless the cluster has standbys or a primary, a non-member that denies access may be the intended cluster.
+            // Unless the cluster has standbys or a primary, a non-member that denies access may be the intended
+            // cluster.
             let has_hidden_cluster = errors
                 .iter()
                 .any(|(seed, error)| error.is_denial() && !survey.is_identified(*seed));

@@ -2,8 +2,8 @@
 //! not respond.
 //!
 //! A new client makes its first contact in [`connect`], where [`seed_survey`] chooses the cluster. [`primary_finder`]
-//! follows failovers between clusters, and [`request_ids`] makes writes safe to retry. A [`peer`] is one nameserver, and
-//! [`mod@reply`] erases the types of its messages.
+//! follows failovers between clusters, and [`request_ids`] makes writes safe to retry. A [`peer`] is one nameserver,
+//! and [`mod@reply`] erases the types of its messages.
 //!
 //! Invariants:
 //! * No request is sent to a nameserver of another cluster.
@@ -108,8 +108,8 @@ impl Nameservers {
         Box::pin(async move { downcast_reply(answer.await?) })
     }
 
-    /// Like [`send_request`](Self::send_request), for an urgent read. If the reply is late, the next nameserver is asked
-    /// too, because this one may have failed together with the tablet that the caller is waiting for.
+    /// Like [`send_request`](Self::send_request), for an urgent read. If the reply is late, the next nameserver is
+    /// asked too, because this one may have failed together with the tablet that the caller is waiting for.
     pub(super) async fn send_hedged<R: Reply + Message + Default>(
         &self,
         deadline: Instant,

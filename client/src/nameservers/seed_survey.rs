@@ -48,7 +48,8 @@ impl<'a> SeedSurvey<'a> {
         }
 
         let is_likely_final = match role_of(reply) {
-            // The other addresses are presumably those of standbys, whose outage must not slow down the primary's clients.
+            // The other addresses are presumably those of standbys, whose outage must not slow down the primary's
+            // clients.
             Some((_, role)) => role.mode() != Mode::Standby,
             // The list uses other names than the cluster does, and is short enough to name only its members.
             None => !self.is_identified(*seed) && self.seeds.len() <= reply.nameservers.len(),

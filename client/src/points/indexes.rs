@@ -1,7 +1,7 @@
 //! Copies points from the first index to the others, which may be in other partitions.
 //!
-//! The copies of two writers can arrive in either order. Each writer therefore reads the first index after it has written
-//! its copy, and starts over if the point has changed. The last copy to arrive is thus the current version.
+//! The copies of two writers can arrive in either order. Each writer therefore reads the first index after it has
+//! written its copy, and starts over if the point has changed. The last copy to arrive is thus the current version.
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -142,7 +142,8 @@ impl PointWrite<'_> {
         Ok(absent)
     }
 
-    /// Given pairs of an old and a new version, deletes the old one from each index in which the new one has another slot.
+    /// Given pairs of an old and a new version, deletes the old one from each index in which the new one has another
+    /// slot.
     pub(super) async fn remove_moved_entries(
         &self,
         replaced: &[(Bytes, Point)],

@@ -69,7 +69,8 @@ struct Pass<'a> {
     start: u64,
     /// The exclusive end of the time range.
     end: Option<u64>,
-    /// The search that the pass belongs to and the result that it continues, if it covers rows before the query's range.
+    /// The search that the pass belongs to and the result that it continues, if it covers rows before the query's
+    /// range.
     lookback: Option<(Lookback<'a>, &'a QueryResult<'a>)>,
 }
 
@@ -156,15 +157,15 @@ impl<'a, T> AggregateRows<'a, T> {
     }
 
     /// Continues each bucket from the values before it. `delta`, `increase` and `rate` then include the step from the
-    /// previous value, and [`fill_with`](Self::fill_with) also fills the first buckets. Previous values are searched up to
-    /// `length` before the start of the range, such as `1d`, or without a limit for `true`.
+    /// previous value, and [`fill_with`](Self::fill_with) also fills the first buckets. Previous values are searched up
+    /// to `length` before the start of the range, such as `1d`, or without a limit for `true`.
     pub fn lookback(mut self, length: impl Into<String>) -> Self {
         self.text.lookback = Some(length.into());
         self
     }
 
-    /// Keeps the bucket boundaries on the zone's wall clock across a clock change, so that `6h` always starts at 0, 6, 12
-    /// and 18 o'clock.
+    /// Keeps the bucket boundaries on the zone's wall clock across a clock change, so that `6h` always starts at 0, 6,
+    /// 12 and 18 o'clock.
     pub fn wall_clock(mut self) -> Self {
         self.text.wall_clock = true;
         self

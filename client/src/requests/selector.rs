@@ -46,7 +46,8 @@ pub(super) struct ResolvedKey {
 }
 
 impl RowSelector<'_> {
-    /// Like [`resolve_cached`](Self::resolve_cached), but also finds an index that was added after the table was opened.
+    /// Like [`resolve_cached`](Self::resolve_cached), but also finds an index that was added after the table was
+    /// opened.
     pub(super) async fn resolve(&self) -> Result<ResolvedKey, Refusal> {
         self.table.find_index(self.index.as_deref()).await?;
         self.resolve_cached()

@@ -77,8 +77,8 @@ impl TableHandle {
     }
 }
 
-/// Rejects a comparison of a point in time with a stored time that is not in ms. That includes the seconds of 1971 to 2001,
-/// which as ms would all lie in the first days of 1970.
+/// Rejects a comparison of a point in time with a stored time that is not in ms. That includes the seconds of 1971 to
+/// 2001, which as ms would all lie in the first days of 1970.
 fn check_for_instant(table: &Table, index: &Index, time: u64) -> Result<(), Refusal> {
     if (31_536_000..1_000_000_000).contains(&time) {
         let text = format!(

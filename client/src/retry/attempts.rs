@@ -199,7 +199,8 @@ impl<'a> Attempts<'a> {
         connection.call(driver.handle(), call, deadline, until_replaced).await
     }
 
-    /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it had.
+    /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it
+    /// had.
     async fn wait_until_replaced(&self, endpoint: &str) {
         let routes = &self.table.routes;
         let started = Instant::now();

@@ -1,8 +1,8 @@
 //! Chooses the replica for a read that any replica may serve, if the client has named its zone.
 //!
-//! In order of priority, a replica is preferred if it is in sync, has not failed a read recently, and is in the client's
-//! zone. Keys are spread over equally good replicas by rendezvous hashing. The reads of one key, and so the pages of one
-//! scan, therefore stay at one replica until the candidates change.
+//! In order of priority, a replica is preferred if it is in sync, has not failed a read recently, and is in the
+//! client's zone. Keys are spread over equally good replicas by rendezvous hashing. The reads of one key, and so the
+//! pages of one scan, therefore stay at one replica until the candidates change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
 impl Client {
     /// Names the zone in which this client runs, for all its clones and tables. An empty name removes the zone.
     ///
-    /// Reads with [`ReadFrom::Any`](crate::ReadFrom::Any) or [`ReadFrom::After`](crate::ReadFrom::After) then prefer the
-    /// in-sync replicas in this zone, including the leader. They go to other zones while no such replica responds. All other
-    /// reads still go to the leader.
+    /// Reads with [`ReadFrom::Any`](crate::ReadFrom::Any) or [`ReadFrom::After`](crate::ReadFrom::After) then prefer
+    /// the in-sync replicas in this zone, including the leader. They go to other zones while no such replica responds.
+    /// All other reads still go to the leader.
     ///
     /// # Errors
     /// Returns [`InvalidParameter`](Code::InvalidParameter) if `zone` is not a valid zone name.

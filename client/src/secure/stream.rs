@@ -198,8 +198,8 @@ async fn connect(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<Tc
     resolve_and_connect(host, port, |addresses| connect_to_any(source, addresses)).await
 }
 
-/// Connects to the first of a host's addresses that accepts. As in RFC 8305, an address that does not respond delays the
-/// next attempt only briefly.
+/// Connects to the first of a host's addresses that accepts. As in RFC 8305, an address that does not respond delays
+/// the next attempt only briefly.
 async fn connect_to_any(
     source: Option<IpAddr>,
     addresses: Vec<SocketAddr>,

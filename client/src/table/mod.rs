@@ -111,7 +111,8 @@ impl TableHandle {
     }
 
     /// On a standby cluster, returns how stale reads of this table may be: it has every write that the primary had
-    /// acknowledged that long ago. The result is zero on any other cluster, and `None` until the first copy is complete.
+    /// acknowledged that long ago. The result is zero on any other cluster, and `None` until the first copy is
+    /// complete.
     ///
     /// # Errors
     /// Fails if the table was dropped or no nameserver responds.

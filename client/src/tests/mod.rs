@@ -138,8 +138,8 @@ async fn dead_leader_gives_rejection_and_silent_leader_unknown_outcome() {
     assert!(began.elapsed() < Duration::from_secs(10));
 }
 
-/// The client's timeout is shorter than that of an attempt, so only a hedged request can meet it. A stalled machine gets
-/// further tries.
+/// The client's timeout is shorter than that of an attempt, so only a hedged request can meet it. A stalled machine
+/// gets further tries.
 #[tokio::test]
 async fn opening_a_table_does_not_wait_for_a_frozen_nameserver() {
     let tablet = ClosedPort::reserve();

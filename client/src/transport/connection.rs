@@ -173,7 +173,8 @@ impl TabletConnection {
 
     /// Sends a call and waits for the response. The caller must check that the response is of the right kind.
     ///
-    /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the returned future completes.
+    /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the returned future
+    /// completes.
     pub(crate) async fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,

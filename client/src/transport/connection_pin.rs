@@ -1,4 +1,5 @@
-//! Keeps the writes to one partition in order, although a tablet has a primary connection and a connection for bulk writes.
+//! Keeps the writes to one partition in order, although a tablet has a primary connection and a connection for bulk
+//! writes.
 //!
 //! Invariant: all unanswered writes to a partition use the same connection.
 
@@ -30,8 +31,8 @@ impl ConnectionPin {
         Some(PinnedConnection { _guard: connection.try_read().ok()?, is_bulk })
     }
 
-    /// Chooses the connection for a write. A bulk write first waits for the answers on the primary connection. If it followed those
-    /// writes instead, a continuous bulk load would never leave that connection.
+    /// Chooses the connection for a write. A bulk write first waits for the answers on the primary connection. If it
+    /// followed those writes instead, a continuous bulk load would never leave that connection.
     pub(crate) async fn acquire(&self, is_bulk: bool) -> PinnedConnection<'_> {
         let _first = self.queue.lock().await;
         let (connection, is_bulk) = self.choose(is_bulk);

@@ -74,7 +74,8 @@ impl Driver {
         std::mem::replace(&mut *self.site.lock(), Arc::new(site)).abandon();
     }
 
-    /// Reserves `size` in-flight bytes for a request to a table. Returns `None` if they are not available by the deadline.
+    /// Reserves `size` in-flight bytes for a request to a table. Returns `None` if they are not available by the
+    /// deadline.
     pub(crate) async fn reserve_in_flight<'a>(
         &'a self,
         table: &'a TableBudget,

@@ -141,8 +141,8 @@ impl Client {
     }
 }
 
-/// Returns whether some parts are stored and the storage quota has rejected all others. Tablets learn at different times
-/// that a database is full.
+/// Returns whether some parts are stored and the storage quota has rejected all others. Tablets learn at different
+/// times that a database is full.
 fn is_split_by_storage_quota<T>(results: &[Result<T, WriteError>]) -> bool {
     let is_full = |result: &&Result<T, WriteError>| match result {
         Err(WriteError::Refused(refusal)) => refusal.code == Code::QuotaExceeded,
