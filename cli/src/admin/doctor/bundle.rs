@@ -24,6 +24,7 @@ pub(super) fn write(path: &Path, facts: &Facts, health: &Health) -> Result<()> {
         header.set_mtime(wall_ms() / 1000);
         archive.append_data(&mut header, format!("stela/{name}"), text.as_bytes())
     };
+
     add("findings.txt".into(), super::text(health, facts))?;
     add("nameservers.txt".into(), format!("{:#?}\n", facts.members))?;
     add("tablets.txt".into(), format!("{:#?}\n", facts.tablets))?;
@@ -33,6 +34,7 @@ pub(super) fn write(path: &Path, facts: &Facts, health: &Health) -> Result<()> {
         add("placement.txt".into(), format!("{placement:#?}\n"))?;
         add("quotas.txt".into(), format!("{:#?}\n", facts.quotas))?;
     }
+
     for (endpoint, metrics) in &facts.servers {
         let text = match metrics {
             Ok(metrics) => metrics.text.clone(),
@@ -40,6 +42,7 @@ pub(super) fn write(path: &Path, facts: &Facts, health: &Health) -> Result<()> {
         };
         add(format!("metrics/{}.txt", endpoint.replace([':', '/'], "_")), text)?;
     }
+
     let bytes = archive.into_inner()?.finish()?;
     fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }

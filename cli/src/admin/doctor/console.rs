@@ -66,11 +66,13 @@ fn describe(facts: &Facts) -> Diagnosis {
             "commands": commands, "consequences": cause.describe_consequences(),
         })
     });
+
     let latencies = facts.tablets.iter().filter_map(|tablet| {
         let metrics = facts.servers.get(&tablet.endpoint)?.as_ref().ok()?;
         let kinds = json!({ "write": buckets(metrics, "write"), "get": buckets(metrics, "get") });
         Some((&tablet.endpoint, kinds))
     });
+
     Diagnosis {
         verdict: verdict(&health, facts),
         findings: findings.collect(),

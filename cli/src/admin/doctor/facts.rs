@@ -106,7 +106,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// Queries all servers. `given` lists the nameservers from the command line, and `earlier` holds the samples of the
+    /// Queries all servers. `seeds` lists the nameservers from the command line, and `earlier` holds the samples of the
     /// previous snapshot, if any. The requests run concurrently, so that frozen servers cost `timeout` only once.
     ///
     /// # Errors
@@ -114,14 +114,16 @@ impl Facts {
     /// about the cluster's health.
     pub(super) async fn gather(
         client: &Client,
-        given: &[String],
+        seeds: &[String],
         timeout: Duration,
         earlier: Option<Samples>,
     ) -> anyhow::Result<Self> {
         let timeout = client.extend_timeout(timeout);
+
+        // Without a quorum, the requests to the leader would only time out, so the survey cancels them.
         let quorum_lost = Notify::new();
         let survey = async {
-            let survey = Self::survey_nameservers(client, given, timeout).await;
+            let survey = Self::survey_nameservers(client, seeds, timeout).await;
             if survey.is_majority_silent() && !survey.has_quorum_witness() {
                 tokio::time::sleep(NO_QUORUM_GRACE_PERIOD).await;
                 quorum_lost.notify_one();
@@ -154,12 +156,12 @@ impl Facts {
     }
 
     /// Collects the facts that need no quorum: the nameservers, their metrics, and the role of the cluster.
-    async fn survey_nameservers(client: &Client, given: &[String], timeout: Duration) -> Self {
+    async fn survey_nameservers(client: &Client, seeds: &[String], timeout: Duration) -> Self {
         let cluster = client.admin().cluster().await.unwrap_or_default();
         let voters = cluster.nameservers.iter().filter(|row| row.voter);
         let mut nameservers: Vec<String> = voters.map(|row| row.endpoint.clone()).collect();
         if nameservers.is_empty() {
-            nameservers = given.to_vec();
+            nameservers = seeds.to_vec();
         }
 
         let learners = cluster.nameservers.iter().filter(|row| !row.voter);
@@ -188,6 +190,7 @@ impl Facts {
             );
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
+
         let (members, tablets, tables, ops, levels, placement, quotas, replication) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
@@ -198,6 +201,7 @@ impl Facts {
             Box::pin(admin.show_quotas()),
             Box::pin(admin.show_replication()),
         );
+
         if let Err(error) = &tablets
             && error.code == Code::NotAllowed
         {

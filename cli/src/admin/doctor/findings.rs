@@ -1,10 +1,10 @@
 //! Derives findings from the collected state of a cluster.
 //!
-//! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, `placement` checks
-//! failure domains, `capacity` checks space, moves and quotas, `replication` checks the standby clusters, and
-//! `cluster` checks other cluster-wide state. `quorum` explains missing facts, `writes` finds stalled servers,
-//! `network` finds tablets that are cut off, `leaderless` chooses the remedies for partitions that are not served, and
-//! `start` suggests how to start a server.
+//! [`servers`] checks individual servers, [`tables`] checks nameservers, tablets and partitions, [`placement`] checks
+//! failure domains, [`capacity`] checks space, moves and quotas, [`replication`] checks the standby clusters, and
+//! [`cluster`] checks other cluster-wide state. [`quorum`] explains missing facts, [`writes`] finds stalled servers,
+//! [`network`] finds tablets that are cut off, and [`repairs`] finds rows that only another cluster has. [`leaderless`]
+//! chooses the remedies for partitions that are not served, and [`start`] suggests how to start a server.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
@@ -201,26 +201,30 @@ impl Findings {
 
 /// Returns all findings, the most severe first.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
-    let mut found = Findings::default();
-    let are_far = tables::check_round_trips(facts, &mut found);
-    quorum::check(facts, are_far, &mut found);
-    tables::nameservers(facts, &mut found);
-    tables::tablets(facts, &mut found);
-    network::check(facts, &mut found);
-    tables::partitions(facts, &mut found);
-    tables::degraded_writes(facts, &mut found);
-    servers::servers(facts, &mut found);
+    let mut findings = Findings::default();
+    let are_far = tables::check_round_trips(facts, &mut findings);
+    quorum::check(facts, are_far, &mut findings);
+    tables::nameservers(facts, &mut findings);
+    tables::tablets(facts, &mut findings);
+    network::check(facts, &mut findings);
+    tables::partitions(facts, &mut findings);
+    tables::degraded_writes(facts, &mut findings);
+    servers::servers(facts, &mut findings);
+
+    // These checks consult or extend the findings above, so they must come later.
     if let Some(reply) = &facts.placement {
-        placement::check(facts, reply, &mut found);
-        capacity::check_tablets(facts, &reply.tablets, &mut found);
-        capacity::check_moves(facts, &reply.moves, &mut found);
+        placement::check(facts, reply, &mut findings);
+        capacity::check_tablets(facts, &reply.tablets, &mut findings);
+        capacity::check_moves(facts, &reply.moves, &mut findings);
     }
-    capacity::check_quotas(facts, &mut found);
-    repairs::check(facts, &mut found);
-    replication::check(facts, &mut found);
-    cluster::cluster(facts, &mut found);
-    found.0.sort_by_key(|finding| finding.level);
-    found.0
+
+    capacity::check_quotas(facts, &mut findings);
+    repairs::check(facts, &mut findings);
+    replication::check(facts, &mut findings);
+    cluster::cluster(facts, &mut findings);
+
+    findings.0.sort_by_key(|finding| finding.level);
+    findings.0
 }
 
 /// Formats how many items have a problem, followed by the first few names.

@@ -81,14 +81,17 @@ impl RootCause {
 
 /// Computes the health of a cluster.
 pub(super) fn assess(facts: &Facts) -> Health {
-    let found = findings(facts);
+    let findings = findings(facts);
+
+    // Each finding is filed under the end of its chain of causes.
     let mut by_root: BTreeMap<usize, RootCause> = BTreeMap::new();
-    for (index, finding) in found.iter().enumerate() {
-        let chain =
-            std::iter::successors(Some(index), |effect| direct_cause(&found, &found[*effect]));
+    for (index, finding) in findings.iter().enumerate() {
+        let chain = std::iter::successors(Some(index), |effect| {
+            direct_cause(&findings, &findings[*effect])
+        });
         let root = chain.last().unwrap_or(index);
         let cause = by_root.entry(root).or_insert_with(|| RootCause {
-            finding: found[root].clone(),
+            finding: findings[root].clone(),
             consequences: Vec::new(),
         });
         if root != index {
@@ -135,10 +138,10 @@ fn possible_causes(row: &str) -> &'static [&'static str] {
 
 /// Returns the index of a finding that causes `effect`. A finding that is only partly explained has no cause, because
 /// its own remedy is still needed.
-fn direct_cause(found: &[Finding], effect: &Finding) -> Option<usize> {
+fn direct_cause(findings: &[Finding], effect: &Finding) -> Option<usize> {
     let rows = possible_causes(effect.row);
     let candidates: Vec<(usize, &Finding)> =
-        found.iter().enumerate().filter(|(_, cause)| rows.contains(&cause.row)).collect();
+        findings.iter().enumerate().filter(|(_, cause)| rows.contains(&cause.row)).collect();
     let explain = |suspects: &[String]| {
         let applies = |cause: &Finding| match cause.group.as_slice() {
             [] => cause.subject.is_empty() || suspects.contains(&cause.subject),

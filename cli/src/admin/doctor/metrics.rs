@@ -27,8 +27,10 @@ impl ServerMetrics {
         };
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let values: BTreeMap<String, f64> = lines.filter_map(line).collect();
-        let ahead = values.get("stela_clock_seconds").map_or(0.0, |clock| clock - request_time);
-        Self { text, values, clock_offset: ahead }
+
+        let clock_offset =
+            values.get("stela_clock_seconds").map_or(0.0, |clock| clock - request_time);
+        Self { text, values, clock_offset }
     }
 
     /// Returns the value of a series. Any labels must be part of `name`.
@@ -44,8 +46,9 @@ impl ServerMetrics {
 
     /// Returns the value of `label` in the first series of the metric `name`.
     pub(super) fn label(&self, name: &str, label: &str) -> Option<&str> {
-        let found = self.values.keys().find_map(|key| key.strip_prefix(name)?.strip_prefix('{'))?;
-        let rest = found.split_once(&format!("{label}=\""))?.1;
+        let labels =
+            self.values.keys().find_map(|key| key.strip_prefix(name)?.strip_prefix('{'))?;
+        let rest = labels.split_once(&format!("{label}=\""))?.1;
         rest.split('"').next()
     }
 }
@@ -58,12 +61,13 @@ pub(super) fn slow_syncs(metrics: &ServerMetrics, earlier: Option<&ServerMetrics
             let before = earlier.and_then(|metrics| metrics.get(name)).unwrap_or(0.0);
             metrics.get(name).map(|now| now - before)
         };
-        let enough = if earlier.is_some() { 1.0 } else { 100.0 };
-        let all = since(&format!("{name}_count")).filter(|all| *all >= enough)?;
+        let min_syncs = if earlier.is_some() { 1.0 } else { 100.0 };
+        let syncs = since(&format!("{name}_count")).filter(|syncs| *syncs >= min_syncs)?;
         let fast = since(&format!("{name}_bucket{{le=\"0.1\"}}"))?;
-        Some(1.0 - fast / all)
+        Some(1.0 - fast / syncs)
     };
-    let all =
+
+    let shares =
         ["stela_tablet_sync_seconds", "stela_raft_sync_seconds"].into_iter().filter_map(share);
-    all.fold(0.0, f64::max)
+    shares.fold(0.0, f64::max)
 }

@@ -1,8 +1,8 @@
 //! `stela doctor`: diagnoses a cluster, and prints each problem with its impact and the command that fixes it.
 //!
-//! `facts` collects the state of all servers. `health` evaluates it without I/O, using the checks in `findings`, and
-//! `survival` adds its statements. `watch` repeats these steps, `bundle` writes a support archive, and `console` runs
-//! the doctor inside a nameserver, for the web console and the health metric.
+//! [`facts`] collects the state of all servers, including their [`metrics`]. [`health`] evaluates it without I/O, using
+//! the checks in [`findings`], and [`survival`] adds its statements. [`watch`] repeats these steps, [`bundle`] writes a
+//! support archive, and [`console`] runs the doctor inside a nameserver, for the web console and the health metric.
 
 mod bundle;
 mod console;
@@ -90,9 +90,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         if args.watch || args.wait.is_some() {
             return watch::run(&args.cluster, args.wait).await;
         }
+
         let client = args.cluster.connect().await?;
         let facts = gather(&client, &args.cluster, None).await?;
         let health = assess(&facts);
+
         if let Some(path) = &args.bundle {
             bundle::write(path, &facts, &health)?;
             crate::eprint_status(&format!("wrote the support bundle to {}", path.display()));
@@ -145,7 +147,8 @@ fn table(health: &Health, facts: &Facts) -> Table {
         table.push(texts.into_iter().map(Cell::text).collect());
     }
 
-    let (remedy, command) = ("see the placement for details", facts.command("cluster placement"));
+    let remedy = "see the placement for details";
+    let command = facts.command("cluster placement");
     for statement in statements(facts) {
         let texts = [
             Level::Note.name(),
@@ -179,7 +182,9 @@ fn text(health: &Health, facts: &Facts) -> String {
         text += &format!("This cluster is a STANDBY of {}.\n", escaped(primary));
     }
 
-    health.causes.iter().for_each(|cause| text += &format!("\n{}", format_cause(cause)));
+    for cause in &health.causes {
+        text += &format!("\n{}", format_cause(cause));
+    }
     match format_statements(facts).as_str() {
         "" => text,
         lines => format!("{text}\n{lines}"),
@@ -220,6 +225,8 @@ fn format_cause(cause: &RootCause) -> String {
     }
 
     text += &format!("  -> {}\n", escaped(remedy));
-    commands.iter().for_each(|command| text += &format!("     {}\n", escaped(command)));
+    for command in commands {
+        text += &format!("     {}\n", escaped(command));
+    }
     text + &format!("     ({MANUAL_PAGE}#{row})\n")
 }

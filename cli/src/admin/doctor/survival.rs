@@ -32,6 +32,7 @@ pub(super) fn statements(facts: &Facts) -> Vec<Statement> {
         text,
         meaning: "A table survives a failure if each of its partitions keeps an in-sync replica.",
     };
+
     let Some(placement) = &facts.placement else {
         // Without a leader, a finding already reports the cause.
         let error = facts.placement_error.iter().filter(|_| facts.leader_error.is_none());
@@ -39,6 +40,7 @@ pub(super) fn statements(facts: &Facts) -> Vec<Statement> {
             |error| of_tables(None, format!("What the tables survive is unknown: {error}"));
         return error.map(unknown).collect();
     };
+
     let mut groups: BTreeMap<Survival, Vec<String>> = BTreeMap::new();
     for table in &placement.tables {
         groups.entry(table.survives().into()).or_default().push(table_name(&table.db, &table.name));
@@ -48,6 +50,7 @@ pub(super) fn statements(facts: &Facts) -> Vec<Statement> {
             summarize(&names, "table survives", "tables survive", &survives.describe("tablet"));
         of_tables(Some(survives), text)
     });
+
     let survives = Survival::from(placement.quorum_survives());
     let quorum = Statement {
         row: QUORUM_ROW,

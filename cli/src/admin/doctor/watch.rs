@@ -26,58 +26,70 @@ type FindingsByKey = BTreeMap<(&'static str, String), RootCause>;
 /// Fails if the user is not authorized or the report cannot be printed.
 pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode> {
     let started = Instant::now();
-    let is_over = || wait.is_some_and(|s| started.elapsed() >= Duration::from_secs(s));
+    let is_over = || wait.is_some_and(|seconds| started.elapsed() >= Duration::from_secs(seconds));
     let Some(client) = connect(cluster, is_over).await? else { return Ok(ExitCode::FAILURE) };
-    let (mut before, mut known): (Option<Facts>, Option<FindingsByKey>) = (None, None);
+
+    let mut previous_facts: Option<Facts> = None;
+    let mut previous_causes: Option<FindingsByKey> = None;
     loop {
-        let facts = gather(&client, cluster, before.as_ref().map(Facts::samples)).await?;
+        let facts = gather(&client, cluster, previous_facts.as_ref().map(Facts::samples)).await?;
         let health = assess(&facts);
         let is_healthy = health.state == HealthState::Good;
         let key = |cause: &RootCause| (cause.finding.row, cause.finding.subject.clone());
-        let now: FindingsByKey =
+        let causes: FindingsByKey =
             health.causes.iter().map(|cause| (key(cause), cause.clone())).collect();
         let survival = format_statements(&facts);
-        let is_survival_same = before.as_ref().is_some_and(|b| format_statements(b) == survival);
-        match &known {
+        let is_survival_same =
+            previous_facts.as_ref().is_some_and(|facts| format_statements(facts) == survival);
+
+        // After the first report, text output shows only the changes, while JSON repeats the full report.
+        match &previous_causes {
             None => show(cluster, &health, &facts)?,
-            Some(known) if is_survival_same && changes(known, &now).is_empty() => {}
+            Some(previous_causes)
+                if is_survival_same && changes(previous_causes, &causes).is_empty() => {}
             Some(_) if cluster.output == "json" => show(cluster, &health, &facts)?,
-            Some(known) => {
+            Some(previous_causes) => {
                 let time = stela_query::zones::local_now().format("%H:%M:%S");
-                changes(known, &now)
-                    .iter()
-                    .for_each(|text| crate::print_stdout(&format!("{time} {text}")));
-                for line in survival.lines().filter(|_| !is_survival_same) {
-                    crate::print_stdout(&format!("{time} {line}\n"));
+                for text in changes(previous_causes, &causes) {
+                    crate::print_stdout(&format!("{time} {text}"));
+                }
+                if !is_survival_same {
+                    for line in survival.lines() {
+                        crate::print_stdout(&format!("{time} {line}\n"));
+                    }
                 }
                 if is_healthy {
                     crate::print_stdout(&format!("{time} {}\n", healthy_summary(&facts)));
                 }
             }
         }
+
         if wait.is_some() && is_healthy {
             return Ok(ExitCode::SUCCESS);
         }
         if is_over() {
             return Ok(ExitCode::FAILURE);
         }
-        (before, known) = (Some(facts), Some(now));
+
+        previous_facts = Some(facts);
+        previous_causes = Some(causes);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Retries until a nameserver responds. Returns `None` on timeout.
 async fn connect(cluster: &Cluster, is_over: impl Fn() -> bool) -> Result<Option<Client>> {
-    let mut last = String::new();
+    let mut last_error = String::new();
     loop {
         let error = match cluster.connect().await {
             Ok(client) => return Ok(Some(client)),
-            Err(e) => format!("{e:#}"),
+            Err(error) => format!("{error:#}"),
         };
-        if error != last {
+        if error != last_error {
             crate::eprint_error(&error);
-            last = error;
+            last_error = error;
         }
+
         if is_over() {
             return Ok(None);
         }
@@ -96,9 +108,9 @@ fn changes(before: &FindingsByKey, now: &FindingsByKey) -> Vec<String> {
     let ended = before.iter().filter(|(key, _)| !persists(key));
     let ended = ended.map(|(_, cause)| format!("ended: {}\n", escaped(&cause.finding.title)));
 
-    let new = now
-        .iter()
-        .filter(|(key, cause)| !before.get(*key).is_some_and(|known| is_unchanged(known, cause)));
+    let new = now.iter().filter(|(key, cause)| {
+        !before.get(*key).is_some_and(|previous| is_unchanged(previous, cause))
+    });
     ended.chain(new.map(|(_, cause)| format_cause(cause))).collect()
 }
 

@@ -18,32 +18,39 @@ const QUOTA_WARNING_FRACTION: f64 = 0.9;
 
 /// Reports tablets that are low on space, have a slow disk or are flapping. If a finding from the tablet's own metrics
 /// has the same cause, it is extended instead.
-pub(super) fn check_tablets(facts: &Facts, tablets: &[TabletPlacement], found: &mut Findings) {
+pub(super) fn check_tablets(facts: &Facts, tablets: &[TabletPlacement], findings: &mut Findings) {
     for tablet in tablets.iter().filter(|tablet| tablet.healthy) {
         if tablet.low_on_space {
-            report_low_space(facts, tablet, found);
+            report_low_space(facts, tablet, findings);
         }
-        let (endpoint, impact) = (&tablet.endpoint, "Its leaders move to other tablets.");
-        if tablet.slow_disk && !extend_finding(found, endpoint, &["slow-disk"], impact) {
+
+        let endpoint = &tablet.endpoint;
+        let impact = "Its leaders move to other tablets.";
+        if tablet.slow_disk && !extend_finding(findings, endpoint, &["slow-disk"], impact) {
             let title = format!("the disk of {endpoint} is slow");
             let remedy = "check what else uses this disk, or switch to a faster one";
-            found.add("slow-disk", Level::Warning, title, impact, remedy).for_server(endpoint);
+            findings.add("slow-disk", Level::Warning, title, impact, remedy).for_server(endpoint);
         }
+
         if tablet.flapping && !tablet.slow_disk {
             let title = format!("{endpoint} keeps falling behind the other tablets");
             let impact = "Its leaders move to other tablets, and its replicas stay out of the in-sync sets that have a majority without them.";
             let remedy =
                 "check its machine for pauses and CPU starvation, and its network for packet loss";
-            found
+            findings
                 .add("tablet-flapping", Level::Warning, title, impact, remedy)
                 .for_server(endpoint);
         }
     }
 }
 
-fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Findings) {
-    let (endpoint, resources) = (&tablet.endpoint, tablet.resources.unwrap_or_default());
-    let (used, limit) = (resources.memory_used, resources.memory_limit);
+fn report_low_space(facts: &Facts, tablet: &TabletPlacement, findings: &mut Findings) {
+    let endpoint = &tablet.endpoint;
+    let resources = tablet.resources.unwrap_or_default();
+    let used = resources.memory_used;
+    let limit = resources.memory_limit;
+
+    // The nameserver does not report which resource is low, so that is inferred from the usage.
     let (related, cause, remedy): (&[&str], _, _) = if tablet.resources.is_none() {
         (
             &["disk-full", "memory-full", "disk-nearly-full"],
@@ -63,9 +70,10 @@ fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Finding
             "add space or a tablet, or shorten the ttl of tables",
         )
     };
+
     let impact = "Its leaders move to other tablets, and so do its replicas if they fit there.";
-    if !extend_finding(found, endpoint, related, impact) {
-        found
+    if !extend_finding(findings, endpoint, related, impact) {
+        findings
             .add(
                 "low-on-space",
                 Level::Warning,
@@ -79,15 +87,17 @@ fn report_low_space(facts: &Facts, tablet: &TabletPlacement, found: &mut Finding
 }
 
 /// Appends `impact` to the server's finding in the first of `rows` that has one. Returns whether there is one.
-fn extend_finding(found: &mut Findings, server: &str, rows: &[&str], impact: &str) -> bool {
-    let position = |row: &&str| found.0.iter().position(|f| f.row == *row && f.server == server);
-    let Some(at) = rows.iter().find_map(position) else { return false };
-    found.0[at].impact += &format!(" {impact}");
+fn extend_finding(findings: &mut Findings, server: &str, rows: &[&str], impact: &str) -> bool {
+    let position = |row: &&str| {
+        findings.0.iter().position(|finding| finding.row == *row && finding.server == server)
+    };
+    let Some(index) = rows.iter().find_map(position) else { return false };
+    findings.0[index].impact += &format!(" {impact}");
     true
 }
 
 /// Reports automatic moves that take much longer than their size explains.
-pub(super) fn check_moves(facts: &Facts, moves: &[Move], found: &mut Findings) {
+pub(super) fn check_moves(facts: &Facts, moves: &[Move], findings: &mut Findings) {
     let age = |step: &Move| facts.now_secs.saturating_sub(step.start_time);
     let is_overdue =
         |step: &&Move| age(step) > MOVE_GRACE_SECS + step.bytes / SLOW_COPY_BYTES_PER_SEC;
@@ -96,12 +106,15 @@ pub(super) fn check_moves(facts: &Facts, moves: &[Move], found: &mut Findings) {
     if overdue.is_empty() {
         return;
     }
+
     let describe = |step: &&Move| {
-        let (table, bytes) = (table_name(&step.db, &step.name), size::format(step.bytes));
+        let table = table_name(&step.db, &step.name);
+        let bytes = size::format(step.bytes);
         format!("{table} {} to {} ({bytes}, {})", step.pid, step.to, duration(age(step) as f64))
     };
     let names: Vec<String> = overdue.iter().map(describe).collect();
-    let finding = found.add(
+
+    let finding = findings.add(
         "long-move",
         Level::Warning,
         summarize(&names, "automatic move has", "automatic moves have", "been running for a long time"),
@@ -114,18 +127,22 @@ pub(super) fn check_moves(facts: &Facts, moves: &[Move], found: &mut Findings) {
 }
 
 /// Reports databases that have reached their storage quota or are close to it.
-pub(super) fn check_quotas(facts: &Facts, found: &mut Findings) {
-    let (mut full, mut nearly_full) = (Vec::new(), Vec::new());
+pub(super) fn check_quotas(facts: &Facts, findings: &mut Findings) {
+    let mut full = Vec::new();
+    let mut nearly_full = Vec::new();
     for row in &facts.quotas {
         let limit = row.quota.unwrap_or_default().max_bytes;
         if limit == 0 || (row.stored_bytes as f64) < limit as f64 * QUOTA_WARNING_FRACTION {
             continue;
         }
-        let (stored, quota) = (size::format(row.stored_bytes), size::format(limit));
+
+        let stored = size::format(row.stored_bytes);
+        let quota = size::format(limit);
         let usage = format!("{} ({stored} of {quota})", describe_database(&row.db));
         let group = if row.stored_bytes >= limit { &mut full } else { &mut nearly_full };
         group.push((&row.db, usage));
     }
+
     for (databases, row, level, problem, impact) in [
         (full, "quota-full", Level::Bad, "reached", "Puts are rejected. Reads and deletions work."),
         (
@@ -140,9 +157,10 @@ pub(super) fn check_quotas(facts: &Facts, found: &mut Findings) {
         if databases.is_empty() {
             continue;
         }
+
         let title = summarize(&usages, "storage quota is", "storage quotas are", problem);
         let remedy = "delete rows, shorten the ttl of tables, or raise the quota";
-        let finding = found.add(row, level, title, impact, remedy);
+        let finding = findings.add(row, level, title, impact, remedy);
         for db in databases.into_iter().take(MAX_LISTED_NAMES) {
             let db = if db.is_empty() { "--default-database".into() } else { super::quoted(db) };
             finding.suggest(facts.command(&format!("quota set {db} --max-bytes SIZE")));

@@ -25,10 +25,10 @@ impl ClusterMetrics<'_> {
     }
 }
 
-pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
-    let figure = ClusterMetrics(facts);
+pub(super) fn cluster(facts: &Facts, findings: &mut Findings) {
+    let metrics = ClusterMetrics(facts);
     if !facts.level_waits.is_empty() {
-        found
+        findings
             .add(
                 "level-held",
                 Level::Note,
@@ -38,8 +38,9 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
             )
             .suggest(facts.command("cluster level"));
     }
-    if figure.max_value("stela_auto_failover") == Some(0.0) {
-        found
+
+    if metrics.max_value("stela_auto_failover") == Some(0.0) {
+        findings
             .add(
                 "auto-failover-off",
                 Level::Warning,
@@ -49,11 +50,13 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
             )
             .suggest(facts.ns_command("confset auto_failover true"));
     }
-    backups(facts, &figure, found);
-    failures(facts, found);
-    check_lost_files(facts, found);
-    if figure.max_value("stela_login_required") == Some(0.0) {
-        found.add(
+
+    backups(facts, &metrics, findings);
+    failures(facts, findings);
+    check_lost_files(facts, findings);
+
+    if metrics.max_value("stela_login_required") == Some(0.0) {
+        findings.add(
             "no-login",
             Level::Note,
             "authentication is disabled".into(),
@@ -64,7 +67,7 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
 }
 
 /// Reports failed operations that have not been retried successfully.
-fn failures(facts: &Facts, found: &mut Findings) {
+fn failures(facts: &Facts, findings: &mut Findings) {
     let same = |a: &OpRow, b: &OpRow| {
         (&a.r#type, &a.db, &a.name, a.pid) == (&b.r#type, &b.db, &b.name, b.pid)
     };
@@ -74,7 +77,8 @@ fn failures(facts: &Facts, found: &mut Findings) {
     let failed = facts.ops.iter().filter(|op| op.status == "kFailed");
     let failed: Vec<&OpRow> = failed.filter(|op| !was_retried(op)).collect();
     let Some(last) = failed.last() else { return };
-    let finding = found.add(
+
+    let finding = findings.add(
         "failed-operations",
         Level::Note,
         format!(
@@ -91,15 +95,18 @@ fn failures(facts: &Facts, found: &mut Findings) {
 }
 
 /// Reports entries that replicas saved to lost+found before truncating them.
-fn check_lost_files(facts: &Facts, found: &mut Findings) {
+fn check_lost_files(facts: &Facts, findings: &mut Findings) {
     let files = facts.servers.iter().filter_map(|(endpoint, metrics)| {
-        let files = metrics.as_ref().ok()?.get("stela_tablet_lost_files").filter(|n| *n > 0.0)?;
+        let files =
+            metrics.as_ref().ok()?.get("stela_tablet_lost_files").filter(|count| *count > 0.0)?;
         Some(format!("{files} at {endpoint}"))
     });
     let files: Vec<String> = files.collect();
     if files.is_empty() {
         return;
     }
+
+    // The severity depends on whether the entries may have been acknowledged.
     let was_unclean = facts.ops.iter().any(|op| op.why.starts_with("unclean"));
     let has_failed_over =
         facts.replication.generation.is_some_and(|generation| generation.failovers > 0);
@@ -122,7 +129,8 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
             "They were never acknowledged, unless their table has ack=leader or sync=interval, or was overwritten with the copy of another cluster.",
         ),
     };
-    found
+
+    findings
         .add(
             "lost-found",
             level,
@@ -134,13 +142,13 @@ fn check_lost_files(facts: &Facts, found: &mut Findings) {
 }
 
 /// Checks that a recent, tested backup exists on separate storage.
-fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
-    let newest = figure.min_value("stela_backup_newest_age_seconds");
-    let interval = figure.max_value("stela_backup_interval_seconds");
-    let create = || facts.command("backup create --to LOCATION");
-    match (interval, figure.min_value("stela_backup_age_seconds")) {
+fn backups(facts: &Facts, metrics: &ClusterMetrics<'_>, findings: &mut Findings) {
+    let newest = metrics.min_value("stela_backup_newest_age_seconds");
+    let interval = metrics.max_value("stela_backup_interval_seconds");
+
+    match (interval, metrics.min_value("stela_backup_age_seconds")) {
         (Some(every), Some(age)) if every > 0.0 && age > 2.0 * every => {
-            found
+            findings
                 .add(
                     "backup-late",
                     Level::Warning,
@@ -153,41 +161,12 @@ fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
         }
         // Versions before format level 3 do not report which backups exist.
         (Some(_), _)
-            if figure.max_value("stela_format_level") >= Some(3.0) && !facts.tables.is_empty() =>
+            if metrics.max_value("stela_format_level") >= Some(3.0) && !facts.tables.is_empty() =>
         {
-            match newest {
-                None => found
-                    .add(
-                        "no-backup",
-                        Level::Warning,
-                        "there is no backup of the cluster".into(),
-                        "Data cannot be recovered after an accidental delete or the loss of all machines.",
-                        "create a backup and schedule regular ones: stela backup schedule --help",
-                    )
-                    .suggest(create()),
-                Some(age) if age > SECS_PER_DAY => found
-                    .add(
-                        "no-backup",
-                        Level::Warning,
-                        format!("the newest backup of the cluster is {} old", duration(age)),
-                        "Later writes are not backed up.",
-                        "create a backup and schedule regular ones: stela backup schedule --help",
-                    )
-                    .suggest(create()),
-                Some(_) if figure.max_value("stela_backup_elsewhere") == Some(0.0) => found
-                    .add(
-                        "backup-here",
-                        Level::Warning,
-                        "the newest backup is on a disk of the servers".into(),
-                        "It would be lost together with them.",
-                        "save to a bucket, or to a directory of another machine: docs/operate/backup.md",
-                    )
-                    .suggest(create()),
-                Some(_) => {}
-            }
+            check_newest_backup(facts, metrics, newest, findings);
         }
         (Some(0.0), _) => {
-            found.add(
+            findings.add(
                 "no-backup",
                 Level::Note,
                 "no backups are scheduled".into(),
@@ -197,9 +176,10 @@ fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
         }
         _ => {}
     }
-    let proven = figure.min_value("stela_backup_proven_age_seconds");
-    if newest.is_some() && proven.is_none_or(|age| age > MAX_TEST_RESTORE_AGE_SECS) {
-        found
+
+    let test_restore_age = metrics.min_value("stela_backup_proven_age_seconds");
+    if newest.is_some() && test_restore_age.is_none_or(|age| age > MAX_TEST_RESTORE_AGE_SECS) {
+        findings
             .add(
                 "backup-unproven",
                 Level::Note,
@@ -209,4 +189,40 @@ fn backups(facts: &Facts, figure: &ClusterMetrics<'_>, found: &mut Findings) {
             )
             .suggest(facts.command("backup verify --restore --from LOCATION"));
     }
+}
+
+/// Reports a newest backup that is missing, old, or on the servers' own disks.
+fn check_newest_backup(
+    facts: &Facts,
+    metrics: &ClusterMetrics<'_>,
+    age_secs: Option<f64>,
+    findings: &mut Findings,
+) {
+    let remedy = "create a backup and schedule regular ones: stela backup schedule --help";
+    let finding = match age_secs {
+        None => findings.add(
+            "no-backup",
+            Level::Warning,
+            "there is no backup of the cluster".into(),
+            "Data cannot be recovered after an accidental delete or the loss of all machines.",
+            remedy,
+        ),
+        Some(age) if age > SECS_PER_DAY => findings.add(
+            "no-backup",
+            Level::Warning,
+            format!("the newest backup of the cluster is {} old", duration(age)),
+            "Later writes are not backed up.",
+            remedy,
+        ),
+        Some(_) if metrics.max_value("stela_backup_elsewhere") == Some(0.0) => findings.add(
+            "backup-here",
+            Level::Warning,
+            "the newest backup is on a disk of the servers".into(),
+            "It would be lost together with them.",
+            "save to a bucket, or to a directory of another machine: docs/operate/backup.md",
+        ),
+        Some(_) => return,
+    };
+
+    finding.suggest(facts.command("backup create --to LOCATION"));
 }

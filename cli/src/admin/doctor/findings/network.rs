@@ -6,13 +6,13 @@ use super::{Facts, Findings, Level, ServerMetrics, summarize};
 const NETWORK_ERRORS: [&str; 5] =
     ["does not answer", "timed out", "connection refused", "no route", "unreachable"];
 
-pub(super) fn check(facts: &Facts, found: &mut Findings) {
-    check_offline_tablets(facts, found);
-    check_online_tablets(facts, found);
+pub(super) fn check(facts: &Facts, findings: &mut Findings) {
+    check_offline_tablets(facts, findings);
+    check_online_tablets(facts, findings);
 }
 
 /// Reports the offline tablets that run, unless their disk explains why they are offline.
-fn check_offline_tablets(facts: &Facts, found: &mut Findings) {
+fn check_offline_tablets(facts: &Facts, findings: &mut Findings) {
     let cut_off: Vec<String> = facts
         .running_offline
         .iter()
@@ -23,7 +23,7 @@ fn check_offline_tablets(facts: &Facts, found: &mut Findings) {
         return;
     }
 
-    let finding = found.add(
+    let finding = findings.add(
         "tablets-cut-off",
         Level::Warning,
         summarize(&cut_off, "tablet is", "tablets are", "running, but cut off from the cluster"),
@@ -40,7 +40,7 @@ fn has_disk_failure(metrics: &ServerMetrics) -> bool {
 }
 
 /// Reports the online tablets that do not answer, if any of them leads a partition.
-fn check_online_tablets(facts: &Facts, found: &mut Findings) {
+fn check_online_tablets(facts: &Facts, findings: &mut Findings) {
     let silent: Vec<String> = facts
         .tablets
         .iter()
@@ -58,7 +58,7 @@ fn check_online_tablets(facts: &Facts, found: &mut Findings) {
         return;
     }
 
-    let finding = found.add(
+    let finding = findings.add(
         "leaders-unreachable",
         Level::Bad,
         summarize(&silent, "tablet is", "tablets are", "online, but cannot be reached from here"),

@@ -25,7 +25,7 @@ impl PlacedTable<'_> {
     }
 }
 
-pub(super) fn check(facts: &Facts, reply: &ShowPlacementReply, found: &mut Findings) {
+pub(super) fn check(facts: &Facts, reply: &ShowPlacementReply, findings: &mut Findings) {
     let definitions = facts.tables.iter().filter_map(|row| row.table.as_ref());
     let definitions: BTreeMap<_, _> =
         definitions.map(|table| ((&table.db, &table.name), table)).collect();
@@ -38,19 +38,20 @@ pub(super) fn check(facts: &Facts, reply: &ShowPlacementReply, found: &mut Findi
         })
     });
     let tables: Vec<PlacedTable<'_>> = tables.collect();
+
     // Offline tablets count, because they have their own finding.
     let staying = reply.tablets.iter().filter(|tablet| !tablet.leaving);
     let localities: Vec<&Locality> =
         staying.filter_map(|tablet| tablet.locality.as_ref()).collect();
 
-    check_insync_zones(facts, &tables, found);
-    check_zone_coverage(reply, found);
-    check_misplaced(facts, reply.repairs, &tables, found);
-    check_leader_zones(facts, &localities, &tables, found);
-    check_quorum(facts, reply, found);
-    check_domain_count(&localities, &tables, found);
-    check_write_survival(&tables, found);
-    check_drained(facts, found);
+    check_insync_zones(facts, &tables, findings);
+    check_zone_coverage(reply, findings);
+    check_misplaced(facts, reply.repairs, &tables, findings);
+    check_leader_zones(facts, &localities, &tables, findings);
+    check_quorum(facts, reply, findings);
+    check_domain_count(&localities, &tables, findings);
+    check_write_survival(&tables, findings);
+    check_drained(facts, findings);
 }
 
 /// Formats how many tables have a problem, followed by the first few. Returns `None` if no table has it.
@@ -64,11 +65,11 @@ fn summarize_tables(
     (!names.is_empty()).then(|| summarize(&names, "table has", "tables have", problem))
 }
 
-fn check_insync_zones(facts: &Facts, tables: &[PlacedTable<'_>], found: &mut Findings) {
+fn check_insync_zones(facts: &Facts, tables: &[PlacedTable<'_>], findings: &mut Findings) {
     let Some(title) =
         summarize_tables(tables, "fewer zones in sync than min_insync_zones", |table| {
-            let (zones, required) =
-                (table.placement.insync_zones, table.definition.min_insync_zones);
+            let zones = table.placement.insync_zones;
+            let required = table.definition.min_insync_zones;
             table.lacks_zones().then(|| format!("{zones} of {required}"))
         })
     else {
@@ -80,7 +81,7 @@ fn check_insync_zones(facts: &Facts, tables: &[PlacedTable<'_>], found: &mut Fin
         .iter()
         .filter(|row| row.table.as_ref().is_some_and(|table| table.min_insync_zones > 1));
     let suspects = zoned.flat_map(|row| &row.partitions).map(out_of_sync_tablets);
-    found
+    findings
         .add(
             "few-insync-zones",
             Level::Bad,
@@ -93,20 +94,22 @@ fn check_insync_zones(facts: &Facts, tables: &[PlacedTable<'_>], found: &mut Fin
 }
 
 /// Reports running servers without a zone if other servers have one.
-fn check_zone_coverage(reply: &ShowPlacementReply, found: &mut Findings) {
+fn check_zone_coverage(reply: &ShowPlacementReply, findings: &mut Findings) {
     let tablets = reply.tablets.iter().filter(|tablet| tablet.healthy && !tablet.leaving);
     let nameservers = reply.nameservers.iter().filter(|server| server.responsive);
     let servers = tablets
         .map(|tablet| (&tablet.endpoint, &tablet.locality))
         .chain(nameservers.map(|server| (&server.endpoint, &server.locality)));
-    let (with_zone, without_zone): (Vec<_>, Vec<_>) =
-        servers.partition(|(_, locality)| locality.as_ref().is_some_and(|at| !at.zone.is_empty()));
+    let (with_zone, without_zone): (Vec<_>, Vec<_>) = servers.partition(|(_, locality)| {
+        locality.as_ref().is_some_and(|locality| !locality.zone.is_empty())
+    });
     if with_zone.is_empty() || without_zone.is_empty() {
         return;
     }
+
     let names: Vec<String> =
         without_zone.into_iter().map(|(endpoint, _)| endpoint.clone()).collect();
-    found.add(
+    findings.add(
         "zones-incomplete",
         Level::Warning,
         summarize(&names, "server has", "servers have", "no zone, although others have one"),
@@ -115,22 +118,28 @@ fn check_zone_coverage(reply: &ShowPlacementReply, found: &mut Findings) {
     );
 }
 
-fn check_misplaced(facts: &Facts, repairs: bool, tables: &[PlacedTable<'_>], found: &mut Findings) {
+fn check_misplaced(
+    facts: &Facts,
+    repairs: bool,
+    tables: &[PlacedTable<'_>],
+    findings: &mut Findings,
+) {
     let problem = "replicas that needlessly share the same host or zone, or none in leader_zone";
     let Some(title) = summarize_tables(tables, problem, |table| {
-        let (misplaced, all) =
-            (table.placement.misplaced_partitions, table.definition.partition_num);
-        (misplaced > 0).then(|| format!("{misplaced} of {all} partitions"))
+        let misplaced = table.placement.misplaced_partitions;
+        let total = table.definition.partition_num;
+        (misplaced > 0).then(|| format!("{misplaced} of {total} partitions"))
     }) else {
         return;
     };
+
     let remedy = if repairs {
         "they are being repaired automatically, if they fit elsewhere; scaleout starts immediately"
     } else {
         "automatic repair is off, because it needs auto_failover and auto_balance; scaleout repairs them once"
     };
     let impact = "One failure can take several replicas of these partitions.";
-    let finding = found.add("misplaced-replicas", Level::Warning, title, impact, remedy);
+    let finding = findings.add("misplaced-replicas", Level::Warning, title, impact, remedy);
     finding.suggest(facts.command("ops scaleout --dry-run"));
     finding.suggest(facts.command("ops scaleout --wait"));
 }
@@ -139,9 +148,9 @@ fn check_leader_zones(
     facts: &Facts,
     localities: &[&Locality],
     tables: &[PlacedTable<'_>],
-    found: &mut Findings,
+    findings: &mut Findings,
 ) {
-    let zones: BTreeSet<&String> = localities.iter().map(|at| &at.zone).collect();
+    let zones: BTreeSet<&String> = localities.iter().map(|locality| &locality.zone).collect();
     let missing_zone = |table: &PlacedTable<'_>| {
         let zone = &table.definition.leader_zone;
         (!zone.is_empty() && !zones.contains(zone)).then(|| zone.clone())
@@ -150,7 +159,8 @@ fn check_leader_zones(
     else {
         return;
     };
-    let finding = found.add(
+
+    let finding = findings.add(
         "leader-zone-missing",
         Level::Warning,
         title,
@@ -165,16 +175,22 @@ fn check_leader_zones(
 }
 
 /// Reports a quorum that would be lost in a failure that some table survives.
-fn check_quorum(facts: &Facts, reply: &ShowPlacementReply, found: &mut Findings) {
+fn check_quorum(facts: &Facts, reply: &ShowPlacementReply, findings: &mut Findings) {
     // These findings report the cause more precisely.
-    if found.0.iter().any(|finding| ["few-nameservers", "nameserver-down"].contains(&finding.row)) {
+    if findings
+        .0
+        .iter()
+        .any(|finding| ["few-nameservers", "nameserver-down"].contains(&finding.row))
+    {
         return;
     }
+
     let quorum = Survival::from(reply.quorum_survives());
     let best = reply.tables.iter().map(|table| Survival::from(table.survives())).max();
     let Some(best) = best.filter(|best| *best > quorum.max(Survival::Server)) else { return };
+
     let domain = if best == Survival::Zone { "zone" } else { "host" };
-    found
+    findings
         .add(
             "quorum-less-safe",
             Level::Warning,
@@ -186,15 +202,21 @@ fn check_quorum(facts: &Facts, reply: &ShowPlacementReply, found: &mut Findings)
 }
 
 /// Notes tables that have more replicas than the cluster has zones or, without zones, hosts.
-fn check_domain_count(localities: &[&Locality], tables: &[PlacedTable<'_>], found: &mut Findings) {
-    let has_zones = localities.iter().all(|at| !at.zone.is_empty());
+fn check_domain_count(
+    localities: &[&Locality],
+    tables: &[PlacedTable<'_>],
+    findings: &mut Findings,
+) {
+    let has_zones = localities.iter().all(|locality| !locality.zone.is_empty());
     // Equal host names in different zones denote different hosts.
-    let hosts = localities.iter().map(|at| (has_zones.then_some(&at.zone), &at.host));
+    let hosts =
+        localities.iter().map(|locality| (has_zones.then_some(&locality.zone), &locality.host));
     let hosts = hosts.collect::<BTreeSet<_>>().len();
     if hosts <= 1 {
         return;
     }
-    let zones = localities.iter().map(|at| &at.zone).collect::<BTreeSet<_>>().len();
+
+    let zones = localities.iter().map(|locality| &locality.zone).collect::<BTreeSet<_>>().len();
     let (domain, count) = if has_zones { ("zone", zones) } else { ("host", hosts) };
     let problem = format!("more replicas than there are {domain}s ({count})");
     let Some(title) = summarize_tables(tables, &problem, |table| {
@@ -203,7 +225,8 @@ fn check_domain_count(localities: &[&Locality], tables: &[PlacedTable<'_>], foun
     }) else {
         return;
     };
-    found.add(
+
+    findings.add(
         "few-domains",
         Level::Note,
         title,
@@ -215,7 +238,7 @@ fn check_domain_count(localities: &[&Locality], tables: &[PlacedTable<'_>], foun
 }
 
 /// Notes drained tablets that still run, because they look usable but do not count for new tables or repairs.
-fn check_drained(facts: &Facts, found: &mut Findings) {
+fn check_drained(facts: &Facts, findings: &mut Findings) {
     let drained = facts
         .tablets
         .iter()
@@ -225,7 +248,7 @@ fn check_drained(facts: &Facts, found: &mut Findings) {
         return;
     }
 
-    found.add(
+    findings.add(
         "tablet-drained",
         Level::Note,
         summarize(&names, "tablet is", "tablets are", "drained but still running"),
@@ -235,7 +258,7 @@ fn check_drained(facts: &Facts, found: &mut Findings) {
 }
 
 /// Notes tables whose writes would stop in a failure that their data survives. Their options ask for that.
-fn check_write_survival(tables: &[PlacedTable<'_>], found: &mut Findings) {
+fn check_write_survival(tables: &[PlacedTable<'_>], findings: &mut Findings) {
     let problem = "writes that would stop in a failure that the data survives";
     let Some(title) = summarize_tables(tables, problem, |table| {
         let data = Survival::from(table.placement.survives());
@@ -245,7 +268,8 @@ fn check_write_survival(tables: &[PlacedTable<'_>], found: &mut Findings) {
     }) else {
         return;
     };
-    found.add(
+
+    findings.add(
         "writes-less-safe",
         Level::Note,
         title,

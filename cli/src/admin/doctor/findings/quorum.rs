@@ -2,9 +2,10 @@
 
 use super::{Facts, Findings, Level, list_names};
 
-pub(super) fn check(facts: &Facts, are_far: bool, found: &mut Findings) {
+/// Reports missing facts. `are_far` means that the round-trip time between the nameservers explains a lost quorum.
+pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
     if let Some(reason) = &facts.waiting {
-        found.add(
+        findings.add(
             "not-a-member",
             Level::Bad,
             format!("this nameserver is not a member of a cluster yet: {reason}"),
@@ -14,7 +15,7 @@ pub(super) fn check(facts: &Facts, are_far: bool, found: &mut Findings) {
     }
 
     if let Some(error) = &facts.connect_error {
-        found.add(
+        findings.add(
             "not-examined",
             Level::Bad,
             format!("the cluster cannot be examined: {error}"),
@@ -22,9 +23,9 @@ pub(super) fn check(facts: &Facts, are_far: bool, found: &mut Findings) {
             "check the nameservers' logs, addresses and certificates",
         );
     } else if let Some(error) = &facts.leader_error {
-        report_missing_leader(facts, error, are_far, found);
+        report_missing_leader(facts, error, are_far, findings);
     } else if !facts.missing.is_empty() {
-        found.add(
+        findings.add(
             "not-examined",
             Level::Warning,
             format!("the leading nameserver did not report {}", facts.missing.join("; ")),
@@ -34,7 +35,7 @@ pub(super) fn check(facts: &Facts, are_far: bool, found: &mut Findings) {
     }
 }
 
-fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, found: &mut Findings) {
+fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &mut Findings) {
     let silent = facts.silent_voters();
     let voters = facts.nameservers.len();
     let (title, remedy) = if facts.has_quorum_witness() {
@@ -63,7 +64,7 @@ fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, found: &mut 
     };
 
     let impact = "Nothing fails over, no table can be changed, and tablets and tables cannot be checked. Partitions whose replicas are all running are still served.";
-    let finding = found.add("no-majority", Level::Bad, title, impact, remedy);
+    let finding = findings.add("no-majority", Level::Bad, title, impact, remedy);
     if !are_far {
         finding.suggest_start(facts, "nameserver", &silent);
     }

@@ -10,10 +10,14 @@ use crate::admin::quoted;
 use crate::admin::replication::repair::{best_standby, repair_arguments};
 
 /// Reports leaderless partitions that a standby has, diverged tables, and running repairs.
-pub(super) fn check(facts: &Facts, found: &mut Findings) {
+pub(super) fn check(facts: &Facts, findings: &mut Findings) {
     let status = &facts.replication;
-    facts.tables.iter().for_each(|table| report_lost_partitions(facts, table, found));
-    status.repairs.iter().for_each(|repair| report_repair(facts, repair, found));
+    for table in &facts.tables {
+        report_lost_partitions(facts, table, findings);
+    }
+    for repair in &status.repairs {
+        report_repair(facts, repair, findings);
+    }
 
     let Some(primary) = status.clusters.iter().find(|row| row.is_primary) else { return };
     let is_undecided = |table: &&SiteTableRow| {
@@ -21,15 +25,19 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) {
     };
     for standby in status.standbys() {
         for table in standby.diverged_tables().filter(is_undecided) {
-            report_divergence(primary, standby, table, found);
+            report_divergence(primary, standby, table, findings);
         }
     }
 }
 
-fn report_lost_partitions(facts: &Facts, row: &TableRow, found: &mut Findings) {
+fn report_lost_partitions(facts: &Facts, row: &TableRow, findings: &mut Findings) {
     let Some(table) = &row.table else { return };
+
+    // A standby counts if it has more entries than any reachable replica, or if it cannot be asked.
     let mut by_standby: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
-    for partition in row.partitions.iter().filter(|p| !p.serving && !p.waits.is_empty()) {
+    for partition in
+        row.partitions.iter().filter(|partition| !partition.serving && !partition.waits.is_empty())
+    {
         let reachable = partition.replicas.iter().filter(|replica| replica.known);
         let own_entries = reachable.map(|replica| replica.offset).max().unwrap_or(0);
         let best = best_standby(&facts.replication, &table.db, &table.name, partition.pid);
@@ -42,7 +50,7 @@ fn report_lost_partitions(facts: &Facts, row: &TableRow, found: &mut Findings) {
 
     for (alias, pids) in by_standby {
         let pids = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-        let finding = found.add(
+        let finding = findings.add(
             "standby-has-rows",
             Level::Bad,
             format!("the standby {alias} may have the last copy of {} {pids}", table_name(&table.db, &table.name)),
@@ -58,9 +66,9 @@ fn report_divergence(
     primary: &SiteRow,
     standby: &SiteRow,
     table: &SiteTableRow,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) {
-    let finding = found.add(
+    let finding = findings.add(
         "standby-diverged",
         Level::Bad,
         format!("the standby {} has stopped following {}: {}", standby.alias, table_name(&table.db, &table.name), table.problem),
@@ -68,6 +76,8 @@ fn report_divergence(
         "run one of these: the first keeps the standby's version, the second the primary's; replaced rows move to lost+found",
     );
     finding.about(&standby.alias);
+
+    // Only the operator can decide which version to keep, so both directions are offered.
     for (source, target) in [(standby, primary), (primary, standby)] {
         let arguments = repair_arguments(&table.db, &table.name, &source.alias);
         finding.suggest(format!(
@@ -77,13 +87,14 @@ fn report_divergence(
     }
 }
 
-fn report_repair(facts: &Facts, repair: &RepairRow, found: &mut Findings) {
+fn report_repair(facts: &Facts, repair: &RepairRow, findings: &mut Findings) {
     let table = table_name(&repair.db, &repair.name);
     let (level, remedy) = match repair.problem.as_str() {
         "" => (Level::Warning, "wait for the copy, or cancel it".to_owned()),
         problem => (Level::Bad, format!("cancel the repair, or remove the cause: {problem}")),
     };
-    let finding = found.add(
+
+    let finding = findings.add(
         "repair-running",
         level,
         format!(

@@ -14,9 +14,9 @@ use crate::print::age;
 const LAG_WARNING_MS: u64 = stela_standby::LAG_WARNING.as_millis() as u64;
 
 /// Reports the role of a standby, a running switchover, unreachable clusters, and the lag of each standby.
-pub(super) fn check(facts: &Facts, found: &mut Findings) {
+pub(super) fn check(facts: &Facts, findings: &mut Findings) {
     if let Some(primary) = &facts.standby_of {
-        found
+        findings
             .add(
                 "standby",
                 Level::Note,
@@ -31,7 +31,7 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) {
     if status.mode() == ReplicationMode::Draining {
         let title = format!("a switchover to {} is running", status.successor);
         let impact = "Writes to replicated tables are paused.";
-        let finding = found.add(
+        let finding = findings.add(
             "switchover-running",
             Level::Warning,
             title,
@@ -40,16 +40,17 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) {
         );
         finding.suggest(facts.command("replication switchover --abort"));
     }
-    status
-        .clusters
-        .iter()
-        .filter(|row| !row.connected)
-        .for_each(|row| report_unreachable(facts, row, found));
-    status.standbys().for_each(|row| report_lag(facts, row, found));
+
+    for row in status.clusters.iter().filter(|row| !row.connected) {
+        report_unreachable(facts, row, findings);
+    }
+    for row in status.standbys() {
+        report_lag(facts, row, findings);
+    }
 
     for title in status.clusters.iter().filter_map(describe_skew) {
         let impact = "The staleness that clients compute is off by as much, and a switchover shifts the expiry of rows.";
-        found.add(
+        findings.add(
             "clock",
             Level::Warning,
             title,
@@ -59,7 +60,7 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) {
     }
 }
 
-fn report_unreachable(facts: &Facts, row: &SiteRow, found: &mut Findings) {
+fn report_unreachable(facts: &Facts, row: &SiteRow, findings: &mut Findings) {
     let (role, impact, remedy) = if row.is_primary {
         (
             "primary",
@@ -73,19 +74,20 @@ fn report_unreachable(facts: &Facts, row: &SiteRow, found: &mut Findings) {
             "restore the standby or the network, or remove the standby",
         )
     };
+
     let title = format!(
         "the {role} {} has been unreachable for {}: {}",
         row.alias,
         age(row.age_ms),
         row.problem
     );
-    found
+    findings
         .add("site-unreachable", Level::Warning, title, impact, remedy)
         .about(&row.alias)
         .suggest(facts.command("replication status"));
 }
 
-fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
+fn report_lag(facts: &Facts, row: &SiteRow, findings: &mut Findings) {
     let is_known = is_backlog_known(&facts.replication, row);
     let bytes =
         if is_known { size::format(row.lag_bytes) } else { "an unknown amount of data".into() };
@@ -103,6 +105,7 @@ fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
             )
         }
     };
+
     let (level, remedy) = match first_problem(row) {
         _ if row.lag_ms.is_some_and(|lag_ms| lag_ms < LAG_WARNING_MS) => {
             (Level::Note, format!("this becomes a warning at {}", age(LAG_WARNING_MS)))
@@ -114,15 +117,16 @@ fn report_lag(facts: &Facts, row: &SiteRow, found: &mut Findings) {
         ),
         problem => (Level::Warning, format!("remove the cause: {problem}")),
     };
-    let finding = found.add(
+
+    let finding = findings.add(
         "standby-lag",
         level,
         title,
         "A failover would lose the writes that the standby lacks.",
         remedy,
     );
-    let link_ends = facts.standby_of.iter().chain([&row.alias]).cloned().collect();
-    finding.about(&row.alias).suspecting(Suspects::from([link_ends]));
+    let clusters = facts.standby_of.iter().chain([&row.alias]).cloned().collect();
+    finding.about(&row.alias).suspecting(Suspects::from([clusters]));
     finding.suggest(facts.command("replication status --tables"));
 }
 

@@ -20,25 +20,25 @@ const CERTIFICATE_REMEDY: &str =
 /// The prefix of the metric for how long writes wait for a slow follower. The follower's address comes next.
 const SLOW_FOLLOWER: &str = "stela_tablet_slow_follower_seconds{follower=\"";
 
-pub(super) fn servers(facts: &Facts, found: &mut Findings) {
+pub(super) fn servers(facts: &Facts, findings: &mut Findings) {
     let versions = versions(facts);
     for (endpoint, metrics) in &facts.servers {
         match metrics {
             Ok(metrics) => {
-                let before = found.0.len();
-                check_capacity(endpoint, metrics, found);
-                writes::check(endpoint, metrics, facts.earlier.get(endpoint), found);
-                check_environment(endpoint, metrics, found);
-                check_disk_latency(facts, endpoint, metrics, found);
-                for finding in &mut found.0[before..] {
+                let first_new = findings.0.len();
+                check_capacity(endpoint, metrics, findings);
+                writes::check(endpoint, metrics, facts.earlier.get(endpoint), findings);
+                check_environment(endpoint, metrics, findings);
+                check_disk_latency(facts, endpoint, metrics, findings);
+                for finding in &mut findings.0[first_new..] {
                     finding.for_server(endpoint);
                 }
             }
             // The version finding already lists this server.
             Err(reason) if versions.len() > 1 && is_first_release(reason) => {}
             Err(reason) => {
-                check_tls_error(endpoint, reason, found);
-                found
+                check_tls_error(endpoint, reason, findings);
+                findings
                     .add(
                         "no-figures",
                         Level::Warning,
@@ -50,25 +50,25 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
             }
         }
     }
-    check_versions(&versions, found);
+    check_versions(&versions, findings);
 
     // The leases and pending writes of an offline tablet no longer matter, but its disk may be why it is offline.
     for (endpoint, metrics) in &facts.running_offline {
-        let before = found.0.len();
-        check_capacity(endpoint, metrics, found);
-        writes::check_log(endpoint, metrics, Level::Warning, found);
-        for finding in &mut found.0[before..] {
+        let first_new = findings.0.len();
+        check_capacity(endpoint, metrics, findings);
+        writes::check_log(endpoint, metrics, Level::Warning, findings);
+        for finding in &mut findings.0[first_new..] {
             finding.for_server(endpoint);
         }
     }
 }
 
 /// Reports an expired certificate, which prevents a server from reporting the expiry in its metrics.
-fn check_tls_error(endpoint: &str, error: &anyhow::Error, found: &mut Findings) {
+fn check_tls_error(endpoint: &str, error: &anyhow::Error, findings: &mut Findings) {
     let message = error.to_string().to_lowercase();
     if message.contains("certificate") && message.contains("expired") {
         let title = format!("connections to {endpoint} fail, because a certificate has expired");
-        found
+        findings
             .add(
                 "certificate",
                 Level::Bad,
@@ -80,8 +80,8 @@ fn check_tls_error(endpoint: &str, error: &anyhow::Error, found: &mut Findings) 
     }
 }
 
-/// Checks disk space and memory.
-fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings) {
+/// Checks disk space and memory, and reports corrupt replicas.
+fn check_capacity(endpoint: &str, metrics: &ServerMetrics, findings: &mut Findings) {
     let get = |name: &str| metrics.get(name).unwrap_or(0.0);
     for (role, impact, remedy) in [
         (
@@ -95,15 +95,16 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
             "free some space, or give it another disk: docs/operate/troubleshooting.md#replace-a-failed-disk",
         ),
     ] {
-        let bytes = |title: &str| get(&format!("stela_{role}_disk_{title}"));
+        let bytes = |suffix: &str| get(&format!("stela_{role}_disk_{suffix}"));
         let free = bytes("free_bytes") / bytes("bytes");
         if free < MIN_FREE_FRACTION {
             let title =
                 format!("the disk of {endpoint} is nearly full: {:.0} % are free", free * 100.0);
-            found.add("disk-nearly-full", Level::Warning, title, impact, remedy);
+            findings.add("disk-nearly-full", Level::Warning, title, impact, remedy);
         }
     }
-    for (row, name, title, remedy) in [
+
+    for (row, name, resource, remedy) in [
         (
             "disk-full",
             "stela_tablet_refuses_for_disk",
@@ -118,13 +119,14 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
         ),
     ] {
         if get(name) > 0.0 {
-            let title = format!("{endpoint} refuses puts for lack of {title}");
-            found.add(row, Level::Bad, title, "Reads and deletions work.", remedy);
+            let title = format!("{endpoint} refuses puts for lack of {resource}");
+            findings.add(row, Level::Bad, title, "Reads and deletions work.", remedy);
         }
     }
+
     let corrupt = get("stela_tablet_replicas{state=\"damaged\"}");
     if corrupt > 0.0 {
-        found
+        findings
             .add(
                 "copy-damaged",
                 Level::Warning,
@@ -137,9 +139,9 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings)
 }
 
 /// Checks the clock, the open file limit, the age of the access policy, and the certificate.
-fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findings) {
+fn check_environment(endpoint: &str, metrics: &ServerMetrics, findings: &mut Findings) {
     if metrics.clock_offset.abs() > MAX_CLOCK_SKEW_SECS {
-        found.add(
+        findings.add(
             "clock",
             Level::Warning,
             format!("the clock of {endpoint} is {:+.1} s off", metrics.clock_offset),
@@ -147,9 +149,10 @@ fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findin
             "start chrony or systemd-timesyncd there, or here",
         );
     }
+
     let files = metrics.get("process_max_fds").unwrap_or(MIN_OPEN_FILES);
     if files < MIN_OPEN_FILES {
-        found.add(
+        findings.add(
             "few-files",
             Level::Warning,
             format!("{endpoint} may open only {files} files"),
@@ -157,10 +160,11 @@ fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findin
             "raise the limit (LimitNOFILE=1048576 in its unit, or ulimit -n), and restart it",
         );
     }
+
     if let Some(age) = metrics.get("stela_rules_age_seconds")
         && age > MAX_POLICY_AGE_SECS
     {
-        found.add(
+        findings.add(
             "old-rules",
             Level::Warning,
             format!("{endpoint} has not refreshed its access policy for {}", duration(age)),
@@ -168,16 +172,20 @@ fn check_environment(endpoint: &str, metrics: &ServerMetrics, found: &mut Findin
             "check why it cannot reach the nameservers, or start it with --access-policy-max-age",
         );
     }
-    if let Some(left) = metrics.get("stela_certificate_left_seconds")
-        && left < CERT_EXPIRY_WARNING_SECS
+
+    if let Some(remaining_secs) = metrics.get("stela_certificate_left_seconds")
+        && remaining_secs < CERT_EXPIRY_WARNING_SECS
     {
-        let (when, impact) = match left > 0.0 {
-            true => (format!("expires in {}", duration(left)), "Connections to it will then fail."),
+        let (when, impact) = match remaining_secs > 0.0 {
+            true => (
+                format!("expires in {}", duration(remaining_secs)),
+                "Connections to it will then fail.",
+            ),
             false => ("has expired".into(), "TLS connections to it fail."),
         };
-        found.add(
+        findings.add(
             "certificate",
-            if left <= SECS_PER_DAY { Level::Bad } else { Level::Warning },
+            if remaining_secs <= SECS_PER_DAY { Level::Bad } else { Level::Warning },
             format!("the certificate of {endpoint} {when}"),
             impact,
             CERTIFICATE_REMEDY,
@@ -190,15 +198,17 @@ fn check_disk_latency(
     facts: &Facts,
     endpoint: &str,
     metrics: &ServerMetrics,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) {
+    // The delay that a follower causes appears in the metrics of its leaders.
     let others = facts.servers.values().filter_map(|metrics| metrics.as_ref().ok());
-    let waits = others.filter_map(|f| f.get(&format!("{SLOW_FOLLOWER}{endpoint}\"}}")));
+    let waits = others.filter_map(|metrics| metrics.get(&format!("{SLOW_FOLLOWER}{endpoint}\"}}")));
     let waits = waits.fold(0.0, f64::max);
     let slow = slow_syncs(metrics, facts.earlier.get(endpoint));
+
     let remedy = "check what else uses this disk, or switch to a faster one";
     if waits > 0.0 {
-        found.add(
+        findings.add(
             "slow-disk",
             Level::Warning,
             format!("writes wait {:.0} ms for the disk of {endpoint}", waits * 1000.0),
@@ -206,7 +216,7 @@ fn check_disk_latency(
             remedy,
         );
     } else if slow > 0.01 {
-        found.add(
+        findings.add(
             "slow-disk",
             Level::Warning,
             format!("{:.0} % of the syncs at {endpoint} took longer than 0.1 s", slow * 100.0),
@@ -234,6 +244,7 @@ fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
         }
         Err(reason) => is_first_release(reason).then(|| "the first release".to_owned()),
     };
+
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (endpoint, metrics) in &facts.servers {
         if let Some(version) = version(metrics) {
@@ -243,13 +254,16 @@ fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
     versions
 }
 
-fn check_versions(versions: &BTreeMap<String, Vec<String>>, found: &mut Findings) {
+fn check_versions(versions: &BTreeMap<String, Vec<String>>, findings: &mut Findings) {
     if versions.len() < 2 {
         return;
     }
-    let names = versions.iter().map(|(version, at)| format!("{version} at {}", list_names(at)));
+
+    let names = versions
+        .iter()
+        .map(|(version, endpoints)| format!("{version} at {}", list_names(endpoints)));
     let names = names.collect::<Vec<_>>().join("; ");
-    found.add(
+    findings.add(
         "versions",
         Level::Note,
         format!("the servers run different versions: {names}"),

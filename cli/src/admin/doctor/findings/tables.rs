@@ -16,13 +16,13 @@ const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether that
 /// explains a lost quorum.
-pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
+pub(super) fn check_round_trips(facts: &Facts, findings: &mut Findings) -> bool {
     let far = facts.servers.iter().filter_map(|(endpoint, metrics)| {
         let metrics = metrics.as_ref().ok()?;
         let ms = |name| metrics.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
         let round_trip = ms("stela_raft_round_trip_seconds")?;
-        let needs = RaftConfig::required_deadline_ms(round_trip);
-        (needs > ms("stela_raft_deadline_seconds")?).then(|| (round_trip, endpoint.clone()))
+        let required_ms = RaftConfig::required_deadline_ms(round_trip);
+        (required_ms > ms("stela_raft_deadline_seconds")?).then(|| (round_trip, endpoint.clone()))
     });
     let (times, endpoints): (Vec<u64>, Vec<String>) = far.unzip();
     let Some(ms) = times.into_iter().max() else { return false };
@@ -32,7 +32,7 @@ pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
         facts.leader_error.is_some() && !facts.has_quorum_witness() && !facts.is_majority_silent();
     let level = if prevents_quorum { Level::Bad } else { Level::Warning };
     let setting = RaftConfig::round_trip_remedy(ms).replace('_', "-");
-    let finding = found.add(
+    let finding = findings.add(
         "nameservers-apart",
         level,
         format!("nameservers are {ms} ms away from each other: {}", list_names(&endpoints)),
@@ -45,7 +45,8 @@ pub(super) fn check_round_trips(facts: &Facts, found: &mut Findings) -> bool {
     prevents_quorum
 }
 
-pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
+/// Reports nameservers that are down or have no vote, and a group that is too small to survive a failure.
+pub(super) fn nameservers(facts: &Facts, findings: &mut Findings) {
     for member in &facts.members {
         let endpoint = &member.endpoint;
         if !member.answers {
@@ -56,7 +57,7 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
                     "it is running, so check its log, and the network and firewall between the nameservers"
                 }
             };
-            found
+            findings
                 .add(
                     "nameserver-down",
                     Level::Warning,
@@ -67,7 +68,7 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
                 .for_server(endpoint)
                 .suggest_start(facts, "nameserver", is_down.then_some(endpoint));
         } else if !member.voter {
-            found
+            findings
                 .add(
                     "nameserver-without-vote",
                     Level::Note,
@@ -79,9 +80,10 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
                 .suggest(facts.command(&format!("cluster promote {}", quoted(endpoint))));
         }
     }
+
     let voters = facts.members.iter().filter(|member| member.voter).count();
     if voters == 1 || voters == 2 {
-        found
+        findings
             .add(
                 "few-nameservers",
                 Level::Warning,
@@ -96,9 +98,10 @@ pub(super) fn nameservers(facts: &Facts, found: &mut Findings) {
     }
 }
 
-pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
+/// Reports tablets that are unreachable or offline, and a cluster that has none.
+pub(super) fn tablets(facts: &Facts, findings: &mut Findings) {
     if facts.tablets.is_empty() && facts.missing.is_empty() && !facts.members.is_empty() {
-        found.add(
+        findings.add(
             "no-tablets",
             Level::Warning,
             "no tablet has registered yet".into(),
@@ -110,7 +113,7 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
     for tablet in facts.tablets.iter().filter(|tablet| !tablet.leaving || tablet.replicas > 0) {
         let endpoint = &tablet.endpoint;
         if !tablet.unreachable.is_empty() {
-            let finding = found.add(
+            let finding = findings.add(
                 "tablet-unreachable",
                 Level::Bad,
                 format!("nobody can connect to tablet {endpoint}: {}", tablet.unreachable),
@@ -130,7 +133,7 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
                 false => "it is running, so check its log, its disk and its network",
             };
             let noun = if tablet.replicas == 1 { "replica" } else { "replicas" };
-            found
+            findings
                 .add(
                     "tablet-offline",
                     Level::Warning,
@@ -165,12 +168,23 @@ struct PartitionProblems {
     under_replicated_suspects: Suspects,
 }
 
-pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
+/// Reports the partitions that have a problem, with one finding for each kind of problem.
+pub(super) fn partitions(facts: &Facts, findings: &mut Findings) {
+    let problems = classify_partitions(facts);
+    report_leaderless(facts, &problems, findings);
+    report_diverged(facts, &problems, findings);
+    report_under_replicated(facts, &problems, findings);
+    report_lagging(&problems.lagging, findings);
+}
+
+/// Groups the partitions of all tables by their problem.
+fn classify_partitions(facts: &Facts) -> PartitionProblems {
     let mut problems = PartitionProblems::default();
     let open_ops =
         facts.ops.iter().filter(|op| ["kInited", "kDoing"].contains(&op.status.as_str()));
     let changing: BTreeSet<_> =
         open_ops.map(|op| (op.db.as_str(), op.name.as_str(), op.pid)).collect();
+
     for row in &facts.tables {
         let table = row.table.clone().unwrap_or_default();
         let title = table_name(&table.db, &table.name);
@@ -179,90 +193,105 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             let is_changing =
                 changing.contains(&(table.db.as_str(), table.name.as_str(), Some(partition.pid)));
             let placed = if is_changing { 0 } else { partition.replicas.len() };
-            let wanted = placed.max(table.replica_num as usize);
-            classify_partition(facts, &title, wanted, partition, &mut problems);
+            let required_in_sync = placed.max(table.replica_num as usize);
+            classify_partition(facts, &title, required_in_sync, partition, &mut problems);
         }
     }
-    let PartitionProblems {
-        leaderless,
-        under_replicated: short,
-        lagging: behind,
-        diverged,
-        obstacles,
-        stopped_tablets,
-        unreachable_tablets: unreachable,
-        elections,
-        leaderless_suspects,
-        under_replicated_suspects,
-    } = problems;
-    if !leaderless.is_empty() {
-        let finding = found.add(
-            "partition-not-served",
-            Level::Bad,
-            summarize(&leaderless, "partition is", "partitions are", "not served"),
-            "Their rows can be neither read nor written.",
-            "",
-        );
-        finding.suspecting(leaderless_suspects).suggest_recovery(
-            facts,
-            &obstacles,
-            &stopped_tablets,
-        );
+    problems
+}
+
+/// Reports the partitions that are not served.
+fn report_leaderless(facts: &Facts, problems: &PartitionProblems, findings: &mut Findings) {
+    if problems.leaderless.is_empty() {
+        return;
     }
-    if !diverged.is_empty() {
-        let finding = found.add(
-            "copies-set-aside",
-            Level::Bad,
-            summarize(&diverged, "partition has", "partitions have", "diverged replicas"),
-            "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
-            match unreachable.is_empty() {
-                true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
-                false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
-            },
-        );
-        let stopped =
-            unreachable.iter().filter(|tablet| !facts.running_offline.contains_key(*tablet));
-        finding.suggest_start(facts, "tablet", stopped);
-        for election in elections {
-            finding.suggest(facts.command(&format!("ops elect --unclean {election}")));
+
+    let finding = findings.add(
+        "partition-not-served",
+        Level::Bad,
+        summarize(&problems.leaderless, "partition is", "partitions are", "not served"),
+        "Their rows can be neither read nor written.",
+        "",
+    );
+    finding.suspecting(problems.leaderless_suspects.clone());
+    finding.suggest_recovery(facts, &problems.obstacles, &problems.stopped_tablets);
+}
+
+/// Reports the partitions with diverged replicas, and suggests the elections that resolve them.
+fn report_diverged(facts: &Facts, problems: &PartitionProblems, findings: &mut Findings) {
+    if problems.diverged.is_empty() {
+        return;
+    }
+
+    let unreachable = &problems.unreachable_tablets;
+    let finding = findings.add(
+        "copies-set-aside",
+        Level::Bad,
+        summarize(&problems.diverged, "partition has", "partitions have", "diverged replicas"),
+        "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
+        match unreachable.is_empty() {
+            true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
+            false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
+        },
+    );
+
+    let stopped = unreachable.iter().filter(|tablet| !facts.running_offline.contains_key(*tablet));
+    finding.suggest_start(facts, "tablet", stopped);
+    for election in &problems.elections {
+        finding.suggest(facts.command(&format!("ops elect --unclean {election}")));
+    }
+}
+
+/// Reports the partitions with too few in-sync replicas. The remedy depends on the likely cause.
+fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings: &mut Findings) {
+    if problems.under_replicated.is_empty() {
+        return;
+    }
+
+    let is_offline = facts.tablets.iter().any(|tablet| !tablet.healthy && !tablet.leaving);
+    let is_slow = facts.has_slow_follower();
+    let is_flapping = facts
+        .placement
+        .iter()
+        .flat_map(|placement| &placement.tablets)
+        .any(|tablet| tablet.flapping);
+    let remedy = match (is_offline, is_slow) {
+        (true, _) if !facts.running_offline.is_empty() => {
+            "bring the offline tablets back: the replicas rejoin automatically"
         }
-    }
-    if !short.is_empty() {
-        let is_away = facts.tablets.iter().any(|tablet| !tablet.healthy && !tablet.leaving);
-        let is_slow = facts.has_slow_follower();
-        let is_flapping = facts
-            .placement
-            .iter()
-            .flat_map(|placement| &placement.tablets)
-            .any(|tablet| tablet.flapping);
-        let remedy = match (is_away, is_slow) {
-            (true, _) if !facts.running_offline.is_empty() => {
-                "bring the offline tablets back: the replicas rejoin automatically"
-            }
-            (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
-            (_, true) => "see the slow disk: the replicas come back when it is fast",
-            _ if is_flapping => {
-                "see the tablet that keeps falling behind: its replicas come back when it keeps up"
-            }
-            _ => "wait if a tablet was started just now; if it stays so, bring them back",
-        };
-        let finding = found.add(
-            "replicas-missing",
-            Level::Warning,
-            summarize(&short, "partition has", "partitions have", "too few replicas in sync"),
-            "They are served. The next failure may stop them.",
-            remedy,
-        );
-        finding.suspecting(under_replicated_suspects);
-        if !is_away && !is_slow && !is_flapping {
-            finding.suggest(facts.command("ops recoverdata --wait"));
+        (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
+        (_, true) => "see the slow disk: the replicas come back when it is fast",
+        _ if is_flapping => {
+            "see the tablet that keeps falling behind: its replicas come back when it keeps up"
         }
+        _ => "wait if a tablet was started just now; if it stays so, bring them back",
+    };
+
+    let finding = findings.add(
+        "replicas-missing",
+        Level::Warning,
+        summarize(
+            &problems.under_replicated,
+            "partition has",
+            "partitions have",
+            "too few replicas in sync",
+        ),
+        "They are served. The next failure may stop them.",
+        remedy,
+    );
+    finding.suspecting(problems.under_replicated_suspects.clone());
+    if !is_offline && !is_slow && !is_flapping {
+        finding.suggest(facts.command("ops recoverdata --wait"));
     }
-    if !behind.is_empty() {
-        found.add(
+}
+
+/// Reports the partitions in which a replica lags by more than [`MAX_LAG_ENTRIES`].
+fn report_lagging(lagging: &[String], findings: &mut Findings) {
+    if !lagging.is_empty() {
+        findings.add(
             "replica-behind",
             Level::Warning,
-            summarize(&behind, "partition has", "partitions have", "a replica that lags"),
+            summarize(lagging, "partition has", "partitions have", "a replica that lags"),
             "A replica lacks more than 10,000 entries.",
             "check the other findings for a slow disk or network, and run getfollower",
         );
@@ -271,7 +300,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
 
 /// Reports served partitions that reject writes for lack of replicas, or acknowledge them on a single disk. Too few
 /// zones are reported with the placement.
-pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
+pub(super) fn degraded_writes(facts: &Facts, findings: &mut Findings) {
     let mut rejecting = Vec::new();
     let mut rejecting_suspects = Suspects::new();
     let mut on_single_disk = Vec::new();
@@ -293,7 +322,7 @@ pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
     }
 
     if !rejecting.is_empty() {
-        found.add(
+        findings.add(
             "writes-rejected",
             Level::Bad,
             summarize(&rejecting, "partition rejects", "partitions reject", "writes"),
@@ -303,7 +332,7 @@ pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
         .suspecting(rejecting_suspects);
     }
     if !on_single_disk.is_empty() {
-        found.add(
+        findings.add(
             "single-disk",
             Level::Warning,
             summarize(&on_single_disk, "partition acknowledges", "partitions acknowledge", "writes on a single disk"),
@@ -314,55 +343,71 @@ pub(super) fn degraded_writes(facts: &Facts, found: &mut Findings) {
     }
 }
 
+/// Records the most severe problem of a partition, if it has one.
 fn classify_partition(
     facts: &Facts,
     title: &str,
-    wanted: usize,
-    p: &PartitionRow,
+    required_in_sync: usize,
+    partition: &PartitionRow,
     problems: &mut PartitionProblems,
 ) {
-    let name = format!("{title} {}", p.pid);
-    let newest = p.replicas.iter().map(|r| r.offset).max().unwrap_or(0);
+    let name = format!("{title} {}", partition.pid);
+    let newest = partition.replicas.iter().map(|replica| replica.offset).max().unwrap_or(0);
+    let is_lagging =
+        |replica: &ReplicaRow| replica.known && newest - replica.offset > MAX_LAG_ENTRIES;
+    let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
+
     let is_offline = |endpoint: &String| {
         facts.tablets.iter().any(|tablet| tablet.endpoint == *endpoint && !tablet.healthy)
     };
     // A returning tablet reports that it serves before it is marked as online.
-    let is_leader_offline = is_leader_held(p)
-        && p.replicas.iter().filter(|r| r.leader).all(|r| is_offline(&r.endpoint));
+    let is_leader_offline = is_leader_held(partition)
+        && partition
+            .replicas
+            .iter()
+            .filter(|replica| replica.leader)
+            .all(|replica| is_offline(&replica.endpoint));
 
-    if p.replicas.iter().any(|r| r.set_aside) {
-        let copies = p.replicas.iter().map(describe_replica).collect::<Vec<_>>().join("; ");
+    if partition.replicas.iter().any(|replica| replica.set_aside) {
+        let copies = partition.replicas.iter().map(describe_replica).collect::<Vec<_>>().join("; ");
         problems.diverged.push(format!("{name} ({copies})"));
-        let able = p.replicas.iter().filter(|r| r.set_aside && r.known);
-        let longest = able.max_by_key(|r| (r.last_epoch, r.offset));
-        let unreachable = p.replicas.iter().filter(|r| !r.known).map(|r| r.endpoint.clone());
+
+        let candidates =
+            partition.replicas.iter().filter(|replica| replica.set_aside && replica.known);
+        let longest = candidates.max_by_key(|replica| (replica.last_epoch, replica.offset));
+        let unreachable = partition
+            .replicas
+            .iter()
+            .filter(|replica| !replica.known)
+            .map(|replica| replica.endpoint.clone());
         let unreachable: Vec<String> = unreachable.collect();
         if unreachable.is_empty() {
-            let elect =
-                |r: &ReplicaRow| format!("{} {} {}", quoted(title), p.pid, quoted(&r.endpoint));
+            let elect = |replica: &ReplicaRow| {
+                format!("{} {} {}", quoted(title), partition.pid, quoted(&replica.endpoint))
+            };
             problems.elections.extend(longest.map(elect));
         }
         // An unreachable replica may have a longer log.
         problems.unreachable_tablets.extend(unreachable);
-    } else if !p.serving || is_leader_offline {
-        let replicas = p.replicas.iter().map(|r| r.endpoint.clone());
+    } else if !partition.serving || is_leader_offline {
+        let replicas = partition.replicas.iter().map(|replica| replica.endpoint.clone());
         problems.leaderless_suspects.insert(replicas.clone().collect());
         problems.stopped_tablets.extend(replicas.filter(|tablet| facts.is_tablet_down(tablet)));
-        problems.obstacles.insert(Obstacle::of(facts, p));
-        problems.leaderless.push(match p.waits.as_str() {
+        problems.obstacles.insert(Obstacle::of(facts, partition));
+        problems.leaderless.push(match partition.waits.as_str() {
             "" => name,
             waits => format!("{name} ({waits})"),
         });
-    } else if is_leader_held(p) {
+    } else if is_leader_held(partition) {
         let reason = "its leader is held back: updatetablealive releases it";
         // An operator has caused this, so no tablet explains it.
         problems.leaderless_suspects.insert(Vec::new());
         problems.obstacles.insert(Obstacle::ManualControl);
         problems.leaderless.push(format!("{name} ({reason})"));
-    } else if p.replicas.iter().filter(|r| r.in_sync).count() < wanted {
-        problems.under_replicated_suspects.insert(out_of_sync_tablets(p));
+    } else if in_sync < required_in_sync {
+        problems.under_replicated_suspects.insert(out_of_sync_tablets(partition));
         problems.under_replicated.push(name);
-    } else if p.replicas.iter().any(|r| r.known && newest - r.offset > MAX_LAG_ENTRIES) {
+    } else if partition.replicas.iter().any(is_lagging) {
         problems.lagging.push(name);
     }
 }

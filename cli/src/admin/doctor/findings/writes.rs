@@ -10,13 +10,13 @@ pub(super) fn check(
     endpoint: &str,
     metrics: &ServerMetrics,
     earlier: Option<&ServerMetrics>,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) {
-    check_log(endpoint, metrics, Level::Bad, found);
+    check_log(endpoint, metrics, Level::Bad, findings);
 
     let without_lease = metrics.get("stela_tablet_leaders_without_lease").unwrap_or(0.0);
     if without_lease > 0.0 {
-        found.add(
+        findings.add(
             "lease-expired",
             Level::Bad,
             format!(
@@ -29,7 +29,7 @@ pub(super) fn check(
 
     if let Some((cause, remedy)) = stall_cause(metrics) {
         let title = format!("writes are stalled at {endpoint}: {cause}");
-        found.add(
+        findings.add(
             "writes-stalled",
             Level::Bad,
             title,
@@ -39,7 +39,7 @@ pub(super) fn check(
     }
 
     if earlier.is_some_and(|earlier| lacks_buffers(metrics, earlier)) {
-        found.add(
+        findings.add(
             "buffers-full",
             Level::Warning,
             format!("{endpoint} has run out of memory for requests"),
@@ -54,10 +54,10 @@ pub(super) fn check_log(
     endpoint: &str,
     metrics: &ServerMetrics,
     level: Level,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) {
     if metrics.get("stela_tablet_log_failing") > Some(0.0) {
-        found.add(
+        findings.add(
             "log-failing",
             level,
             format!("{endpoint} cannot write its log"),
