@@ -40,6 +40,7 @@ pub(super) async fn read(
     entries: Vec<Entry>,
     start: impl Fn(u32) -> u64,
 ) -> Result<HashMap<Entry, History>, Refusal> {
+    // The entries of one index in one partition share a single pass over its log.
     let mut searches: BTreeMap<(u32, u32), Search> = BTreeMap::new();
     for entry in entries {
         let pid = table.partition_of(&entry.key);
@@ -109,7 +110,7 @@ impl Search {
             .filter(|((_, time), _)| time.is_some_and(|time| (oldest..=newest).contains(&time)));
 
         for (value, history) in selected.flat_map(|(_, values)| values) {
-            if delete.value_hash.is_none_or(|wanted| wanted == hash(value)) {
+            if delete.value_hash.is_none_or(|value_hash| value_hash == hash(value)) {
                 history.has_delete = true;
                 history.has_delete_everywhere |= is_everywhere;
             }

@@ -64,32 +64,36 @@ impl Indexes {
         let mut scans: HashMap<_, HashMap<&[u8], Vec<usize>>> = HashMap::new();
         let mut is_present = Vec::new();
         for (position, entry) in entries.enumerate() {
-            let wanted = scans.entry((entry.index, &entry.key, entry.time)).or_default();
-            wanted.entry(&entry.value[..]).or_default().push(position);
+            let positions_by_value =
+                scans.entry((entry.index, &entry.key, entry.time)).or_default();
+            positions_by_value.entry(&entry.value[..]).or_default().push(position);
             is_present.push(false);
         }
 
-        let scans = futures::stream::iter(scans)
-            .map(|((index, key, time), wanted)| self.search(index, key, time, wanted));
+        let scans = futures::stream::iter(scans).map(|((index, key, time), positions_by_value)| {
+            self.search(index, key, time, positions_by_value)
+        });
         let mut scans = scans.buffer_unordered(MAX_CONCURRENT_READS);
         while let Some(positions) = scans.try_next().await? {
-            positions.into_iter().for_each(|position| is_present[position] = true);
+            for position in positions {
+                is_present[position] = true;
+            }
         }
         Ok(is_present)
     }
 
-    /// Scans a key, and returns the positions of the `wanted` values that it has.
+    /// Scans a key, and returns the positions of those values that it has.
     async fn search(
         &self,
         index: u32,
         key: &[u8],
         time: Option<u64>,
-        mut wanted: HashMap<&[u8], Vec<usize>>,
+        mut positions_by_value: HashMap<&[u8], Vec<usize>>,
     ) -> Result<Vec<usize>> {
         let mut positions = Vec::new();
         let visit = |value: &Bytes| {
-            positions.extend(wanted.remove(&value[..]).unwrap_or_default());
-            !wanted.is_empty()
+            positions.extend(positions_by_value.remove(&value[..]).unwrap_or_default());
+            !positions_by_value.is_empty()
         };
         self.client.visit_entries(&self.table, index, key, time, visit).await?;
         Ok(positions)
@@ -111,6 +115,8 @@ impl Indexes {
         let retention = self.definition(entry.index).retention();
         let now = wall_ms() + CLOCK_MARGIN_MS;
         let expires_at = |position| retention.expired(time, position, now);
+
+        // The newer rows are counted only if the entry's position matters.
         if expires_at(0) == expires_at(u64::MAX) {
             return Ok(expires_at(0));
         }

@@ -80,19 +80,22 @@ pub(super) async fn run(args: &Args) -> Result<ExitCode> {
         "cannot check {name}: it has no columns, so the keys of a row in its other indexes are unknown"
     );
 
-    let listed =
+    let listing =
         client.admin().show_table(db, table.name(), false).await.map_err(with_prefix(name))?;
     ensure!(
-        listed.tables.iter().all(|row| row.complete_until.is_none()),
+        listing.tables.iter().all(|row| row.complete_until.is_none()),
         "cannot check {name} on a standby, whose partitions lag independently: run the command on the primary"
     );
 
     let report = check(&Indexes::new(client, table), args).await;
     let report = report
         .with_context(|| format!("the check of {name} did not finish, and can be repeated"))?;
+
     let answer = report.answer();
     args.cluster.print_answer(&answer)?;
-    answer.causes.iter().for_each(|cause| crate::eprint_error(cause));
+    for cause in &answer.causes {
+        crate::eprint_error(cause);
+    }
     Ok(if report.is_complete() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

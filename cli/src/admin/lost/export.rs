@@ -22,8 +22,11 @@ pub(super) async fn run(
         })?,
         None => table.first_index().unwrap_or(0),
     };
+
     // An export takes the times from the first index that is not deleted.
-    table.indexes[..number].iter_mut().for_each(|index| index.deleted = true);
+    for index in &mut table.indexes[..number] {
+        index.deleted = true;
+    }
 
     let mut report = Report::default();
     let read_rows = async |sink: &mut RowSink<'_>| {
@@ -50,7 +53,11 @@ pub(super) async fn run(
             "the table's definition is unknown, so the values are exported as they were stored",
         );
     }
-    report.damage.map_or(Ok(ExitCode::SUCCESS), |note| Err(anyhow::anyhow!(note)))
+
+    match report.damage {
+        Some(note) => Err(anyhow::anyhow!(note)),
+        None => Ok(ExitCode::SUCCESS),
+    }
 }
 
 /// The rows that the operator should know about.

@@ -37,9 +37,10 @@ impl SavedFile {
         check_tablet(client, endpoint).await?;
         let not_found = || format!("there is no {name:?} in lost+found");
         let key = SavedName::parse(name).with_context(not_found)?.key();
-        let listed = files(endpoint, Some(key)).await;
-        let listed = listed.with_context(|| format!("{endpoint} does not answer"))?;
-        let listing = listed.iter().find(|file| file.name == name).with_context(not_found)?.clone();
+        let listings = files(endpoint, Some(key)).await;
+        let listings = listings.with_context(|| format!("{endpoint} does not answer"))?;
+        let listing =
+            listings.iter().find(|file| file.name == name).with_context(not_found)?.clone();
 
         // A replica can receive rows with an added column before it learns of that column.
         let current = Catalog::read(client).await?.table_of(&listing).cloned();
@@ -51,13 +52,13 @@ impl SavedFile {
         }
         let table = saved.or_else(|| current.clone());
 
-        let mut snapshots = listed.iter().filter(|other| other.kind() == LostKind::Snapshot);
+        let mut snapshots = listings.iter().filter(|other| other.kind() == LostKind::Snapshot);
         let follows_snapshot =
             snapshots.any(|snapshot| snapshot.save_id != 0 && snapshot.save_id == listing.save_id);
 
         Ok(Self {
             follows_snapshot,
-            tails: tails_saved_with(&listing, &listed),
+            tails: tails_saved_with(&listing, &listings),
             listing,
             is_defined: table.is_some(),
             table: table.unwrap_or_else(|| Table::new("", 1, 1)),
@@ -112,7 +113,8 @@ impl Pages<'_> {
         let Some(request) = self.request.take() else { return Ok(None) };
         let SavedFile { endpoint, tablet, listing, table, .. } = self.file;
         let reply = tablet.clone().lost_read(request.clone()).await;
-        let reply = reply.map_err(|e| anyhow!("{endpoint} does not answer: {}", e.message()))?;
+        let reply =
+            reply.map_err(|status| anyhow!("{endpoint} does not answer: {}", status.message()))?;
         let mut page = reply.into_inner();
         wire::outcome(page.status.as_ref())?;
 
@@ -124,7 +126,9 @@ impl Pages<'_> {
         }
         if listing.kind() == LostKind::Run {
             let rows = page.entries.iter_mut().flat_map(|entry| &mut entry.rows);
-            rows.for_each(|row| infer_index(table, row));
+            for row in rows {
+                infer_index(table, row);
+            }
         }
         Ok(Some(page.entries))
     }
@@ -144,16 +148,16 @@ fn infer_index(table: &Table, row: &mut LostRow) {
 }
 
 /// Returns the unbroken sequence of tails that contains a tail, or that follows a snapshot.
-fn tails_saved_with(file: &LostFile, listed: &[LostFile]) -> Vec<LostFile> {
+fn tails_saved_with(file: &LostFile, listings: &[LostFile]) -> Vec<LostFile> {
     let candidates = || {
-        listed.iter().filter(|other| {
+        listings.iter().filter(|other| {
             other.kind() == LostKind::Tail
                 && other.save_id == file.save_id
                 && other.first <= other.last
         })
     };
-    let neighbor = |of: &LostFile, is_adjacent: &dyn Fn(&LostFile) -> bool| {
-        let gap = |other: &&LostFile| other.saved.abs_diff(of.saved);
+    let neighbor = |tail: &LostFile, is_adjacent: &dyn Fn(&LostFile) -> bool| {
+        let gap = |other: &&LostFile| other.saved.abs_diff(tail.saved);
         let closest = candidates().filter(|other| is_adjacent(other)).min_by_key(gap);
         closest.filter(|other| gap(other) <= MAX_SAVE_GAP_MS).cloned()
     };
@@ -171,6 +175,7 @@ fn tails_saved_with(file: &LostFile, listed: &[LostFile]) -> Vec<LostFile> {
     };
     let mut tails = Vec::from_iter(start.cloned());
 
+    // The sequence grows forwards and, unless it starts at a snapshot, backwards.
     let precedes = |a: &LostFile, b: &LostFile| a.last.checked_add(1) == Some(b.first);
     while let Some(last) = tails.last()
         && let Some(next) = neighbor(last, &|other| precedes(last, other))

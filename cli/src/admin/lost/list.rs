@@ -45,6 +45,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
     let client = cluster.connect().await?;
     let tables = Catalog::read(&client).await?;
     let tablets = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
+
     let mut answer = Answer::default();
     let mut output = Table::new(&[
         "endpoint", "name", "table", "pid", "epoch", "first", "last", "rows", "deletes", "bytes",
@@ -56,7 +57,9 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
     for (tablet, listing) in tablets.iter().zip(listings) {
         match listing {
             Ok(files) => {
-                files.into_iter().for_each(|f| output.push(row(&tablet.endpoint, &tables, f)));
+                for file in files {
+                    output.push(row(&tablet.endpoint, &tables, file));
+                }
             }
             Err(reason) => {
                 let text = format!("{} could not be queried: {reason:#}", tablet.endpoint);
@@ -83,16 +86,17 @@ pub(super) async fn files(endpoint: &str, key: Option<PartitionKey>) -> Result<V
     let pid = key.map(|key| key.pid.0);
     let mut tablet = connect(endpoint)?;
 
-    let mut all = Vec::<LostFile>::new();
+    let mut files = Vec::<LostFile>::new();
     loop {
-        let after = all.last().map(|f| f.name.clone()).unwrap_or_default();
+        let after = files.last().map(|file| file.name.clone()).unwrap_or_default();
         let page = tablet.lost_list(LostListRequest { tid, pid, after, snapshots: true }).await;
-        let page = page.map_err(|e| anyhow::anyhow!("{}", e.message()))?.into_inner();
+        let page = page.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner();
         wire::outcome(page.status.as_ref())?;
+
         let finished = page.finished || page.files.is_empty();
-        all.extend(page.files);
+        files.extend(page.files);
         if finished {
-            return Ok(all);
+            return Ok(files);
         }
     }
 }
@@ -103,6 +107,7 @@ fn row(endpoint: &str, tables: &Catalog, file: LostFile) -> Vec<Cell> {
         (None, Some(saved)) => format!("{}.{}", saved.db, saved.name),
         (None, None) => format!("({} is gone)", file.tid),
     };
+
     vec![
         Cell::text(endpoint),
         Cell::text(file.name),

@@ -1,8 +1,8 @@
 //! `stela lost list|show|export|insert|remove`: manages the log tails and snapshots that replicas saved to lost+found
 //! when they joined a leader that lacked their rows.
 //!
-//! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`window`] work out which of its rows were still stored in
-//! the end, for [`export`] and [`insert`].
+//! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`window`] work out which of its rows were still
+//! stored in the end, for [`export`] and [`insert`].
 //!
 //! Invariants: only `remove` deletes a file, and no command holds a large file in memory.
 
@@ -175,9 +175,12 @@ async fn check_tablet(client: &Client, endpoint: &str) -> Result<()> {
 
 async fn remove(endpoint: &str, name: &str) -> Result<()> {
     let request = LostRemoveRequest { name: name.into() };
-    let reply = connect(endpoint)?.lost_remove(request).await.map_err(|e| match e.code() {
-        Code::Unimplemented => anyhow::anyhow!("{endpoint} has an older version: upgrade it first"),
-        _ => anyhow::anyhow!("{endpoint} does not answer: {}", e.message()),
-    })?;
+    let reply =
+        connect(endpoint)?.lost_remove(request).await.map_err(|status| match status.code() {
+            Code::Unimplemented => {
+                anyhow::anyhow!("{endpoint} has an older version: upgrade it first")
+            }
+            _ => anyhow::anyhow!("{endpoint} does not answer: {}", status.message()),
+        })?;
     Ok(wire::outcome(reply.into_inner().status.as_ref())?)
 }

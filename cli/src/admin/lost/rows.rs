@@ -39,8 +39,12 @@ impl<'a> RowReader<'a> {
         if window.len() == 0 {
             return Ok(None);
         }
+
+        // The rows of a snapshot or a run were stored before any tail begins.
         if !self.file.is_tail() {
-            (0..window.len()).for_each(|position| window.store(position));
+            for position in 0..window.len() {
+                window.store(position);
+            }
         }
 
         // A tail with rows of other times cannot affect the window, unless it has deletions.

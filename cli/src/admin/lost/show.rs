@@ -25,10 +25,14 @@ pub(super) async fn run(cluster: &Cluster, file: &SavedFile, deletes: bool) -> R
     let mut pages = file.pages(&file.listing);
     while let Some(entries) = pages.next().await? {
         for entry in entries {
-            for delete in entry.deletes.iter().filter(|_| deletes) {
-                printer.push(delete_cells(&file.table, entry.offset, delete))?;
+            if deletes {
+                for delete in &entry.deletes {
+                    printer.push(delete_cells(&file.table, entry.offset, delete))?;
+                }
+                continue;
             }
-            for row in entry.rows.iter().filter(|_| !deletes) {
+
+            for row in &entry.rows {
                 for dimension in &row.dimensions {
                     printer.push(row_cells(&file.table, entry.offset, dimension, &row.value))?;
                 }
@@ -72,6 +76,7 @@ impl Printer {
         let mut text = Vec::new();
         write(&mut text, &Answer::table(Table { rows, ..self.part.clone() }), self.style)?;
 
+        // The parts form one array: each loses its closing bracket, and a comma replaces all later opening ones.
         if self.style.json {
             text.truncate(text.len() - "]\n".len());
             if std::mem::replace(&mut self.has_open_array, true) {
@@ -108,6 +113,7 @@ fn row_cells(
         }
         _ => String::from_utf8_lossy(value).into_owned(),
     };
+
     vec![
         Cell::number(offset),
         index_cell(table, dimension.index),

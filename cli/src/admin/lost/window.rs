@@ -155,25 +155,29 @@ impl<'a> Window<'a> {
             let copies = self.stored.entry(key.entry.clone()).or_default();
             copies.count += u64::from(key.is_saved && !row.is_uncertain);
             copies.rows.push(position);
-            if let Some(point) =
-                key.entry.to_point(self.layout.as_deref(), &row.value).filter(|_| key.is_saved)
+            if key.is_saved
+                && let Some(point) = key.entry.to_point(self.layout.as_deref(), &row.value)
             {
                 self.points.insert(point, key.entry.clone());
             }
         }
     }
 
-    /// Replays an entry. `next_position` is called for each of its rows, and returns its position if it is in the window.
+    /// Replays an entry. `next_position` is called for each of its rows, and returns its position in the window, if any.
     pub(super) fn replay(
         &mut self,
         entry: &LostEntry,
         mut next_position: impl FnMut() -> Option<usize>,
     ) {
-        entry.rows.iter().for_each(|row| self.put(entry, row, next_position()));
+        for row in &entry.rows {
+            self.put(entry, row, next_position());
+        }
 
         // A tablet of version 0.4 does not describe its deletions precisely enough.
         if let Some(everywhere) = entry.everywhere {
-            entry.deletes.iter().for_each(|delete| self.delete(delete, everywhere));
+            for delete in &entry.deletes {
+                self.delete(delete, everywhere);
+            }
         }
     }
 
@@ -189,11 +193,13 @@ impl<'a> Window<'a> {
         // A put that may have failed must not displace a row that was certainly stored.
         let is_certain = !(put.if_newest || (put.merges && put.if_absent));
         if put.merges && is_certain {
-            entries().for_each(|entry| self.delete_old_version(&entry, &row.value));
+            for entry in entries() {
+                self.delete_old_version(&entry, &row.value);
+            }
         }
         let replaces = !self.table.options.replace.is_nothing() && is_certain;
-        if let Some(IndexEntry { key, ts, .. }) =
-            entries().find(|entry| replaces && entry.index == 0)
+        if replaces
+            && let Some(IndexEntry { key, ts, .. }) = entries().find(|entry| entry.index == 0)
         {
             let same_time = LostDelete {
                 key,
@@ -204,6 +210,7 @@ impl<'a> Window<'a> {
             self.delete(&same_time, true);
         }
 
+        // A row outside the window matters only as a further copy of a tracked entry.
         if let Some(position) = position {
             self.rows[position].is_uncertain = put.if_newest;
             self.rows[position].is_if_absent = put.if_absent || put.merges;
@@ -222,7 +229,9 @@ impl<'a> Window<'a> {
             .and_then(|point| self.points.remove(&point));
         let positions = old.and_then(|old| self.stored.remove(&old)).unwrap_or_default().rows;
         for position in positions {
-            self.rows[position].keys.iter_mut().for_each(|key| key.is_deleted = true);
+            for key in &mut self.rows[position].keys {
+                key.is_deleted = true;
+            }
         }
     }
 
@@ -230,12 +239,16 @@ impl<'a> Window<'a> {
         for entry in self.selected_by(delete) {
             let positions = self.stored.remove(&entry).unwrap_or_default().rows;
             for position in &positions {
-                let keys = self.rows[*position].keys.iter_mut();
-                keys.for_each(|key| key.is_deleted |= everywhere || key.entry == entry);
+                for key in &mut self.rows[*position].keys {
+                    key.is_deleted |= everywhere || key.entry == entry;
+                }
+            }
+            if !everywhere {
+                continue;
             }
 
             // The copies outside the window leave the other indexes too.
-            let removed = positions.iter().chain(self.tracked.get(&entry)).filter(|_| everywhere);
+            let removed = positions.iter().chain(self.tracked.get(&entry));
             for key in removed.flat_map(|position| &self.rows[*position].keys) {
                 if let Some(copies) = self.stored.get_mut(&key.entry) {
                     copies.count = 0;
@@ -260,8 +273,8 @@ impl<'a> Window<'a> {
         candidates.filter(is_selected).cloned().collect()
     }
 
-    /// Numbers the identical rows, and returns all rows. The last of them gets the count of the entire log, so that no copy
-    /// is lost if the operator removes this file before inserting the next.
+    /// Numbers the identical rows, and returns all rows. The last of them gets the count of the entire log, so that no
+    /// copy is lost if the operator removes this file before inserting the next.
     pub(super) fn finish(mut self) -> Vec<SavedRow> {
         for row in self.rows.iter_mut().rev().filter(|row| row.is_stored && !row.is_uncertain) {
             for key in row.keys.iter_mut().filter(|key| key.is_saved && !key.is_deleted) {

@@ -59,7 +59,7 @@ impl<'a> Mapping<'a> {
             .map(|column| target_column(source, target, &column.name))
             .collect();
         let is_prefix = target.columns.starts_with(&source.columns)
-            && (0..).zip(&columns).all(|(at, column)| *column == Some(at));
+            && (0..).zip(&columns).all(|(position, column)| *column == Some(position));
         let target_columns = (!is_prefix).then_some(columns);
         Ok(Self { source, target, source_indexes, target_columns })
     }
@@ -72,12 +72,14 @@ impl<'a> Mapping<'a> {
         let least_copies = row.surviving_keys().map(|key| key.copies).min()?;
 
         let entry_in = |(number, index): (usize, &Index)| {
-            let known =
+            let source_key =
                 row.keys.iter().find(|key| Some(key.entry.index) == self.source_indexes[number]);
-            if known.is_some_and(|key| key.is_deleted) {
+            if source_key.is_some_and(|key| key.is_deleted) {
                 return None;
             }
-            let saved = known.filter(|key| key.is_saved);
+
+            // The saved key is reused unless the target escapes keys differently.
+            let saved = source_key.filter(|key| key.is_saved);
             let key = match saved.map(|key| &key.entry) {
                 Some(entry)
                     if !self.target.has_schema()
@@ -95,6 +97,7 @@ impl<'a> Mapping<'a> {
             let entry = IndexEntry { index: u32::try_from(number).ok()?, key, ts, value_hash };
             is_valid.then_some((entry, saved.map_or(least_copies, |key| key.copies)))
         };
+
         let entries: Vec<_> = self.target.live_indexes().filter_map(entry_in).collect();
         (!entries.is_empty()).then_some(MappedRow {
             time: request_time.unwrap_or(0),
@@ -122,6 +125,8 @@ impl<'a> Mapping<'a> {
         if columns.is_empty() {
             return Some((saved.clone(), Vec::new()));
         }
+
+        // If the saved columns are a prefix of the target's, the bytes stay as they are.
         let Some(target_columns) = &self.target_columns else {
             let values = row::decode(columns, saved).ok()?;
             let lacks_value = columns

@@ -57,6 +57,7 @@ pub(super) async fn run(
         file.is_defined || !options.create,
         "{name} does not record the definition of its table: create the table yourself, and omit --create"
     );
+
     let destination = Destination::find(cluster, client, &file, options.table.as_deref()).await?;
     let prompt = format!(
         "{} rows of {name} are to be written into {}.{}.",
@@ -68,6 +69,8 @@ pub(super) async fn run(
         destination.create(&file.table).await?;
     }
     let target = destination.open().await?;
+
+    // A row that the table once shared with the file may be absent because it was deleted on purpose.
     let is_same_table = continues_saved_table(&target.table, &file, options);
     let has_shared_rows = file.divergence().is_none() && !file.listing.shares_no_rows;
     let policy = Policy {
@@ -78,6 +81,7 @@ pub(super) async fn run(
         replaces_older: options.table.is_none(),
         overwrites: options.overwrite,
     };
+
     if !file.is_defined {
         file.table = target.table.clone();
     }

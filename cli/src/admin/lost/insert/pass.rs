@@ -96,6 +96,7 @@ pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Re
         pending: PendingPut::default(),
         report: Report::default(),
     };
+
     let outcome = pass.insert_all().await;
     outcome.with_context(|| {
         format!("{} rows are written; repeat the command to continue", pass.report.written)
@@ -126,10 +127,12 @@ impl Pass<'_> {
     async fn insert_batch(&mut self, batch: &[SavedRow]) -> Result<()> {
         let mut rows = Vec::new();
         for saved in batch {
-            match saved.surviving_keys().next().map(|_| self.mapping.map(saved)) {
-                Some(Some(row)) => rows.push((saved, row)),
-                Some(None) => self.skip(saved, Skipped::Unfit),
-                None => self.skip(saved, Skipped::Superseded),
+            if saved.surviving_keys().next().is_none() {
+                self.skip(saved, Skipped::Superseded);
+            } else if let Some(row) = self.mapping.map(saved) {
+                rows.push((saved, row));
+            } else {
+                self.skip(saved, Skipped::Unfit);
             }
         }
 
@@ -179,6 +182,7 @@ impl Pass<'_> {
         {
             return Ok(false);
         }
+
         let identity = identity_hash(self.target.layout.as_deref(), &row.value);
         let stored =
             identity.and_then(|identity| existing.get_mut(&slot(first))?.points.get_mut(&identity));
@@ -276,6 +280,7 @@ impl Pass<'_> {
         (is_taken && copies_of(existing, first) == 0).then_some(first)
     }
 
+    /// Returns why a row must not be written, or `None` if it should be.
     fn reason_to_skip(
         &mut self,
         existing: &Existing,
@@ -323,6 +328,7 @@ impl Pass<'_> {
         self.report.skip(reason, index.filter(is_repeated));
     }
 
+    /// Queues a row until each index has enough copies. Queued copies count as existing for the rest of the batch.
     async fn write_missing_copies(
         &mut self,
         existing: &mut Existing,
@@ -336,26 +342,20 @@ impl Pass<'_> {
             }
 
             for entry in &missing {
-                let copies = existing
-                    .entry(slot(entry))
-                    .or_default()
-                    .copies
-                    .entry(entry.value_hash)
-                    .or_default();
+                let slot_rows = existing.entry(slot(entry)).or_default();
+                let copies = slot_rows.copies.entry(entry.value_hash).or_default();
                 *copies += 1;
                 self.evidence.record_put(entry, row);
                 self.pending.has_duplicates |= *copies > 1;
                 self.pending.bytes += entry.key.len() + KEY_OVERHEAD_BYTES;
             }
-            if let Some(identity) =
-                identity_hash(self.target.layout.as_deref(), &row.value).filter(|_| is_point)
+            if is_point
+                && let Some(identity) = identity_hash(self.target.layout.as_deref(), &row.value)
             {
-                existing
-                    .entry(slot(&row.entries[0].0))
-                    .or_default()
-                    .points
-                    .insert(identity, row.value.clone());
+                let slot_rows = existing.entry(slot(&row.entries[0].0)).or_default();
+                slot_rows.points.insert(identity, row.value.clone());
             }
+
             let dimensions = missing.iter().map(|entry| (entry.index, entry.key.clone())).collect();
             self.pending.rows.push(Row { time: row.time, dimensions, value: row.value.clone() });
             self.pending.bytes += row.value.len();

@@ -110,6 +110,7 @@ impl Report {
             self.skipped.keys().copied().filter(|reason| *reason != Skipped::Present).collect();
         lines.extend(absent.iter().copied().map(describe));
         lines.extend(self.conflicts);
+
         if self.unverified > 0 {
             lines.push(format!(
                 "{} rows are unverified: the table's log does not show whether they had been deleted, or equal earlier rows",
@@ -125,6 +126,7 @@ impl Report {
         if !failed && absent.is_empty() && deletes == 0 && self.unverified == 0 {
             lines.push(format!("if the file is no longer needed: {remove_command}"));
         }
+
         Answer {
             parts: lines.into_iter().map(AnswerPart::Line).collect(),
             failed,

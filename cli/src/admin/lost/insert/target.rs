@@ -33,10 +33,10 @@ impl Destination {
         cluster: &Cluster,
         local: Client,
         file: &SavedFile,
-        named: Option<&str>,
+        table_name: Option<&str>,
     ) -> Result<Self> {
-        if let Some(named) = named {
-            let (db, name) = resolve_table(&local, named).await?;
+        if let Some(table_name) = table_name {
+            let (db, name) = resolve_table(&local, table_name).await?;
             let client = primary_of(cluster, &local, db).await?.unwrap_or(local);
             return Ok(Self { client, db: db.into(), name: name.into() });
         }
@@ -106,6 +106,7 @@ async fn primary_of(cluster: &Cluster, local: &Client, db: &str) -> Result<Optio
         Err(error) if error.code == Code::LevelTooLow => return Ok(None),
         status => status.map_err(with_prefix("cannot show the replication"))?,
     };
+
     let is_replicated =
         status.databases.is_empty() || status.databases.iter().any(|name| name == db);
     let primary =
@@ -168,6 +169,7 @@ impl Target {
                     existing.points.entry(identity).or_insert_with(|| value.clone());
                 }
             }
+
             if page.finished {
                 break;
             }

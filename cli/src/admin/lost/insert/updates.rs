@@ -57,6 +57,7 @@ impl UnchangedRows {
         let end = leader.changes(probe.clone()).await?.into_inner();
         wire::outcome(end.status.as_ref())?;
 
+        // Reading starts at the shared put itself, whose fingerprint shows whether the log has the same history.
         let after = Some(self.shared_put.offset.saturating_sub(1));
         let first = ChangesRequest { after, uncleans: end.uncleans, ..probe };
         loop {
